@@ -301,8 +301,9 @@ async def test_a_webhook_that_refuses_evictions_is_like_a_budget(
 
         await eventually(dry_runs)
         assert await server.client.list("Pod", "evictions") == pods
-        waits = await drain.evict(server.client, pods)
-    assert ["gone.example.org" in each for each in waits] == [*[True] * len(codes), False]
+        refusals = await drain.remove(server.client, map(drain.full_name, pods))
+    assert set(refusals) == {f"evictions/{name}" for name in codes}
+    assert all("gone.example.org" in refusal for refusal in refusals.values())
     left = await server.client.list("Pod", "evictions")
     assert [each["metadata"]["name"] for each in admission.replaceable(left)] == [*codes]
 

@@ -346,10 +346,11 @@ def _has_yet_to_move(pod: Pod, drain: NodeDrain) -> bool:
 # Whether waiting helps
 
 
-def missing_node(view: View, held: Iterable[Pod]) -> str | None:
+def missing_node(view: View, held: Collection[Pod]) -> str | None:
     """Return why a held pod waits for a node that does not exist, or None if none of them is known to."""
+    held_uids = {pod.uid for pod in held}
     for workload in dict.fromkeys(pod.workload for pod in held):
-        unready = [pod for pod in view.pods_of(workload) if not pod.is_ready]
+        unready = [pod for pod in view.pods_of(workload) if not pod.is_ready and pod.uid not in held_uids]
         if unready and all(pod.unschedulable is not None for pod in unready):
             reason = quoted("the scheduler says", unready[0].unschedulable or "")
             return f"no node accepts pod {unready[0].full_name} {reason}"

@@ -122,11 +122,13 @@ async def read_pods_on(api: KubernetesClient, node: str) -> View:
 
 
 async def with_replicas(api: KubernetesClient, view: View) -> View:
-    """Add the state and the other pods of each workload that has a ready pod in the view.
+    """Add the state and the other pods of each workload that has a pod in the view.
 
     A workload that cannot be read goes into `unread`, so that it holds only its own pods.
     """
-    by_key = {"/".join(pod.workload): pod.workload for pod in view.pods if pod.is_replica and pod.is_ready}
+    # A budget can hold a pod that is not ready, and then the other pods show whether waiting helps.
+    replicas = [pod for pod in view.pods if pod.is_replica and not pod.is_terminating]
+    by_key = {"/".join(pod.workload): pod.workload for pod in replicas}
     pods = {pod.uid: pod for pod in view.pods}
     states: dict[Owner, OwnerState | None] = {}
 

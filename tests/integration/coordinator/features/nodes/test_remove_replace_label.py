@@ -50,7 +50,7 @@ async def test_refused_removal_uncordons_the_node(running: Running, monkeypatch:
         return ""
 
     await running.bootstrap()
-    monkeypatch.setattr("kubefort_coordinator.core.phases.cordon.evict_pods", member_fails_during_the_drain)
+    monkeypatch.setattr("kubefort_coordinator.core.phases.evict.Eviction._remove_pods", member_fails_during_the_drain)
     ended = await running.end((await running.start("reset", ResetArguments("cp-3", True, REMOVE))).id)
     assert ended.status == "failed"
     assert "only 1 of 2 etcd members would be healthy" in ended.error

@@ -10,6 +10,8 @@ import pytest
 from kubefort.errors import KubefortError
 from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.core.phases import cordon
+from kubefort_coordinator.core.phases.drain import vacate
+from kubefort_coordinator.core.phases.evict import RETRY_S, Eviction
 
 from tests.support.coordinator.fakes import FakeKubernetes
 from tests.support.coordinator.simulated_hosts import Fleet
@@ -18,6 +20,12 @@ WEB: dict[str, Any] = {
     "metadata": {"name": "web", "namespace": "shop", "ownerReferences": [{"kind": "ReplicaSet", "controller": True}]},
     "spec": {"nodeName": "w1"},
 }
+
+
+async def evict_pods(fleet: Fleet, settings: DrainSettings) -> str:
+    """Make the next attempt to drain w1."""
+    fleet.passed += RETRY_S
+    return await Eviction(fleet.coordinator, "w1", settings).step()
 
 
 async def test_drain_timeout_uses_monotonic_time(tmp_path: Path) -> None:
@@ -31,14 +39,14 @@ async def test_drain_timeout_uses_monotonic_time(tmp_path: Path) -> None:
     settings = DrainSettings(600.0, "delete")
     for change in (0, 3600, -7200):
         fleet.now += change
-        assert await cordon.evict_pods(coordinator, "w1", settings) == "pod shop/web to be evicted (no)"
+        assert await evict_pods(fleet, settings) == "pod shop/web to be evicted (no)"
     fleet.passed += 601
     with pytest.raises(KubefortError, match="timed out after 600 s"):
-        await cordon.evict_pods(coordinator, "w1", DrainSettings(600.0))
-    await cordon.evict_pods(coordinator, "w1", settings)
+        await evict_pods(fleet, DrainSettings(600.0))
+    await evict_pods(fleet, settings)
     assert "delete web" not in kubernetes.log, "a resumed drain gets the full timeout again"
     fleet.passed += 601
-    await cordon.evict_pods(coordinator, "w1", settings)
+    await evict_pods(fleet, settings)
     assert kubernetes.log[-1] == "delete web"
     await fleet.close()
 
@@ -61,7 +69,7 @@ async def blocked(tmp_path: Path) -> AsyncIterator[tuple[Fleet, FakeKubernetes]]
 async def drain_for_a_minute(fleet: Fleet, settings: DrainSettings) -> str:
     for _ in range(12):
         fleet.passed += 5
-        if not (wait := await cordon.vacate(fleet.coordinator, "w1", settings)):
+        if not (wait := await vacate(fleet.coordinator, "w1", settings)):
             break
     return wait
 
@@ -88,7 +96,8 @@ async def test_drain_waits_for_a_replacement_that_is_starting(
 ) -> None:
     fleet, kubernetes = blocked
     status = {"phase": phase, "conditions": [{"type": "Ready", "status": ready}]}
-    kubernetes.pods.append({"metadata": WEB["metadata"], "spec": {"nodeName": "cp2"}, "status": status})
+    metadata = {**WEB["metadata"], "name": "replacement"}
+    kubernetes.pods.append({"metadata": metadata, "spec": {"nodeName": "cp2"}, "status": status})
     if (ready, phase) == ("False", "Running"):
         assert await drain_for_a_minute(fleet, DrainSettings(600.0)) == "pod shop/web to be evicted (no)"
     else:
@@ -114,10 +123,10 @@ async def test_drain_timeout_counts_from_the_last_pod_that_left(blocked: tuple[F
     kubernetes.budgets.update({f"web-{index}": "no" for index in range(4)})
     await cordon.hold(fleet.coordinator, "w1")
     for _ in range(3):
-        assert await cordon.evict_pods(fleet.coordinator, "w1", DrainSettings(600.0))
+        assert await evict_pods(fleet, DrainSettings(600.0))
         fleet.passed += 400
         kubernetes.pods.pop()
-    assert await cordon.evict_pods(fleet.coordinator, "w1", DrainSettings(600.0))
+    assert await evict_pods(fleet, DrainSettings(600.0))
     fleet.passed += 601
     with pytest.raises(KubefortError, match="timed out after 600 s"):
-        await cordon.evict_pods(fleet.coordinator, "w1", DrainSettings(600.0))
+        await evict_pods(fleet, DrainSettings(600.0))

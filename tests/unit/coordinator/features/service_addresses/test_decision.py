@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from kfctl.output import vip
@@ -20,7 +21,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import key_names
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.phases import cordon
+from kubefort_coordinator.core.phases.evict import Eviction
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.core.state.records.documents import Cordon
 from kubefort_coordinator.features.apply import planner
@@ -84,7 +85,8 @@ def test_turning_off_withdraws_addresses_without_the_api(coordinator: Coordinato
 
 async def test_drain_waits_for_the_new_holder_and_for_connections(coordinator: Coordinator) -> None:
     coordinator.publisher.update_host("w1", cordon=Cordon())
-    assert await cordon.evict_pods(coordinator, "w1", DrainSettings())  # it returns before it needs the API
+    with mock.patch("kubefort_coordinator.core.phases.cordon.hold", return_value=None):
+        assert await Eviction(coordinator, "w1", DrainSettings()).step()  # it returns before it reads any pod
     run_pass(coordinator)
     (entry,) = coordinator.publisher.spec("w1").service_addresses
     assert entry.draining == (NODES["w1"],)

@@ -12,6 +12,8 @@ from kubefort.model.named_addons import KNOWN, METRICS_SERVER
 from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.core.clients.kubernetes import drain, http
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.rules.drain import refusals_of
+from kubefort_coordinator.core.rules.view import parse_pod
 
 EVICTED = {"deletionTimestamp": "now"}
 ENDED = {"phase": "Running", "containerStatuses": [{"state": {"terminated": {"exitCode": 0}}}]}
@@ -72,8 +74,9 @@ CONFIRMED = DrainSettings(confirmed=True)
 def test_unmanaged_pods_and_emptydir_data_require_consent(
     given: dict[str, Any], settings: DrainSettings, words: str
 ) -> None:
-    found = drain.eviction_blocker(given, settings)
-    assert (words in found and "shop/web" in found) if words else found == ""
+    refusals = refusals_of([parse_pod(given)], settings)
+    assert len(refusals) == bool(words)
+    assert all(words in refusal and "shop/web" in refusal for refusal in refusals)
 
 
 class Server:
@@ -174,8 +177,8 @@ async def test_an_overloaded_server_is_not_a_refusal(monkeypatch: pytest.MonkeyP
 async def test_an_eviction_that_hangs_does_not_hold_up_the_others() -> None:
     kubernetes = mock.create_autospec(KubernetesClient)
     kubernetes.evict.side_effect = ["", TimedOut("slow"), ""]
-    waits = await drain.evict(kubernetes, [pod("a"), pod("b"), pod("c")])
-    assert (kubernetes.evict.await_count, len(waits), "shop/b" in waits[0]) == (3, 3, True)
+    assert await drain.remove(kubernetes, ["shop/a", "shop/b", "shop/c"]) == {"shop/b": "slow"}
+    assert kubernetes.evict.await_count == 3
 
 
 @pytest.mark.parametrize(("kind", "path"), [("Pod", "pods"), ("Eviction", "pods/web/eviction")])
@@ -183,13 +186,3 @@ async def test_a_dry_run_says_so(monkeypatch: pytest.MonkeyPatch, kind: str, pat
     kubernetes, server = client(monkeypatch, (201, {}))
     assert await kubernetes.dry_run({"kind": kind, **pod()}) is None
     assert server.asked[0][0] == f"POST /api/v1/namespaces/shop/{path}?dryRun=All"
-
-
-async def test_a_terminating_pod_is_not_evicted_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    kubernetes, server = client(monkeypatch, (201, {}))
-    gone = pod("old", metadata={"deletionTimestamp": "now"})
-    assert await drain.evict(kubernetes, [pod(), gone]) == [
-        "pod shop/web to terminate",
-        "pod shop/old to terminate",
-    ]
-    assert [body["apiVersion"] for _, _, body in server.asked] == ["policy/v1"]

@@ -10,6 +10,8 @@ import pytest
 from kubefort.errors import TimedOut
 from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.core.clients.kubernetes import client, drain, http, large, workloads
+from kubefort_coordinator.core.rules.drain import refusals_of
+from kubefort_coordinator.core.rules.view import parse_pod
 
 BULK = "x" * 100_000
 
@@ -42,8 +44,8 @@ async def test_a_drain_sees_every_large_pod(monkeypatch: pytest.MonkeyPatch, slo
     assert [each["metadata"]["name"] for each in pods] == names
     assert limits == [500, 50, *[5] * 100]
     assert len(json.dumps(pods)) < 500 * len(pods)
-    assert drain.eviction_blocker(pods[0], DrainSettings(confirmed=True))
-    assert not drain.eviction_blocker(pods[0], DrainSettings(delete_emptydir_data=True))
+    assert refusals_of([parse_pod(pods[0])], DrainSettings(confirmed=True))
+    assert not refusals_of([parse_pod(pods[0])], DrainSettings(delete_emptydir_data=True))
 
 
 def test_a_large_workload_is_counted_and_restarted_only_once() -> None:

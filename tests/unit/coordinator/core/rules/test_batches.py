@@ -1,0 +1,70 @@
+"""Which hosts are drained next, and which of them together."""
+
+from __future__ import annotations
+
+import pytest
+from kubefort.model.document import Object
+from kubefort.model.operation import DrainSettings
+from kubefort_coordinator.core.rules import batches
+from kubefort_coordinator.core.rules.placement import Placement
+from kubefort_coordinator.core.rules.view import Pod
+
+from tests.support.coordinator.views import on_local_volumes, pods, view
+
+APART: Object = {"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{}]}}}
+CLAIM = ("data",)
+OSD = {"app": "osd"}
+
+
+@pytest.mark.parametrize(
+    ("running", "budgets", "is_fixed", "expected"),
+    [
+        (pods("web", "abc"), {}, False, "abc"),
+        (pods("db", "abd", claims=CLAIM), {}, False, "ac"),
+        (pods("db", "abd", claims=CLAIM), {}, True, "ac"),
+        (pods("db", "abd", spec=APART), {}, True, "ac"),
+        (
+            pods("one", "a", labels=OSD, claims=CLAIM) + pods("two", "b", labels=OSD, claims=CLAIM),
+            {"osd": 1},
+            True,
+            "ac",
+        ),
+        (pods("big", "abc", cpu="3") + pods("rest", "de", cpu="2"), {}, False, "a"),
+        (pods("one", "a", cpu="3") + pods("two", "b", cpu="3") + pods("rest", "def", cpu="2"), {}, True, "abc"),
+        (pods("gpu", "b", spec={"nodeSelector": {"name": "b"}}), {}, False, "abc"),
+        (pods("web", "af"), {"web": 0}, False, "bcd"),
+        (pods("web", "abcdef"), {"web": 0}, False, "abc"),
+        (pods("web", "abe"), {"web": 1}, False, "acd"),
+    ],
+)
+def test_hosts_of_a_batch(running: list[Pod], budgets: dict[str, int], is_fixed: bool, expected: str) -> None:
+    hosts = "abc" if is_fixed or not budgets else "abcdef"
+    placement = Placement(view(running, budgets=budgets))
+    assert "".join(batches.choose(placement, hosts, 3, DrainSettings(), is_size_fixed=is_fixed)) == expected
+
+
+@pytest.mark.parametrize("is_fixed", [False, True])
+@pytest.mark.parametrize(
+    ("hosts", "size", "settings", "expected"),
+    [
+        ("acd", 1, DrainSettings(), "c"),
+        ("acd", 2, DrainSettings(), "cd"),
+        ("ac", 2, DrainSettings(), "c"),
+        ("a", 1, DrainSettings(), "a"),
+        ("acd", 1, DrainSettings(ignored_workloads=("shop/db",)), "a"),
+        ("acd", 1, DrainSettings(downtime=("StatefulSet shop/db",), answered=True), "a"),
+        ("acd", 1, DrainSettings(downtime=("StatefulSet shop/db",)), "c"),
+    ],
+)
+def test_a_host_with_a_last_ready_pod_goes_last(
+    hosts: str, size: int, settings: DrainSettings, expected: str, is_fixed: bool
+) -> None:
+    placement = Placement(view(pods("db", "a") + pods("db", "b", is_ready=False)))
+    assert "".join(batches.choose(placement, hosts, size, settings, is_size_fixed=is_fixed)) == expected
+
+
+def test_only_pods_without_another_node_are_unmovable_and_asking_changes_nothing() -> None:
+    placement = Placement(view(on_local_volumes(pods("db", "ab")) + pods("web", "a", cpu="3"), nodes="ab"))
+    for _ in range(2):
+        assert [pod.name for pod in batches.unmovable(placement, ["a"])] == ["db-0"]
+    assert placement.cordoned == set()
