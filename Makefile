@@ -17,7 +17,7 @@ PIP_INSTALL := $(PYTHON) -m pip install --quiet --disable-pip-version-check
 # The interpreter that creates .venv. The distribution's comes first, so that CI uses the one that a newcomer has.
 BASE_PYTHON ?= $(shell for p in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do \
 	$$p -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))' 2>/dev/null && echo $$p && break; done)
-BENCHES = $(sort $(basename $(notdir $(shell grep -l '^if __name__ == ' tests/bench/*.py 2>/dev/null))))
+BENCHES = $(sort $(basename $(notdir $(shell grep -l '^if __name__ == ' tests/bench/*.py 2>/dev/null))) rollouts)
 NEEDS_ROOT = @[ "$$(id -u)" -eq 0 ] || { echo "make $@ must run as root: it creates network namespaces or Docker hosts" >&2; exit 1; }
 
 .PHONY: help
@@ -240,6 +240,13 @@ bench-fanout bench-artifacts bench-pull: bench-%: $(READY)
 .PHONY: bench-busy
 bench-busy: $(READY)
 	@$(PYTHON) -m tests.bench.busy
+
+# This one runs a real control plane, but no hosts, so it needs no package.
+.PHONY: bench-rollouts
+bench-rollouts: $(READY)
+	$(NEEDS_ROOT)
+	@sh packaging/apt-needs ip=iproute2 unshare=util-linux
+	@$(PYTHON) -m tests.bench.rollouts
 
 ## Demo
 

@@ -1,0 +1,50 @@
+"""Fixed clusters, each with a fault that a rollout once had. CLUSTER=NAME runs one, and so does `make test`."""
+
+from __future__ import annotations
+
+from tests.bench.rollouts.scenario import Action, Attempt, Fault, Guard, Scenario, Workload
+
+_HELPER = Workload("helper", "Pod", placement="pin", nodes=("w1",), finishes_after_s=10.0)
+
+CASES = {
+    "last-ready-pod": Scenario(
+        workers=2,
+        workloads=(Workload("db", "StatefulSet", 2, "one-per-node"),),
+        reboots=("w1", "w2"),
+        fault=Fault("configuration", "never-ready", ("db",)),
+        attempts=(
+            Attempt(("--gate-timeout=10s",)),
+            Attempt(("--ignore-gates=pods", "--drain-timeout=10s", "--on-drain-timeout=delete")),
+        ),
+    ),
+    "crashes-after-start": Scenario(
+        workers=2,
+        workloads=(Workload("web", replicas=2, placement="spread"),),
+        fault=Fault("version", "crash-soon", ("web",)),
+        rollbacks=(Attempt(),),
+    ),
+    "newcomers": Scenario(
+        workers=2,
+        workloads=(Workload("operator", placement="pin", nodes=("w1",), tolerates_everything=True),),
+        reboots=("w1",),
+        actions=(Action("create", _HELPER, cordon_of="w1"),),
+    ),
+    "local-volumes": Scenario(
+        workers=2,
+        workloads=(Workload("queue", "StatefulSet", 3, "local-volumes", ("w1", "w1", "w2"), ("maxUnavailable", 1)),),
+        reboots=("w1", "w2"),
+    ),
+    "workload-policy": Scenario(
+        workers=2,
+        workloads=(Workload("web", replicas=2, placement="spread"),),
+        guards=(Guard("team-label", "policy", "workloads"),),
+        rollbacks=(Attempt(),),
+    ),
+    "node-webhook-down": Scenario(
+        workers=2,
+        workloads=(Workload("web", replicas=2, placement="spread"),),
+        reboots=("w1",),
+        guards=(Guard("node-guard", "webhook", "nodes"),),
+    ),
+    "kube-proxy-parked": Scenario(workers=2, workloads=(), parks_kube_proxy=True),
+}

@@ -1,0 +1,193 @@
+"""The operator, who reads each plan with the real kfctl, runs the command, and tries other flags after a stop."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+import time
+from asyncio.subprocess import PIPE, Process
+from pathlib import Path
+from typing import Any, Literal
+
+from tests.bench.rollouts.history import History, Run
+from tests.bench.rollouts.owners import Owners
+from tests.bench.rollouts.scenario import (
+    CONTROL_PLANE,
+    DRAIN_TIMEOUT_S,
+    GATE_TIMEOUT_S,
+    MIN_HEALTHY_S,
+    MIN_POD_UPTIME_S,
+    NEW_VERSION,
+    Attempt,
+    Scenario,
+    worker_names,
+)
+from tests.support.pdeathsig import MORTAL
+
+HUNG_S = 120.0
+"""An operation hangs if no phase starts or ends for this long, which is more than all timeouts of a phase together."""
+REST_S = 3.0
+"""The time after a stop in which nodes are uncordoned, and their pods return."""
+PROMPT = "[y/N]"
+
+Kind = Literal["upgrade", "rollback", "reboot"]
+
+
+class Operator:
+    """Adds a Run to the history for each attempt, and writes what kfctl says to `transcript`."""
+
+    def __init__(self, config: Path, scenario: Scenario, owners: Owners, history: History, transcript: Path) -> None:
+        self._environment = {**os.environ, "KUBEFORT_CONFIG": str(config)}
+        self._scenario = scenario
+        self._owners = owners
+        self._history = history
+        self._transcript = transcript
+        self._timeouts = [
+            f"--drain-timeout={DRAIN_TIMEOUT_S:.0f}s",
+            f"--gate-timeout={GATE_TIMEOUT_S:.0f}s",
+            f"--min-healthy-time={MIN_HEALTHY_S:.0f}s",
+        ]
+
+    async def work(self) -> None:
+        """Run the scenario's rollout, and then its rollback."""
+        scenario = self._scenario
+        usage, _ = await self._call("node", "reboot", "--help")
+        if "--min-pod-uptime" in usage:  # earlier releases can be measured too
+            self._timeouts.append(f"--min-pod-uptime={MIN_POD_UPTIME_S:.0f}s")
+        await self._try("reboot" if scenario.reboots else "upgrade", scenario.attempts)
+        if self._history.changes:
+            await self._try("rollback", scenario.rollbacks)
+
+    async def _try(self, kind: Kind, attempts: tuple[Attempt, ...]) -> None:
+        for attempt in attempts:
+            if self._history.runs:
+                await asyncio.sleep(REST_S)
+            run = await self._attempt(kind, attempt)
+            if run.status == "succeeded":
+                return
+
+    async def _attempt(self, kind: Kind, attempt: Attempt) -> Run:
+        hosts = self._scenario.reboots or (CONTROL_PLANE, *worker_names(self._scenario.workers))
+        commands = {
+            "upgrade": ("upgrade", "apply", NEW_VERSION),
+            "rollback": ("upgrade", "rollback"),
+            "reboot": ("node", "reboot", *hosts),
+        }
+        run = Run(kind, hosts, (*self._timeouts, *attempt.flags))
+        arguments = [*commands[kind], *run.flags, "--output=json"]
+        # kfctl plans again when it starts. The owners wait meanwhile, so that both plans see the same cluster.
+        async with self._owners.turn:
+            await self._plan(run, arguments)
+            if not attempt.types_answer:
+                arguments.append("--yes")
+            self._note(f"$ kfctl {' '.join(arguments)}")
+            process = await self._start(*arguments)
+            assert process.stdout is not None
+            errors = asyncio.create_task(_answer(process))
+            first_line = await process.stdout.readline()
+        if not self._history.runs:
+            self._owners.start_actions()
+        self._history.runs.append(run)
+        await self._follow(run, process, first_line)
+        said = await errors
+        self._note(said)
+        if PROMPT in said:
+            run.question = said.partition(PROMPT)[0]
+        if run.status == "refused":
+            run.error = said
+        self._note(f"=> {run.status}")
+        return run
+
+    async def _plan(self, run: Run, arguments: list[str]) -> None:
+        run.planned = time.time()
+        output, errors = await self._call(*arguments, "--dry-run")
+        plan: dict[str, Any] = json.loads(output or "{}")
+        if "phases" in plan:
+            run.warnings = tuple(plan.get("warnings", ()))
+            run.downtime = tuple(loss["message"] for loss in plan.get("losses", ()) if loss["kind"] == "downtime")
+        else:
+            run.warnings = (f"the plan was refused, so the command will stop: {output} {errors}",)
+        for warning in run.warnings:
+            self._note(f"plan: warning: {warning}")
+        for loss in plan.get("losses", ()):
+            self._note(f"plan: loss: {json.dumps(loss)}")
+
+    async def _follow(self, run: Run, process: Process, line: bytes) -> None:
+        """Read kfctl's output until it exits, and set the run's result. Abort an operation that hangs."""
+        assert process.stdout is not None
+        progress = Progress()
+        try:
+            while line:
+                for note in progress.read(json.loads(line)):
+                    self._note(note)
+                line = await asyncio.wait_for(process.stdout.readline(), progress.moved + HUNG_S - time.time())
+        except TimeoutError:
+            run.status = "hung"
+            run.error = progress.last_note
+            run.ended = time.time()
+            await self._call("operation", "abort", progress.operation["id"], "--yes")
+            process.kill()
+            return
+        code = await process.wait()
+        run.ended = progress.operation.get("ended") or time.time()
+        run.status = progress.operation.get("status", "refused") if code else "succeeded"
+        run.error = progress.operation.get("error", "")
+
+    async def _start(self, *arguments: str) -> Process:
+        kfctl = str(Path(sys.executable).with_name("kfctl"))
+        return await asyncio.create_subprocess_exec(
+            *MORTAL, kfctl, *arguments, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=self._environment, limit=1 << 24
+        )
+
+    async def _call(self, *arguments: str) -> tuple[str, str]:
+        process = await self._start(*arguments)
+        output, errors = await process.communicate(b"")
+        return output.decode(), errors.decode()
+
+    def _note(self, text: str) -> None:
+        with self._transcript.open("a") as file:
+            for line in text.splitlines():
+                print(f"{time.time():.2f} {line}", file=file)
+
+
+async def _answer(process: Process) -> str:
+    """Type "y" in case kfctl asks, and return its standard error."""
+    assert process.stdin is not None
+    assert process.stderr is not None
+    process.stdin.write(b"y\n")
+    return (await process.stderr.read()).decode()
+
+
+class Progress:
+    """An operation as kfctl reports it. `moved` is when a phase last started or ended."""
+
+    def __init__(self) -> None:
+        self.operation: dict[str, Any] = {}
+        self.moved = time.time()
+        self.last_note = ""
+        self._statuses: dict[int, str] = {}
+
+    def read(self, message: dict[str, Any]) -> list[str]:
+        """Take one line of kfctl's output, and return what is new in words."""
+        phases = {}
+        if message.get("type") == "note":
+            return [message["message"]]
+        if message.get("type") == "operation":
+            self.operation = message["operation"]
+            phases = dict(enumerate(self.operation["phases"]))
+        if message.get("type") == "phase":
+            phases = {message["position"]: message["phase"]}
+        notes = []
+        for position, phase in phases.items():
+            if self._statuses.get(position) != phase["status"]:
+                self._statuses[position] = phase["status"]
+                self.moved = time.time()
+            note = phase["title"]
+            if phase.get("waitingFor"):
+                note += f": waiting for {phase['waitingFor']}"
+            if phase["status"] == "running" and note != self.last_note:
+                self.last_note = note
+                notes.append(note)
+        return notes
