@@ -13,7 +13,7 @@ import os
 import sys
 import textwrap
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from tests.bench.rollouts import cluster, generator, report
@@ -64,7 +64,7 @@ def main() -> int:
     fetch_binaries(CURRENT)
     began = time.monotonic()
     with ThreadPoolExecutor(jobs) as pool:
-        futures = []
+        futures: list[Future[Verdict | None]] = []
         for name in names:
             if 0 < len(futures) < jobs and not os.environ.get("REJUDGE"):
                 time.sleep(STAGGER_S)

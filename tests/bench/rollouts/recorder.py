@@ -94,7 +94,7 @@ class Recorder:
             self._history.nodes.append(NodeState(time.time(), node["metadata"]["name"], is_gone, is_cordoned))
 
     async def _watch_workloads(self, kind: str) -> None:
-        recorded = {}
+        recorded: dict[str, tuple[bool, int, int]] = {}
         async for workload, is_gone in self._api.watch(path_of(API_VERSIONS[kind], kind)):
             if kind == "DaemonSet":
                 wants = workload["status"]["desiredNumberScheduled"]
