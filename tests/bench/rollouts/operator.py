@@ -127,8 +127,8 @@ class Operator:
             run.status = "hung"
             run.error = progress.last_note
             run.ended = time.time()
-            await self._call("operation", "abort", progress.operation["id"], "--yes")
             process.kill()
+            await self._call("operation", "abort", progress.operation["id"], "--yes")
             return
         code = await process.wait()
         run.ended = progress.operation.get("ended") or time.time()
