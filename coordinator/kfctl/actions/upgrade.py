@@ -36,7 +36,7 @@ from msgspec.structs import replace
 from kfctl.actions.bundles import add as add_bundle
 from kfctl.actions.bundles import require_download_allowed, use_proxy_of
 from kfctl.actions.operation import ask_once, follow_queue, perform, preview
-from kfctl.actions.upgrade_target import Target, choose, missing_etcd, newer_releases
+from kfctl.actions.upgrade_target import Target, choose, newer_releases, steps_of_etcd
 from kfctl.api.client import Client, connect
 from kfctl.bundle.patches import Patches
 from kfctl.cli.options import Output, confirm
@@ -214,9 +214,9 @@ async def show_plan(
                 click.echo(f"The cluster is already at {current}. Nothing to do.")
             return False
         request = replace(options, version=target.version)
-        missing = [] if target.downloads else await missing_etcd(client, target)
-        if target.downloads or missing:
-            plan = _download_plan(target, missing)
+        etcd_steps = [] if target.downloads else await steps_of_etcd(client, target)
+        if target.downloads or any(step.missing for step in etcd_steps):
+            plan = _download_plan(target, etcd_steps)
             print_plan(overview, request, plan, output, multi_minor=multi_minor)
             return True
         plan = await _start(client, request, multi_minor=multi_minor, dry_run=True)
@@ -225,9 +225,10 @@ async def show_plan(
     return True
 
 
-def _download_plan(target: Target, missing: Sequence[EtcdStep]) -> Plan:
+def _download_plan(target: Target, etcd_steps: Sequence[EtcdStep]) -> Plan:
     """Return the steps and warnings that are known without the bundles, which the coordinator needs for a dry run."""
     require_download_allowed(replace(target.cluster, kubernetes_version=target.version))
+    missing = [step for step in etcd_steps if step.missing]
     steps = [PhaseState("download", f"Download Kubernetes {each}") for each in target.downloads]
     steps += (PhaseState("download", f"Download etcd {each.new}, as bundle {each.bundle}") for each in missing)
     first = f"{missing[0].bundle} --etcd {missing[0].new}" if missing else target.downloads[0]
@@ -237,8 +238,10 @@ def _download_plan(target: Target, missing: Sequence[EtcdStep]) -> Plan:
     )
     warnings = (*filter(None, (outdated.warning("Kubernetes", target.version), unchecked)),)
     title = f"Upgrade to {target.version}"
-    phases = (*steps, PhaseState("upgrade", title))
-    return Plan((OperationState("", "upgrade", title, "queued", phases, warnings=warnings),), etcd_steps=(*missing,))
+    steps += [PhaseState("upgrade-component", f"Upgrade etcd to {step.new}") for step in etcd_steps if step.is_separate]
+    steps.append(PhaseState("upgrade", title))
+    operation = OperationState("", "upgrade", title, "queued", tuple(steps), warnings=warnings)
+    return Plan((operation,), etcd_steps=tuple(etcd_steps))
 
 
 def print_plan(

@@ -74,11 +74,16 @@ async def choose(
 
 async def missing_etcd(client: Client, target: Target) -> list[EtcdStep]:
     """Return the steps of etcd whose bundles this host should download, once those of Kubernetes are stored."""
+    return [step for step in await steps_of_etcd(client, target) if step.missing]
+
+
+async def steps_of_etcd(client: Client, target: Target) -> list[EtcdStep]:
+    """Return all steps of etcd, with or without a bundle, if this host may have to download one."""
     if target.can_download and len({minor_of(each.etcd_version) for each in await client.bundles()}) > 1:
         with contextlib.suppress(Refused):  # the upgrade itself is refused too, and says why
             request = UpgradePlanArguments(target.version, etcd_only=True)
             plan = await client.start_plan("multi-minor-upgrade", request, True)
-            return [each for each in plan.etcd_steps if each.missing]
+            return list(plan.etcd_steps)
     return []
 
 

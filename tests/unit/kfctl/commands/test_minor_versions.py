@@ -203,8 +203,12 @@ def test_upgrade_downloads_the_bundle_of_an_etcd_step_unless_it_must_be_signed(
     fake.overview = replace(fake.overview, cluster=Cluster("v1.34.3", trusted_keys=keys))
     fake.etcd_versions = {"v1.34.3": "3.5.16"}
     step = EtcdStep("3.5.16", "3.5.35", "v1.34.13", "v1.35.1", reversible=True, missing=True)
-    fake.plan = replace(fake.plan, etcd_steps=(step,))
-    assert (kfctl("upgrade", "plan", "v1.35.1").exit_code, found) == (3, [])
+    final = EtcdStep("3.5.35", "3.6.5", "v1.35.1", "v1.35.1", reversible=False)
+    fake.plan = replace(fake.plan, etcd_steps=(step, final))
+    planned = kfctl("upgrade", "plan", "v1.35.1")
+    assert (planned.exit_code, found) == (3, [])
+    assert str(step) in planned.output
+    assert str(final) in planned.output
     assert kfctl("upgrade", "apply", "v1.35.1", "--yes").exit_code == 0
     assert found == ([] if keys else [("v1.34.13", "3.5.35")])
     assert len(fake.requests("AddBundle")) == len(found)
