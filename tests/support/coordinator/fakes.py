@@ -214,6 +214,13 @@ class FakeKubernetes:
         self.check = CheckObjects()
         self.hosts: tuple[str, ...] = ()
         self.coordinators: list[Coordinator] = []
+        self.is_dry = False
+
+    def dry_running(self) -> FakeKubernetes:
+        """Return a client whose writes to objects and nodes change nothing."""
+        one = copy.copy(self)
+        one.is_dry = True
+        return one
 
     def of(self, *hosts: str) -> FakeKubernetes:
         """Return a client for the API servers on these hosts, which shares this one's state."""
@@ -282,6 +289,8 @@ class FakeKubernetes:
     async def delete(
         self, kind: str, name: str, namespace: str = "", api_version: str = "v1", *, force: bool = False
     ) -> bool:
+        if self.is_dry:
+            return True
         if namespace == NAMESPACE:
             return self.check.objects.pop(name, None) is not None
         self.log.append(f"delete {name}")
@@ -293,7 +302,8 @@ class FakeKubernetes:
         return not workers, f"no API server on {', '.join(workers)}" if workers else ""
 
     async def apply(self, wanted: dict[str, Any], manager: str = "") -> dict[str, Any]:
-        self.objects.append(wanted)
+        if not self.is_dry:
+            self.objects.append(wanted)
         return wanted
 
     async def get(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> dict[str, Any] | None:
@@ -350,11 +360,14 @@ class FakeKubernetes:
     async def create_if_missing(self, wanted: dict[str, Any]) -> bool:
         if NAMESPACE in (wanted["metadata"].get("name"), wanted["metadata"].get("namespace")):
             return self.check.create(wanted)
-        self.objects.append(wanted)
+        if not self.is_dry:
+            self.objects.append(wanted)
         return True
 
     async def patch_node(self, name: str, patch: dict[str, Any]) -> dict[str, Any]:
         node = self.nodes[name]
+        if self.is_dry:
+            return node
         node["metadata"] = {**node["metadata"], **patch.get("metadata", {})}
         node["spec"] = {**node["spec"], **patch.get("spec", {})}
         if "unschedulable" in patch.get("spec", {}):
@@ -365,6 +378,8 @@ class FakeKubernetes:
         return not self.not_ready, self.not_ready
 
     async def delete_node(self, name: str) -> bool:
+        if self.is_dry:
+            return name in self.nodes
         self.deleted.append(name)
         return self.nodes.pop(name, None) is not None
 

@@ -48,8 +48,7 @@ def overwritten(wanted: Object, live: Object) -> Iterator[str]:
         return iter(["rules"] if _grants(live) - _grants(wanted) - _FORMER_GRANTS else [])
     own, found = (_by_name(each["spec"]) for each in (with_owners_fields(wanted, live), live))
     pod, live_pod = (each.get("template", {}).get("spec", {}) for each in (own, found))
-    if not (live_pod.get("affinity") or {}).get("nodeAffinity"):
-        pod.pop("affinity", None)
+    pod.pop("affinity", None)  # the owner's stays, and kube-proxy's only gains a requirement
     for name, container in pod.get("containers", {}).items():
         probe = live_pod["containers"].get(name, {}).get("readinessProbe") or {}
         if probe.get("periodSeconds", _DEFAULT_PROBE_PERIOD_S) == _DEFAULT_PROBE_PERIOD_S:

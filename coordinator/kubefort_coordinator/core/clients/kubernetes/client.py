@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 import contextlib
+import copy
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -34,6 +35,8 @@ _PAGE, PAGE_BYTES = 500, 8 * 1024 * 1024
 _BUSY = {429, 500, 502, 503, 504}
 _NO_VERDICT = ("ServerTimeout", "ServiceUnavailable", "Timeout", "Unauthorized")
 _BUDGET = "DisruptionBudget"
+_DRY_RUN_TIMEOUT_S = 15.0
+"""Longer than the API server waits for a webhook by default, so that its error names one that hangs."""
 PLUGIN_NOT_READY = "NetworkPluginNotReady"
 """The reason that the container runtime gives (CRI), which kubelet copies into the message of the Ready condition."""
 MANY = 50
@@ -55,6 +58,10 @@ class NotServed(Unavailable):
 
 class Unexplained(Unavailable):
     """HTTP 500 without a reason. That is how the server reports errors of etcd, but also an apply of the wrong type."""
+
+
+class WebhookFailed(Unavailable):
+    """HTTP 500 InternalError. That is how the server reports an admission webhook that it cannot call."""
 
 
 class Refusal(NamedTuple):
@@ -90,6 +97,14 @@ class KubernetesClient:
         self._context = http.client_context(ca_pem, certificate_pem, key_pem)
         self._connections, self._before = connections or http.Connections(), before
         self._kinds = dict(KNOWN)
+        self._is_dry = False
+
+    def dry_running(self) -> KubernetesClient:
+        """Return a client whose writes pass admission and validation, but change nothing (dryRun=All)."""
+        client = copy.copy(self)
+        client._is_dry = True
+        client.timeout = max(self.timeout, _DRY_RUN_TIMEOUT_S)
+        return client
 
     @property
     def server(self) -> str:
@@ -103,6 +118,8 @@ class KubernetesClient:
 
         If a response is lost, the request is sent again, so every request must be idempotent.
         """
+        if self._is_dry and method == "DELETE" and isinstance(body, dict):
+            body = {**body, "dryRun": ["All"]}  # with options in the body, the server ignores the query
         return await self._send(
             _document, method, path, b"" if body is None else json.dumps(body).encode(), content_type
         )
@@ -121,6 +138,8 @@ class KubernetesClient:
         """Return the result of `read` for the first response for which it does not raise Unavailable."""
         if self._before and method != "GET":
             await self._before()
+        if self._is_dry and method != "GET":
+            path += "&dryRun=All" if "?" in path else "?dryRun=All"
         failure = Unavailable("no API server is known")
         for index in self._order():
             server = self.servers[index]
@@ -142,7 +161,9 @@ class KubernetesClient:
             except http.TooLarge:
                 raise
             except Unavailable as error:
-                failure = failure if isinstance(failure, (Unexplained, TimedOut)) else error
+                if self._is_dry and isinstance(error, WebhookFailed):
+                    raise  # each server would wait for the webhook again, and a plan has little time
+                failure = failure if isinstance(failure, (Unexplained, TimedOut, WebhookFailed)) else error
                 continue
             self._connections.responded[self.servers] = index
             return found
@@ -492,6 +513,8 @@ def _document(server: str, response: http.Response) -> Object:
     reason = printable(str(status.get("reason", "")))
     if (response.code, reason) == (500, ""):
         raise Unexplained(f"{server} returned an error (500): {message or 'no reason given'}")
+    if response.code == 500 and reason == "InternalError":
+        raise WebhookFailed(f"{server} returned an error (500): {message}")
     if response.code in _BUSY:
         kind = TimedOut if response.code in (429, 504) else Unavailable
         raise kind(f"{server} is unavailable ({response.code}): {message or reason or 'no reason given'}")

@@ -1,71 +1,100 @@
-"""Apply objects to a cluster. Like kubeadm, preserve the settings that operators commonly edit."""
+"""Apply Kubefort's objects to a cluster, and keep what their owner has set on them."""
 
 from __future__ import annotations
 
 import copy
-import itertools
 from collections.abc import Iterable
 
 from kubefort.model.document import Object
 
+from kubefort_coordinator.core.clients.kubernetes import managed_fields
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import PLACEMENT, is_default_corefile
+from kubefort_coordinator.core.clients.kubernetes.objects.kube_proxy import without_converted_nodes
 
 
 async def install(api: KubernetesClient, objects: Iterable[Object]) -> None:
     """Apply the objects in order; safe to repeat. Raises the client's error at the first object that fails.
 
     An edited Corefile is kept, and so is what `with_owners_fields` names. An unedited one follows the version.
+    An object that is up to date is not sent, because admission can refuse even a write that changes nothing.
     """
     for wanted in objects:
-        kind, name = wanted["kind"], wanted["metadata"]["name"]
-        if (kind, name) == ("ConfigMap", "coredns"):
-            await _install_corefile(api, wanted)
-            continue
-        if (kind, name) == ("Service", "kube-dns") and (present := await api.get(kind, name, "kube-system")):
-            wanted = {**wanted, "spec": {**wanted["spec"], "clusterIP": present["spec"]["clusterIP"]}}  # immutable
-        if kind in ("Deployment", "DaemonSet"):
-            present = await api.get(kind, name, wanted["metadata"].get("namespace", ""), wanted["apiVersion"])
-            wanted = with_owners_fields(wanted, present)
-        await api.apply(wanted)
+        metadata = wanted["metadata"]
+        live = await api.get(wanted["kind"], metadata["name"], metadata.get("namespace", ""), wanted["apiVersion"])
+        if wanted["kind"] == "ConfigMap" and metadata["name"] == "coredns":
+            await _install_corefile(api, wanted, live)
+        elif live is None:
+            await api.apply(wanted)
+        else:
+            kept = with_owners_fields(wanted, live)
+            if not managed_fields.is_applied(kept, live):
+                await api.apply(kept)
 
 
-async def _install_corefile(api: KubernetesClient, wanted: Object) -> None:
-    metadata = wanted["metadata"]
-    present = await api.get("ConfigMap", metadata["name"], metadata.get("namespace", ""))
-    if present is None:
+async def _install_corefile(api: KubernetesClient, wanted: Object, live: Object | None) -> None:
+    if live is None:
         await api.create_if_missing(wanted)
         return
-    corefile = (present.get("data") or {}).get("Corefile", "")
+    corefile = (live.get("data") or {}).get("Corefile", "")
     if is_default_corefile(corefile) and corefile != wanted["data"]["Corefile"]:
         await api.apply(wanted)
 
 
-def with_owners_fields(wanted: Object, present: Object | None) -> Object:
-    """Return a workload with the `present` one's resources. A Deployment also keeps replicas, placement and volumes.
+def with_owners_fields(wanted: Object, live: Object) -> Object:
+    """Return a workload or a Service with the owner's edits of the `live` one. Other kinds follow cluster.yaml.
 
-    Empty resources stay empty: with a new request, a critical pod would preempt the applications on a full node.
+    managedFields show the edits, but not a field that was deleted, and a copy of an object may lack them. A workload
+    therefore keeps its replicas, placement and resources whoever has set them, and a Deployment also its volumes.
     """
-    kept, live = copy.deepcopy(wanted), (present or {}).get("spec", {})
-    own = live.get("template", {}).get("spec")
-    if "replicas" in live:
-        kept["spec"]["replicas"] = live["replicas"]
-    if not own:
+    if wanted["kind"] not in ("DaemonSet", "Deployment", "Service"):
+        return wanted
+    kept = managed_fields.with_edits(wanted, live)
+    live_spec = live.get("spec", {})
+    if "clusterIP" in live_spec:  # immutable
+        kept["spec"]["clusterIP"] = live_spec["clusterIP"]
+    if "replicas" in live_spec:
+        kept["spec"]["replicas"] = live_spec["replicas"]
+    live_pod = live_spec.get("template", {}).get("spec")
+    if not live_pod:
         return kept
-    template = kept["spec"]["template"]
-    for ours, theirs in itertools.product(template["spec"].get("containers", ()), own.get("containers", ())):
-        if "resources" in theirs and ours["name"] == theirs["name"]:
-            ours["resources"] = theirs["resources"]
+    pod = kept["spec"]["template"]["spec"]
+    _keep_resources(pod, live_pod)
+    _keep_placement(pod, live_pod)
     if wanted["kind"] == "Deployment":
-        pod = {key: value for key, value in template["spec"].items() if key not in PLACEMENT}
-        template["spec"] = pod | {key: own[key] for key in PLACEMENT if key in own}
-        owned = map(_without_default_mode, own.get("volumes", ()))
-        if volumes := {each["name"]: each for each in (*pod.get("volumes", ()), *owned)}:
-            template["spec"]["volumes"] = [*volumes.values()]  # the mounts in `wanted` need its volumes
+        _keep_volumes(pod, live_pod)
+    else:
+        pod["affinity"] = without_converted_nodes(pod.get("affinity") or {})
     return kept
+
+
+def _keep_resources(pod: Object, live_pod: Object) -> None:
+    """Keep even empty resources: with a new request, a critical pod would preempt the applications on a full node."""
+    for live_container in live_pod.get("containers", ()):
+        if "resources" not in live_container:
+            continue
+        for container in pod.get("containers", ()):
+            if container["name"] == live_container["name"]:
+                container["resources"] = live_container["resources"]
+
+
+def _keep_placement(pod: Object, live_pod: Object) -> None:
+    for name in PLACEMENT:
+        if name in live_pod:
+            pod[name] = copy.deepcopy(live_pod[name])
+        else:
+            pod.pop(name, None)
+
+
+def _keep_volumes(pod: Object, live_pod: Object) -> None:
+    volumes = {volume["name"]: volume for volume in pod.get("volumes", ())}  # the wanted mounts need these
+    for volume in live_pod.get("volumes", ()):
+        volumes[volume["name"]] = _without_default_mode(volume)
+    if volumes:
+        pod["volumes"] = list(volumes.values())
 
 
 def _without_default_mode(volume: Object) -> Object:
     """Omit the mode that the API server adds. Applying it would take ownership of the field, which is a write."""
-    source = {**volume.get("configMap", {})}
+    source = dict(volume.get("configMap", {}))
     return {**volume, "configMap": source} if source.pop("defaultMode", None) == 0o644 else volume

@@ -38,6 +38,7 @@ def edited(kind: str, pod: dict[str, Any], container: dict[str, Any]) -> AdoptAr
     [
         ("Deployment", {"nodeSelector": {"dns": "yes"}}, {"resources": {"limits": {"memory": "1Gi"}}}),
         ("Deployment", {"volumes": [{"name": "config-volume", "configMap": {"name": "coredns"}}]}, {}),
+        ("DaemonSet", {"nodeSelector": {"proxy": "yes"}}, {}),
         ("DaemonSet", {"affinity": None}, {"resources": {"limits": {"memory": "1Gi"}}}),
     ],
 )
@@ -51,7 +52,6 @@ def test_edit_that_stays_is_accepted(kind: str, pod: dict[str, Any], container: 
         ("Deployment", {"dnsPolicy": "None"}, {}),
         ("Deployment", {}, {"readinessProbe": {"periodSeconds": 30}}),
         ("DaemonSet", {}, {"command": ["/usr/local/bin/kube-proxy", "--v=2"]}),
-        ("DaemonSet", {"nodeSelector": {"proxy": "yes"}}, {}),
     ],
 )
 def test_other_edit_needs_a_decision(kind: str, pod: dict[str, Any], container: dict[str, Any]) -> None:

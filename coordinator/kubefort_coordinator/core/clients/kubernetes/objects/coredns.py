@@ -27,7 +27,7 @@ from kubefort_coordinator.core.clients.kubernetes.scheduling import tolerates
 BUDGET = "kubefort-coredns"
 HOSTNAME = "kubernetes.io/hostname"
 PLACEMENT = ("affinity", "nodeName", "nodeSelector", "tolerations", "topologySpreadConstraints")
-"""The fields of the pod's spec that belong to the owner once the Deployment exists."""
+"""The fields of the pod's spec that belong to the owner once the workload exists, also for kube-proxy."""
 
 _NAME = "coredns"
 _LEAVE_UNREACHABLE = {

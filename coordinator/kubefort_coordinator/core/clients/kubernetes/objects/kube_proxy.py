@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 from collections.abc import Sequence
 
@@ -66,6 +67,18 @@ def _kubeconfig(cluster: Cluster) -> Object:
     }
 
 
+def without_converted_nodes(affinity: Object) -> Object:
+    """Return the affinity, narrowed to the nodes whose host does not run kube-proxy in another run mode."""
+    requirement = {"key": OWN_PROXY, "operator": "DoesNotExist"}
+    narrowed = copy.deepcopy(affinity)
+    required = narrowed.setdefault("nodeAffinity", {}).setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
+    for term in required.setdefault("nodeSelectorTerms", [{"matchExpressions": [requirement]}]):
+        expressions = term.get("matchExpressions") or []
+        if term and requirement not in expressions:  # an empty term matches no node, and must stay so
+            term["matchExpressions"] = [*expressions, requirement]
+    return narrowed
+
+
 def _daemon_set(cluster: Cluster, reference: str) -> Object:
     """Return the DaemonSet. New settings or a new API server address recreate its pods, which read them at startup."""
     labels = {"k8s-app": _NAME}
@@ -88,9 +101,8 @@ def _daemon_set(cluster: Cluster, reference: str) -> Object:
             {"name": "lib-modules", "mountPath": "/lib/modules", "readOnly": True},
         ],
     }
-    own = {"matchExpressions": [{"key": OWN_PROXY, "operator": "DoesNotExist"}]}
     pod: Object = {
-        "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [own]}}},
+        "affinity": without_converted_nodes({}),
         "containers": [container],
         "hostNetwork": True,
         "nodeSelector": {"kubernetes.io/os": "linux"},
