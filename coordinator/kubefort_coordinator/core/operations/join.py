@@ -26,7 +26,7 @@ def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, .
     if coordinator.records.require_host(host).role == CONTROL_PLANE:
         member = () if coordinator.records.require_cluster().cluster.external_etcd else (JoinEtcd(host),)
         start: tuple[Phase, ...] = (RegisterNode(host), *member, StartControlPlane(host))
-        finish: tuple[Phase, ...] = (ApplyObjects(),)
+        finish: tuple[Phase, ...] = (ApplyObjects(is_repair=True),)  # the host may replace a lost one
     else:
         start, finish = (), ()
     return (

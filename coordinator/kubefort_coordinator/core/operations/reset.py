@@ -34,7 +34,7 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType, Risk, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
-from kubefort_coordinator.core.phases import cordon, detach
+from kubefort_coordinator.core.phases import cordon, detach, writes
 from kubefort_coordinator.core.phases.drain import POLL_INTERVAL_S
 from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
@@ -206,7 +206,7 @@ class DeleteNode(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if any(reaches(each, "control-plane") for each in coordinator.hosts.control_planes() if each.name != self.host):
-            await coordinator.kubernetes().delete_node(self.host)
+            await _node_deletion(self.host).send(coordinator.kubernetes())
         return DONE
 
 
@@ -268,7 +268,11 @@ def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, 
     withdraws = record is not None and record.announces_vip and not gone
     known = coordinator.records.host(host)
     is_worker = known is not None and known.role != CONTROL_PLANE and known.etcd is None
+    first = []
+    if not force and _cluster_remains(host, coordinator):
+        first.append(writes.TryWrites(writes=lambda: [_node_deletion(host)]))
     return (
+        *first,
         *((DrainHost(host, arguments.drain, force),) if arguments.drain is not None else ()),
         *feature.phases(coordinator, hooks.BeforeRemoval(host)),
         *((HandOverVirtualIP(host),) if withdraws else ()),
@@ -276,9 +280,13 @@ def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, 
         *(() if is_worker else (RemoveEtcdMember(host, force),)),
         ResetHost(host, gone, leaving=force),
         DeleteNode(host),
-        *((ApplyObjects(),) if _cluster_remains(host, coordinator) else ()),
+        *((ApplyObjects(is_repair=True),) if _cluster_remains(host, coordinator) else ()),
         DeleteHost(host, arguments.successor),
     )
+
+
+def _node_deletion(name: str) -> writes.Write:
+    return writes.Write(writes.target_of("Node", name), lambda api: api.delete_node(name))
 
 
 def _cluster_remains(name: str, coordinator: Coordinator) -> bool:
@@ -393,7 +401,9 @@ def warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, 
 
 async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
     host, settings = arguments.host, arguments.drain
-    lost = await _stranded(host, coordinator)
+    lost: tuple[str | Loss, ...] = await _stranded(host, coordinator)
+    if _cluster_remains(host, coordinator):
+        lost += tuple(await writes.plan_warnings(coordinator, [_node_deletion(host)]))
     if _is_endpoint(coordinator.records.require_host(host), coordinator):
         lost += (Loss("service", f'the API endpoint is the address of {host}; afterwards, apply `endpoint: ""`'),)
     if settings is None or (arguments.force and coordinator.sessions.disconnected_for(host) > OFFLINE_AFTER_S):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from dataclasses import dataclass, field
 from typing import ClassVar
 
@@ -14,12 +15,13 @@ from kubefort.model.document import Object
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import health_gates
-from kubefort_coordinator.core.clients.kubernetes.client import readiness
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError, WebhookFailed, readiness
 from kubefort_coordinator.core.clients.kubernetes.install import install
 from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects
 from kubefort_coordinator.core.clients.kubernetes.workloads import rollout_status
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import AT_ONCE, DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.core.util.fan_out import fan_out
 
 STALLED_S = 120.0
@@ -72,7 +74,8 @@ class Pace:
             objects = [each for each in _objects(coordinator) if each["kind"] == "DaemonSet"]
             for each in objects if count > 1 else ():
                 each["spec"]["updateStrategy"]["rollingUpdate"] = {"maxUnavailable": count}
-            await install(coordinator.kubernetes(), objects)
+            with contextlib.suppress(ApiError, WebhookFailed):  # the pods are then replaced at the present pace
+                await install(coordinator.kubernetes(), objects)
             self.applied = count
 
     async def unsynced(self, coordinator: Coordinator, newest: int) -> list[str]:
@@ -92,6 +95,10 @@ class Pace:
 def _objects(coordinator: Coordinator) -> list[Object]:
     cluster = msgspec.structs.replace(coordinator.records.require_cluster().in_effect, dns="none")
     return addon_objects(cluster, coordinator.publisher.artifacts())
+
+
+def _was_refused(coordinator: Coordinator) -> bool:
+    return writes.was_refused(coordinator, "DaemonSet", PROXY, "kube-system")
 
 
 def _limit(coordinator: Coordinator, max_unavailable: str) -> int:
@@ -125,7 +132,7 @@ class WaitForKubeProxy(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         proxy = await coordinator.kubernetes().get("DaemonSet", PROXY, "kube-system", "apps/v1")
-        if proxy is None:
+        if proxy is None or _was_refused(coordinator):
             return DONE
         await self._pace.adjust(coordinator, proxy, self.max_unavailable)
         wait = rollout_status(proxy)
@@ -137,24 +144,33 @@ class UpdateKubeProxy(Phase):
     """Roll out kube-proxy on the hosts that are up. Continues with a warning after STALLED_S without progress.
 
     It comes before CoreDNS is replaced and workers are drained, because a node whose kube-proxy is being replaced keeps
-    sending traffic to the pods that have ended in the meantime.
+    sending traffic to the pods that have ended in the meantime. For `is_repair`, see `writes.send`.
     """
 
     max_unavailable: str = ""
+    is_repair: bool = False
     _pace: Pace = field(default_factory=Pace, init=False, compare=False, repr=False)
-    _installed: list[Object] = field(default_factory=list, init=False, compare=False, repr=False)
+    _installed: list[Done] = field(default_factory=list, init=False, compare=False, repr=False)
     name: ClassVar[str] = "update-kube-proxy"
     title: ClassVar[str] = "Roll out kube-proxy"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        kubernetes, timers = coordinator.kubernetes(), coordinator.timers
         if not self._installed:
             if not (wanted := _objects(coordinator)):
                 return DONE
-            await install(kubernetes, wanted)
-            self._installed.extend(wanted)
-            timers.reset("kube-proxy", "")
-        proxy = await kubernetes.get("DaemonSet", PROXY, "kube-system", "apps/v1")
+            self._installed.append(await writes.send(coordinator, writes.of_objects(wanted), is_repair=self.is_repair))
+            coordinator.timers.reset("kube-proxy", "")
+        installed = self._installed[0]
+        if _was_refused(coordinator):
+            return installed
+        outcome = await self._roll_out(coordinator)
+        if isinstance(outcome, Done):
+            return Done(f"{installed.warnings}\n{outcome.warnings}".strip())
+        return outcome
+
+    async def _roll_out(self, coordinator: Coordinator) -> Outcome:
+        timers = coordinator.timers
+        proxy = await coordinator.kubernetes().get("DaemonSet", PROXY, "kube-system", "apps/v1")
         if proxy is None:
             return DONE
         await self._pace.adjust(coordinator, proxy, self.max_unavailable)
@@ -170,6 +186,8 @@ class UpdateKubeProxy(Phase):
         return DONE
 
 
-def speed_up(coordinator: Coordinator, max_unavailable: str = "") -> tuple[Phase, ...]:
+def speed_up(coordinator: Coordinator, max_unavailable: str = "", *, is_repair: bool = False) -> tuple[Phase, ...]:
     """Return the phases for an operation that need not wait for kube-proxy: none, if it may replace only one pod."""
-    return (UpdateKubeProxy(max_unavailable=max_unavailable),) if _limit(coordinator, max_unavailable) > 1 else ()
+    if _limit(coordinator, max_unavailable) <= 1:
+        return ()
+    return (UpdateKubeProxy(max_unavailable=max_unavailable, is_repair=is_repair),)

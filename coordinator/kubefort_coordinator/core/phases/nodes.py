@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar
 
 from kubefort.errors import Unavailable
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import COMPLETE_PHASE
+from kubefort.model.text import first_lines
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks.host_health import not_converged
@@ -16,7 +18,8 @@ from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import labelled_node_of, reaches
-from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.core.phases.control_plane import POLL_INTERVAL_S
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
@@ -89,12 +92,14 @@ class RegisterNodes(Phase):
     With the routed pod network, the other hosts must also have their routes to it, unless they are offline or slow.
 
     With `podNetwork: external`, a node may lack its network plugin, which the operator can install only afterwards.
-    So may any node with `before_addons`, unless the pod network is the routed one.
+    So may any node with `before_addons`, unless the pod network is the routed one. For `is_repair`, see `writes.send`.
     """
 
     hosts: tuple[str, ...] = ()
     before_addons: bool = False
     keep_taints: bool = False
+    is_repair: bool = False
+    _warnings: dict[str, str] = field(default_factory=dict, init=False, compare=False, repr=False)
     name: ClassVar[str] = "register-nodes"
 
     @property
@@ -112,6 +117,8 @@ class RegisterNodes(Phase):
             elif not host.joined:
                 coordinator.publisher.update_host(name, joined=True)
                 coordinator.events.record(name, "NodeReady", f"node {name} joined the cluster")
+        if self._warnings and not waits:
+            return Done("\n".join(first_lines(list(self._warnings.values()), writes.SHOWN)))
         return wait_for_all(waits, POLL_INTERVAL_S * min(2, len(self.hosts)))
 
     async def _register(self, coordinator: Coordinator, kubernetes: KubernetesClient, host: HostRecord) -> str:
@@ -122,9 +129,11 @@ class RegisterNodes(Phase):
             return wait or f"the kubelet on {host.name} to register"
         status = coordinator.sessions.session(host.name).status
         node, own = labelled_node_of(cluster, host), coordinator.publisher.spec(host.name).cluster
-        patch = node_patch(current, node, own, status, registering=not self.keep_taints)
-        if patch:
-            await kubernetes.patch_node(host.name, patch)
+        patch_for = partial(node_patch, node=node, cluster=own, status=status, registering=not self.keep_taints)
+        if patch_for(current) and host.name not in self._warnings:
+            done = await writes.send(coordinator, [writes.of_node(host.name, patch_for)], is_repair=self.is_repair)
+            if done.warnings:
+                self._warnings[host.name] = done.warnings
         ready, why = await kubernetes.node_ready(host.name)
         plugin_follows = cluster.pod_network == "external" or (cluster.pod_network == "manifest" and self.before_addons)
         if not ready and not (plugin_follows and lacks_plugin(current)):

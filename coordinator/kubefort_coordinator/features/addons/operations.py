@@ -12,6 +12,7 @@ from kubefort.model import named_addons
 from kubefort.model.addons import Addon, AddonArguments
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import Loss
+from kubefort.model.text import first_lines
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import preflight
@@ -20,6 +21,7 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Phase, Withdrawn
 from kubefort_coordinator.core.operations import stored_files
+from kubefort_coordinator.core.phases import objects, writes
 from kubefort_coordinator.features.addons import charts, content, drift, preview
 from kubefort_coordinator.features.addons.phases import PruneAddons, PutBackObjects, RepairAddon, install_phases
 from kubefort_coordinator.features.addons.prune import require_network_kept
@@ -51,7 +53,10 @@ def changes(
     if [name for name in old if name in names] != [name for name in names if name in old]:
         lines.append(f"addons: change the order to {', '.join(names)}")
     lines += [f"{ref}: put back" for ref in missing]
-    return lines, AddonArguments(new.addons, new.pod_network_manifests, tuple(install), remove, core=bool(missing))
+    refused = coordinator.records.require_cluster().refused_writes
+    lines += first_lines([f"{target}: finish an update that the API server refused" for target in refused])
+    core = bool(missing or refused)
+    return lines, AddonArguments(new.addons, new.pod_network_manifests, tuple(install), remove, core=core)
 
 
 def _change(old: Addon | None, new: Addon) -> str:
@@ -139,12 +144,19 @@ def _phases(arguments: AddonArguments, coordinator: Coordinator) -> tuple[Phase,
         remove_pod_network=arguments.remove_pod_network,
         skip_delete_hooks=arguments.skip_delete_hooks,
     )
+    last: list[Phase] = [prune]
+    if arguments.core and coordinator.records.require_cluster().refused_writes:
+        last.append(objects.FinishRefusedWrites())  # the add-ons may include the repair of a webhook
     return (
         *([CheckModules(arguments=arguments)] if _modules(arguments) else []),
         *([PutBackObjects(permissions=True)] if arguments.core else []),
         *install_phases(installed),
-        prune,
+        *last,
     )
+
+
+async def _live_warnings(arguments: AddonArguments, coordinator: Coordinator) -> list[str]:
+    return await writes.plan_warnings(coordinator, objects.refused_writes(coordinator))
 
 
 def _names(arguments: AddonArguments) -> str:
@@ -159,6 +171,7 @@ OPERATION_TYPE = OperationType(
     phases=_phases,
     check=_check,
     begin=_begin,
+    live_warnings=_live_warnings,
     consequences=_consequences,
     check_again=checked_by_phases,
 )

@@ -45,8 +45,8 @@ async def announce(coordinator: Coordinator) -> None:
     if canonical(split_endpoint(record.cluster.endpoint)[0]) in [host.address for host in moved]:
         if record.upgrade is not None and not record.upgrade.done:
             return  # only the upgrade knows which version of the objects is due
-        await ApplyObjects().run(coordinator)
-        await ApplyCoreComponents().run(coordinator)
+        await ApplyObjects(is_repair=True).run(coordinator)
+        await ApplyCoreComponents(is_repair=True).run(coordinator)
     for host in moved:
         current = coordinator.records.host(host.name)
         if current is not None and current.address == host.address and has_left(coordinator, current):

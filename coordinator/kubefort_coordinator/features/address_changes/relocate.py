@@ -175,11 +175,11 @@ def phases(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[Phas
     return (
         SwitchAddresses(arguments=arguments),
         AnnounceAddresses(hosts=tuple(host.name for host in hosts if host.role == CONTROL_PLANE)),
-        ApplyObjects(),
-        ApplyCoreComponents(),
+        ApplyObjects(is_repair=True),
+        ApplyCoreComponents(is_repair=True),
         *(InstallAddon(addon=each.name) for each in content.using_endpoint(coordinator)),
         WaitForAddresses(hosts=arguments.hosts),
-        *kube_proxy.speed_up(coordinator),
+        *kube_proxy.speed_up(coordinator, is_repair=True),
         *((WaitForVirtualIP(),) if cluster.vip else ()),
         *((UpdateServices(),) if cluster.service_load_balancer else ()),
         *(() if arguments.skipped else (final_check(cluster, arguments.hosts),)),  # add-ons need a missing host's pods

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
@@ -28,7 +29,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.operations.upgrade.cluster import check_rollout, planned_etcd
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import before_etcd
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
-from kubefort_coordinator.core.phases import cordon
+from kubefort_coordinator.core.phases import cordon, writes
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
@@ -57,6 +58,8 @@ def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tu
     if component == "etcd":
         before += (SaveSnapshot(series=BEFORE_UPGRADE), *replication_phases(coordinator))
         before += before_etcd(*_etcd(arguments, coordinator))
+    else:
+        before.insert(0, writes.TryWrites(drained=partial(_drained, arguments, coordinator), settings=settings))
     after = [RecordComponent(component=component, version=version)] if bundled else []
     return rollout.phases(
         arguments,
@@ -187,6 +190,17 @@ def warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> 
         return ()
     found = [version_overrides.etcd_warning(*_etcd(arguments, coordinator))]
     return (*filter(None, found), *downtime_warning(coordinator))
+
+
+def _drained(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> list[str]:
+    """Return the hosts that an upgrade of the kubelet or of containerd has yet to drain, in order."""
+    names = []
+    for name in arguments.hosts:
+        if coordinator.records.require_host(name).overrides.get(arguments.component) == arguments.version:
+            continue
+        if arguments.component != "containerd" or runtimes.is_affected(coordinator, name, arguments.version):
+            names.append(name)
+    return names
 
 
 async def live_warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:

@@ -92,7 +92,11 @@ class RetireEtcdMember(Phase):
 
 def phases(arguments: RebuildEtcdArguments, _: Coordinator) -> tuple[Phase, ...]:
     host = arguments.host
-    return (RetireEtcdMember(host, arguments.force), JoinEtcd(host), RegisterNodes(hosts=(host,), keep_taints=True))
+    return (
+        RetireEtcdMember(host, arguments.force),
+        JoinEtcd(host),
+        RegisterNodes(hosts=(host,), keep_taints=True, is_repair=True),
+    )
 
 
 def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection, Sequence
 
 from kubefort.model.health import Problem
@@ -10,6 +11,7 @@ from kubefort.model.operation import Loss
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.features.nodes import blockers, drain, labels, left_cordoned
 
 
@@ -24,4 +26,7 @@ class Nodes(Feature):
         return await blockers.await_admission(coordinator, step) if isinstance(step, hooks.Drain) else ""
 
     async def blockers(self, coordinator: Coordinator, drain: hooks.Drain) -> Sequence[str | Loss]:
-        return await blockers.for_plan(coordinator, drain)
+        of_cordons, of_pods = await asyncio.gather(
+            writes.cordon_warnings(coordinator, drain), blockers.for_plan(coordinator, drain)
+        )
+        return [*of_cordons, *of_pods]

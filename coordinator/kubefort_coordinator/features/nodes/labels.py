@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar
 
 from kubefort.config.validation import check_labels_and_taints
@@ -23,7 +24,13 @@ from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.features.nodes import drain
+
+
+def node_write(name: str, change: NodeChange) -> writes.Write:
+    """Return the write that applies a change to a Node object."""
+    return writes.of_node(name, partial(label_change_patch, change=change))
 
 
 @dataclass(frozen=True)
@@ -46,12 +53,9 @@ class LabelNode(Phase):
         untainted = host.role == CONTROL_PLANE and is_untainted(host.untainted, self.change)
         coordinator.publisher.update_host(self.host, labels=labels, taints=taints, untainted=untainted)
         kubernetes = coordinator.kubernetes()
-        node = await kubernetes.get("Node", self.host)
-        if node is None:
+        if await kubernetes.get("Node", self.host) is None:
             raise Refused(f"node {self.host} not found", "run `kubectl get nodes` to list the nodes")
-        patch = label_change_patch(node, self.change)
-        if patch:
-            await kubernetes.patch_node(self.host, patch)
+        await node_write(self.host, self.change).send(kubernetes)
         return DONE
 
 

@@ -33,7 +33,7 @@ from kubefort_coordinator.core.desired.render import running_version
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Phase, wait_concurrently
-from kubefort_coordinator.core.phases import cordon, detach, drain
+from kubefort_coordinator.core.phases import cordon, detach, drain, writes
 from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.state.records.documents import OperationRecord, RebootState
 
@@ -42,14 +42,24 @@ POWER_CYCLE_S = 120.0
 
 
 def phases(arguments: RebootArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    def is_done(name: str) -> bool:
+        return coordinator.records.require_host(name).reboot.step == "done"
+
+    def drained() -> list[str]:
+        return [name for name in arguments.hosts if not is_done(name)]
+
+    before = []
+    if len(arguments.hosts) > 1:  # one host cannot be left halfway by a refused cordon
+        before.append(writes.TryWrites(drained=drained, settings=arguments.drain))
     return rollout.phases(
         arguments,
         coordinator,
         lambda batch: [RebootNodes(hosts=batch, arguments=arguments)],
         drains=True,
         require_healthy=True,
-        done=lambda name: coordinator.records.require_host(name).reboot.step == "done",
+        done=is_done,
         uncordon=True,
+        before=before,
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar
 
 import msgspec
@@ -13,24 +14,26 @@ from kubefort.kubeadm.names import OWN_PROXY, PROXY, components_of
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import control_plane_of
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
+from kubefort.model.document import Object
 from kubefort.model.operation import ConvertArguments, NodeChange
 from kubefort.model.removed_flags import in_version
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health, runtimes
-from kubefort_coordinator.core.clients.kubernetes.node_labels import label_change_patch
+from kubefort_coordinator.core.clients.kubernetes import scheduling
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import run_modes, with_run_modes
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
-from kubefort_coordinator.core.phases import kube_proxy
+from kubefort_coordinator.core.phases import kube_proxy, objects, writes
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord
+from kubefort_coordinator.features.nodes import labels
 
 GROUPS = (("kube-apiserver", "etcd"), ("kube-controller-manager", "kube-scheduler"), (PROXY,))
 """The components that are converted together. The API server goes first: this gracefully closes connections that
@@ -78,17 +81,39 @@ def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase
         return _has_mode(arguments, coordinator, name) and coordinator.records.require_host(name).attempt is None
 
     ordered = tuple(name for group in GROUPS for name in group if name in arguments.components)
-    faster = kube_proxy.speed_up(coordinator, arguments.max_unavailable)
+    before: list[Phase] = []
+    if PROXY in arguments.components:
+        before.append(writes.TryWrites(writes=partial(_writes, arguments, coordinator)))
+        before.append(ApplyCoreComponents())  # an adopted DaemonSet lacks the affinity that keeps it off such nodes
+        before += kube_proxy.speed_up(coordinator, arguments.max_unavailable)
     return rollout.phases(
         arguments,
         coordinator,
         step,
         restarts=arguments.components,
         done=done,
-        # An adopted DaemonSet lacks the affinity that keeps it off converted nodes.
-        before=[ApplyCoreComponents(), *faster] if PROXY in arguments.components else [],
+        before=before,
         after=[RecordRunModes(components=ordered, to=arguments.to)] if arguments.cluster_wide else [],
     )
+
+
+def _writes(arguments: ConvertArguments, coordinator: Coordinator) -> list[writes.Write]:
+    """Return what the conversion writes to the API."""
+    if PROXY not in arguments.components:
+        return []
+    planned = writes.of_objects(objects.core_components(coordinator))
+    for name in arguments.hosts:
+        if name not in arguments.skipped:
+            planned.append(_proxy_label(name, has_pod=arguments.to == "static-pod"))
+    return planned
+
+
+def _proxy_label(name: str, *, has_pod: bool) -> writes.Write:
+    return labels.node_write(name, NodeChange(labels={OWN_PROXY: None if has_pod else ""}))
+
+
+async def live_warnings(arguments: ConvertArguments, coordinator: Coordinator) -> list[str]:
+    return await writes.plan_warnings(coordinator, _writes(resolve(arguments, coordinator), coordinator))
 
 
 def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
@@ -231,16 +256,28 @@ class ConvertProxy(Convert):
         node = await kubernetes.get("Node", name)
         if node is None:
             return f"node {name} to register"
-        patch = label_change_patch(node, NodeChange(labels={OWN_PROXY: None if wanted else ""}))
-        if patch:
-            await kubernetes.patch_node(name, patch)
+        await _proxy_label(name, has_pod=wanted).send(kubernetes)
         if proxy_mode(coordinator.records.require_cluster().cluster) == "none":
             return ""
         chosen = {"labels": f"k8s-app={PROXY}", "fields": f"spec.nodeName={name}"}
         pods = await kubernetes.list("Pod", "kube-system", **chosen)
         if not wanted:
             return f"the {PROXY} pod on {name} to terminate" if pods else ""
+        if not pods and await _is_parked(coordinator, node):
+            raise Refused(
+                f"cannot convert {PROXY} on {name}: the placement of the DaemonSet {PROXY} excludes the node",
+                f"run `kubectl -n kube-system edit daemonset {PROXY}` to include it, then `kfctl operation resume`",
+            )
         return "" if any(map(pod_ready, pods)) else f"the {PROXY} pod on {name} to be ready"
+
+
+async def _is_parked(coordinator: Coordinator, node: Object) -> bool:
+    """Return whether the owner's selector or affinity keeps the DaemonSet off a node, so that no pod will come."""
+    daemon_set = await coordinator.kubernetes().get("DaemonSet", PROXY, "kube-system", "apps/v1") or {}
+    pod = daemon_set.get("spec", {}).get("template", {}).get("spec", {})
+    node_labels = dict(node["metadata"].get("labels") or {})
+    node_labels.pop(OWN_PROXY, None)
+    return not scheduling.admits(pod, node_labels, ())
 
 
 OPERATION_TYPE = OperationType(
@@ -255,5 +292,6 @@ OPERATION_TYPE = OperationType(
     check=check,
     replan=rollout.without_removed,
     warnings=rollout.warnings,
+    live_warnings=live_warnings,
     ended=rollout.ended,
 )

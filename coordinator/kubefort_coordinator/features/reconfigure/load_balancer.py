@@ -47,6 +47,7 @@ from kubefort_coordinator.core.desired.render import with_fields, with_run_modes
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Phase, Wait, wait_for_all
+from kubefort_coordinator.core.phases import objects, writes
 from kubefort_coordinator.core.phases.kube_proxy import WaitForKubeProxy
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import HandOverVirtualIP
@@ -72,6 +73,7 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
     replaces = arguments.previous in BALANCERS and arguments.to in BALANCERS  # they use the same port
     moves = replaces and record.cluster.vip is not None
     checked = bool(arguments.endpoint or arguments.changes_vip or record.other_vips)
+    is_repair = _is_repair(coordinator)
 
     def start(batch: rollout.Batch) -> list[Phase]:
         handover = [HandOverVirtualIP(batch[0])] if moves else []
@@ -86,8 +88,8 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
         *((ServeVirtualIP(arguments=arguments),) if arguments.changes_vip and arguments.vip else ()),
         *((CheckEndpoint(arguments=arguments),) if checked else ()),
         SwitchEndpoint(arguments=arguments),
-        ApplyObjects(),
-        ApplyCoreComponents(),
+        ApplyObjects(is_repair=is_repair),
+        ApplyCoreComponents(is_repair=is_repair),
         WaitForKubeProxy(max_unavailable=arguments.max_unavailable),
         *install_phases(content.using_endpoint(coordinator)),
     )
@@ -96,11 +98,27 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
     everyone = tuple(host.name for host in members)
     return (
         *((CheckAddresses(arguments=arguments),) if checked else ()),
+        writes.TryWrites(writes=lambda: [] if is_repair else _writes(arguments, coordinator)),
         AddEndpointSANs(arguments=arguments),
         *rollout.phases(arguments, coordinator, start, order=starting, restarts=()),
         *rollout.phases(arguments, coordinator, lambda _: switch, order=[everyone], restarts=()),
         StopOldEndpoint(arguments=arguments),
     )
+
+
+def _is_repair(coordinator: Coordinator) -> bool:
+    """Return whether the endpoint has gone with its host, or an earlier change has left two of them."""
+    record = coordinator.records.require_cluster()
+    host, _ = split_endpoint(record.cluster.endpoint)
+    return record.removed_endpoint == host or bool(record.other_vips)
+
+
+def _writes(arguments: LoadBalancerArguments, coordinator: Coordinator) -> list[writes.Write]:
+    return objects.all_writes(coordinator, requested(coordinator, arguments))
+
+
+async def live_warnings(arguments: LoadBalancerArguments, coordinator: Coordinator) -> list[str]:
+    return await writes.plan_warnings(coordinator, _writes(arguments, coordinator), is_repair=_is_repair(coordinator))
 
 
 def check(
@@ -461,6 +479,7 @@ OPERATION_TYPE = OperationType(
     check=check,
     replan=rollout.without_removed,
     warnings=warnings,
+    live_warnings=live_warnings,
     consequences=consequences,
     ended=rollout.ended,
     rechecks=(CheckEndpoint.name,),

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar, get_args
 
 import msgspec
@@ -28,7 +29,8 @@ from kubefort.model.text import format_names
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, try_flags
 from kubefort_coordinator.core.checks import bgp_peers, etcd_members, host_health, runtimes
-from kubefort_coordinator.core.clients.kubernetes.node_labels import label_change_patch, workloads_change
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.node_labels import workloads_change
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import disruption_budget
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_run_modes, with_settings
@@ -36,13 +38,14 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
+from kubefort_coordinator.core.phases import objects, writes
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.kube_proxy import WaitForKubeProxy
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.features.addons.records import ADDON_TABLE
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.nodes.labels import LabelNode
 from kubefort_coordinator.features.reconfigure import convert, restart
@@ -88,10 +91,13 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
     record = RecordSettings(components=components, run_modes=modes, fields=fields, skipped=arguments.skipped)
     at_once = _without_restart(arguments, coordinator)
     proxy = WaitForKubeProxy(max_unavailable=arguments.max_unavailable)
-    others = (
-        components or modes or arguments.cert_sans or arguments.removed_sans or arguments.nodes or arguments.kubelets
-    )
+    is_repair = _is_repair(coordinator)
+    first = []
+    changes_hosts = components or fields or arguments.kubelets or arguments.nodes or arguments.cert_sans
+    if changes_hosts and _changes_configuration(arguments):
+        first.append(writes.TryWrites(writes=partial(_required_writes, arguments, coordinator, is_repair=is_repair)))
     return (
+        *first,
         *((CheckBgp(arguments=arguments),) if fields.get("bgp") else ()),
         *(LabelNode(name, each) for name, each in arguments.nodes.items()),
         *((AddCertSANs(names=arguments.cert_sans),) if arguments.cert_sans else ()),
@@ -103,9 +109,59 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
         *((record,) if components or modes or fields else ()),
         *((ReleaseTunnel(skipped=arguments.skipped),) if "bgp" in fields else ()),
         *((RemoveCertSANs(names=arguments.removed_sans),) if arguments.removed_sans else ()),
-        *((ApplyObjects(),) if others or fields.keys() != {"files"} else ()),  # no object describes the files
-        *((ApplyCoreComponents(), proxy) if ADDONS & _affected(arguments) else ()),
+        *((ApplyObjects(is_repair=is_repair),) if _changes_configuration(arguments) else ()),
+        *((ApplyCoreComponents(is_repair=is_repair), proxy) if ADDONS & _affected(arguments) else ()),
     )
+
+
+def _changes_configuration(arguments: ConfigureArguments) -> bool:
+    """Return whether kubeadm's ConfigMaps may change. None of them describes the files."""
+    if arguments.components or arguments.run_modes or arguments.nodes or arguments.kubelets:
+        return True
+    return bool(arguments.cert_sans or arguments.removed_sans) or arguments.fields.keys() != {"files"}
+
+
+def _is_repair(coordinator: Coordinator) -> bool:
+    """Return whether an earlier change has stopped halfway, or a control-plane host is unhealthy."""
+    if any(host.settings or host.fields for host in coordinator.hosts.members()):
+        return True
+    return any(host_health.health_blocker(coordinator, host.name) for host in coordinator.hosts.control_planes())
+
+
+def _object_writes(arguments: ConfigureArguments, coordinator: Coordinator) -> list[writes.Write]:
+    """Return the writes that follow from the settings, and that a repair can leave for later."""
+    changed = _changed(arguments, coordinator.records.require_cluster().cluster)
+    wanted = []
+    if _changes_configuration(arguments):
+        wanted += objects.configuration(coordinator, changed)
+    if ADDONS & _affected(arguments):
+        wanted += objects.core_components(coordinator, changed)
+    return writes.of_objects(wanted)
+
+
+def _requested_writes(arguments: ConfigureArguments, coordinator: Coordinator) -> list[writes.Write]:
+    """Return the writes that are themselves what the operator has asked for."""
+    requested = [labels.node_write(name, change) for name, change in arguments.nodes.items()]
+    requested += _deletions(coordinator, arguments.fields)
+    if "control_plane_workloads" in arguments.fields:
+        requested += _taint_writes(coordinator, arguments.fields)
+    return requested
+
+
+def _required_writes(arguments: ConfigureArguments, coordinator: Coordinator, *, is_repair: bool) -> list[writes.Write]:
+    """Return the writes whose refusal keeps the operation from starting."""
+    if is_repair:
+        return []
+    return _requested_writes(arguments, coordinator) + _object_writes(arguments, coordinator)
+
+
+async def live_warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> list[str]:
+    arguments = msgspec.structs.replace(arguments, fields=_fields(arguments, "rollout"))
+    requested, following = await asyncio.gather(
+        writes.plan_warnings(coordinator, _requested_writes(arguments, coordinator)),
+        writes.plan_warnings(coordinator, _object_writes(arguments, coordinator), is_repair=_is_repair(coordinator)),
+    )
+    return requested + following
 
 
 def _rollout(arguments: ConfigureArguments, coordinator: Coordinator, hosts: list[str]) -> tuple[Phase, ...]:
@@ -296,6 +352,7 @@ OPERATION_TYPE = OperationType(
     replan=replan,
     follows_joins=True,
     warnings=warnings,
+    live_warnings=live_warnings,
     consequences=consequences,
     ended=rollout.ended,
 )
@@ -521,23 +578,29 @@ class RemoveCoreComponents(Phase):
     title: ClassVar[str] = "Remove the add-ons that are turned off"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        deleted, doomed = turned_off(coordinator.records.require_cluster().cluster, self.fields), []
-        if "kube-proxy" in deleted:
-            doomed += [
-                ("DaemonSet", "kube-proxy", "kube-system", "apps/v1"),
-                ("ConfigMap", "kube-proxy", "kube-system", "v1"),
-            ]
-        if "coredns" in deleted:
-            budget = disruption_budget()
-            doomed += [
-                (budget["kind"], budget["metadata"]["name"], "kube-system", budget["apiVersion"]),
-                ("Deployment", "coredns", "kube-system", "apps/v1"),
-            ]
-        refs = (ref for each in ADDON_TABLE.all(coordinator.records) for ref in each.objects)
-        taken = {(ref.kind, ref.name, ref.namespace, ref.api_version) for ref in refs}
-        for each in (each for each in doomed if each not in taken):
-            await coordinator.kubernetes().delete(*each)
-        return DONE
+        return await writes.send(coordinator, _deletions(coordinator, self.fields), is_repair=False)
+
+
+def _deletions(coordinator: Coordinator, fields: Mapping[str, object]) -> list[writes.Write]:
+    deleted = turned_off(coordinator.records.require_cluster().cluster, fields)
+    doomed = []
+    if "kube-proxy" in deleted:
+        doomed.append(ObjectRef("apps/v1", "DaemonSet", "kube-proxy", "kube-system"))
+        doomed.append(ObjectRef("v1", "ConfigMap", "kube-proxy", "kube-system"))
+    if "coredns" in deleted:
+        budget = disruption_budget()
+        doomed.append(ObjectRef(budget["apiVersion"], budget["kind"], budget["metadata"]["name"], "kube-system"))
+        doomed.append(ObjectRef("apps/v1", "Deployment", "coredns", "kube-system"))
+    taken = {ref.identity for addon in ADDON_TABLE.all(coordinator.records) for ref in addon.objects}
+    deletions = []
+    for ref in doomed:
+        if ref.identity not in taken:
+            deletions.append(writes.Write(writes.target_of(ref.kind, ref.name, ref.namespace), partial(_delete, ref)))
+    return deletions
+
+
+async def _delete(ref: ObjectRef, api: KubernetesClient) -> None:
+    await api.delete(ref.kind, ref.name, ref.namespace, ref.api_version)
 
 
 @dataclass(frozen=True)
@@ -552,13 +615,17 @@ class AdmitWorkloads(Phase):
         return f"{'Remove' if self.fields['control_plane_workloads'] else 'Set'} the taint of the control-plane nodes"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        cluster, api = with_fields(coordinator.records.require_cluster().cluster, self.fields), coordinator.kubernetes()
         for host in coordinator.hosts.control_planes():
             coordinator.publisher.update_host(host.name, untainted=False)
-            node = await api.get("Node", host.name)
-            if node and (patch := label_change_patch(node, workloads_change(cluster, host.taints))):
-                await api.patch_node(host.name, patch)
+        for write in _taint_writes(coordinator, self.fields):
+            await write.send(coordinator.kubernetes())
         return DONE
+
+
+def _taint_writes(coordinator: Coordinator, fields: Mapping[str, object]) -> list[writes.Write]:
+    cluster = with_fields(coordinator.records.require_cluster().cluster, fields)
+    control_planes = coordinator.hosts.control_planes()
+    return [labels.node_write(host.name, workloads_change(cluster, host.taints)) for host in control_planes]
 
 
 @dataclass(frozen=True)

@@ -31,9 +31,9 @@ class AcceptData(Phase):
 def _phases(arguments: AcceptEtcdDataArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     return (
         AcceptData(),
-        ApplyObjects(),
-        ApplyCoreComponents(),
-        RegisterNodes(hosts=arguments.hosts),
+        ApplyObjects(is_repair=True),
+        ApplyCoreComponents(is_repair=True),
+        RegisterNodes(hosts=arguments.hosts, is_repair=True),
         *after_snapshot(coordinator),
     )
 

@@ -22,7 +22,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.core.phases import kube_proxy
+from kubefort_coordinator.core.phases import kube_proxy, objects, writes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.features.service_addresses.decision import require_no_host_address
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
@@ -73,9 +73,25 @@ class UpdateServices(Phase):
 
 def phases(arguments: ServicePoolArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """In IPVS mode, kube-proxy has strictARP while there is a pool. Its DaemonSet must be rolled out for that."""
-    ipvs = proxy_mode(coordinator.records.require_cluster().cluster) == "ipvs"
-    proxy = (ApplyCoreComponents(), *kube_proxy.speed_up(coordinator)) if ipvs else ()
-    return (SetPool(arguments=arguments), *proxy, UpdateServices())
+    if not _is_ipvs(coordinator):
+        return (SetPool(arguments=arguments), UpdateServices())
+    return (
+        writes.TryWrites(writes=lambda: _writes(arguments, coordinator)),
+        SetPool(arguments=arguments),
+        ApplyCoreComponents(),
+        *kube_proxy.speed_up(coordinator),
+        UpdateServices(),
+    )
+
+
+def _is_ipvs(coordinator: Coordinator) -> bool:
+    return proxy_mode(coordinator.records.require_cluster().cluster) == "ipvs"
+
+
+def _writes(arguments: ServicePoolArguments, coordinator: Coordinator) -> list[writes.Write]:
+    if not _is_ipvs(coordinator):
+        return []
+    return writes.of_objects(objects.core_components(coordinator, _changed(arguments, coordinator)))
 
 
 def _changed(arguments: ServicePoolArguments, coordinator: Coordinator) -> Cluster:
@@ -125,5 +141,6 @@ OPERATION_TYPE = OperationType(
     phases=phases,
     check=check,
     warnings=lambda arguments, coordinator: tuple(_on_link(arguments, coordinator)),
+    live_warnings=lambda arguments, coordinator: writes.plan_warnings(coordinator, _writes(arguments, coordinator)),
     consequences=consequences,
 )

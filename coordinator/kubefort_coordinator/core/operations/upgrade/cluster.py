@@ -32,6 +32,7 @@ from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations.bootstrap import NEEDED
 from kubefort_coordinator.core.operations.upgrade import rollback
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
+    COMPLETION_TIMER,
     ApplyUpgradeRBAC,
     CheckCompatibility,
     CommitVersion,
@@ -46,6 +47,7 @@ from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
 from kubefort_coordinator.core.operations.upgrade.compatibility import check_compatibility, checks
 from kubefort_coordinator.core.operations.upgrade.node_phases import UpgradeNodes, has_switched
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
+from kubefort_coordinator.core.phases import objects, writes
 from kubefort_coordinator.core.phases.hosts import PreflightMembers
 from kubefort_coordinator.core.phases.kube_proxy import UpdateKubeProxy
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
@@ -67,6 +69,12 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
         done=partial(coordinator.hosts.has_version, version=version),
         before=(
             CheckCompatibility(version=version),
+            writes.TryWrites(
+                writes=partial(_writes, arguments, coordinator),
+                drained=partial(_hosts_to_change, arguments, coordinator),
+                settings=arguments.drain,
+                withdraws=True,
+            ),
             PreflightMembers(version=version, ignored=ignored),
             DistributeArtifacts(version=version),
             TryArtifacts(version=version, ignored=ignored),
@@ -77,6 +85,29 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
         before_workers=(CommitVersion(version=version), ApplyObjects(), proxy, ApplyCoreComponents()),
     )
     return (*upgrade, CompleteUpgrade())
+
+
+def _hosts_to_change(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Return the hosts that do not run the version yet, in order."""
+    record = coordinator.records.require_cluster()
+    names = []
+    for batch in rollout.batches(arguments, coordinator):
+        for name in batch:
+            if running_version(record, coordinator.records.require_host(name)) != arguments.version:
+                names.append(name)
+    return tuple(names)
+
+
+def _writes(arguments: UpgradeArguments, coordinator: Coordinator) -> list[writes.Write]:
+    """Return what an upgrade or a rollback writes to the API, apart from cordons."""
+    version = arguments.version
+    planned = []
+    if not arguments.rollback or rollback.require_upgrade(coordinator).adopted:
+        settings = msgspec.structs.replace(coordinator.records.require_cluster().cluster, kubernetes_version=version)
+        planned += objects.all_writes(coordinator, settings)
+    for name in _hosts_to_change(arguments, coordinator):
+        planned.append(objects.node_labels(coordinator, name, version))
+    return planned
 
 
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
@@ -277,14 +308,14 @@ async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -
         else await checks(coordinator, arguments.version, arguments.ignored_checks)
     )
     resolved = rollout.resolve(arguments, coordinator)
-    running = partial(running_version, coordinator.records.require_cluster())
-    due = (name for batch in rollout.batches(resolved, coordinator) for name in batch)
-    hosts = tuple(name for name in due if running(coordinator.records.require_host(name)) != arguments.version)
+    hosts = _hosts_to_change(resolved, coordinator)
     drain = hooks.Drain(hosts, arguments.drain.for_repair(arguments.rollback), maintenance=True, gate=arguments.gate)
-    found = await asyncio.gather(
-        check_compatibility(coordinator, arguments.version), feature.blockers(coordinator, drain)
+    incompatible, refused, blockers = await asyncio.gather(
+        check_compatibility(coordinator, arguments.version),
+        writes.plan_warnings(coordinator, _writes(resolved, coordinator), is_repair=arguments.rollback),
+        feature.blockers(coordinator, drain),
     )
-    return (*own, *found[0], *found[1])
+    return (*own, *incompatible, *refused, *blockers)
 
 
 def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
@@ -325,6 +356,7 @@ def preempts(arguments: UpgradeArguments, running: OperationRecord, coordinator:
 def ended(coordinator: Coordinator) -> None:
     rollout.ended(coordinator)
     end_smoke_tests(coordinator)
+    coordinator.timers.reset(*COMPLETION_TIMER)
     if names := left_in_upgrade(coordinator):  # aborted during its last phase
         with coordinator.publisher.transaction():
             for name in names:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, Final
 
 import msgspec
 from kubefort.model.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.checks import health_gates, host_health, unchecked
 from kubefort_coordinator.core.checks.etcd_members import list_members
-from kubefort_coordinator.core.clients.kubernetes.install import install
 from kubefort_coordinator.core.clients.kubernetes.objects.rbac import rbac
 from kubefort_coordinator.core.clients.kubernetes.workloads import rollout_status
 from kubefort_coordinator.core.context import Coordinator
@@ -21,12 +20,13 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, W
 from kubefort_coordinator.core.operations.upgrade.batched_updates import in_batches
 from kubefort_coordinator.core.operations.upgrade.compatibility import check_compatibility
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import require_usable
-from kubefort_coordinator.core.phases import kube_proxy
+from kubefort_coordinator.core.phases import kube_proxy, writes
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, NodeUpgradeState, UpgradeRecord
 
 SNAPSHOT_COUNT = 10_000
 AT_ONCE = 32
+COMPLETION_TIMER: Final = ("kube-proxy", "completion")
 
 
 def plan_of(coordinator: Coordinator) -> UpgradeRecord:
@@ -115,8 +115,7 @@ class ApplyUpgradeRBAC(Phase):
         return f"Apply the RBAC rules for {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        await install(coordinator.kubernetes(), rbac())
-        return DONE
+        return await writes.send(coordinator, writes.of_objects(rbac()), is_repair=False)
 
 
 @dataclass(frozen=True)
@@ -143,28 +142,46 @@ class CommitVersion(Phase):
 class CompleteUpgrade(Phase):
     """Wait for kube-proxy and CoreDNS to roll out, then mark the upgrade as done. Skipped hosts keep their version.
 
-    Nothing restarts; hosts remove unused artifacts in the background.
+    Nothing restarts; hosts remove unused artifacts in the background. A rollback has put the hosts back by now, so it
+    ends with a warning if the pods make no progress.
     """
 
     name: ClassVar[str] = "complete-upgrade"
     title: ClassVar[str] = "Wait for kube-proxy and CoreDNS, and clean up unused artifacts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        kubernetes = coordinator.kubernetes()
-        proxy = await kubernetes.get("DaemonSet", "kube-proxy", "kube-system", "apps/v1")
-        dns = await kubernetes.get("Deployment", "coredns", "kube-system", "apps/v1")
-        absent = len(plan_of(coordinator).skipped)
-        for workload in filter(None, (proxy, dns)):
-            if wait := rollout_status(workload, absent):
-                return Wait(wait, 1.0, left=kube_proxy.pods_left(proxy or {}))
+        wait = await _core_components_wait(coordinator)
         plan = plan_of(coordinator)
+        if wait is not None and not (plan.rollback and _has_stalled(coordinator, wait)):
+            return wait
         if not plan.done:
             with coordinator.publisher.transaction():
                 coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, done=True))
                 version = coordinator.records.require_cluster().cluster.kubernetes_version
                 coordinator.events.record("", "Upgraded", f"the cluster now runs {version}")
         await in_batches(coordinator, left_in_upgrade(coordinator), partial(leave_upgrade, coordinator))
-        return DONE
+        if wait is None:
+            return DONE
+        return Done(f"{wait.what}, and no more for {kube_proxy.STALLED_S:.0f} s; run `kfctl doctor` to see why")
+
+
+async def _core_components_wait(coordinator: Coordinator) -> Wait | None:
+    """Return what is left of the rollouts of kube-proxy and CoreDNS. One whose update was refused has none."""
+    absent = len(plan_of(coordinator).skipped)
+    for kind, name in (("DaemonSet", "kube-proxy"), ("Deployment", "coredns")):
+        if writes.was_refused(coordinator, kind, name, "kube-system"):
+            continue
+        workload = await coordinator.kubernetes().get(kind, name, "kube-system", "apps/v1")
+        if workload is not None and (status := rollout_status(workload, absent)):
+            left = kube_proxy.pods_left(workload) if kind == "DaemonSet" else 0
+            return Wait(status, 1.0, left=left)
+    return None
+
+
+def _has_stalled(coordinator: Coordinator, wait: Wait) -> bool:
+    if wait.left is not None:
+        coordinator.timers.note_progress(*COMPLETION_TIMER, wait.left)
+    return coordinator.timers.elapsed(*COMPLETION_TIMER) >= kube_proxy.STALLED_S
 
 
 def left_in_upgrade(coordinator: Coordinator) -> list[str]:

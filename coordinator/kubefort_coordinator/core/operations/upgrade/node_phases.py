@@ -6,26 +6,24 @@ without the coordinator.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from kubefort import findings
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings
-from kubefort.model.removed_flags import in_version
-from kubefort.model.text import format_names
+from kubefort.model.text import first_lines, format_names
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.checks import host_health, preflight, unchecked
 from kubefort_coordinator.core.checks.etcd_members import failure
-from kubefort_coordinator.core.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.render import labelled_node_of, version_of
+from kubefort_coordinator.core.desired.render import version_of
 from kubefort_coordinator.core.desired.version_overrides import etcd_revert_blocker, etcd_version
-from kubefort_coordinator.core.engine.phase import Outcome, Pause, Wait, Withdrawn, wait_for_all
+from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Wait, Withdrawn, wait_for_all
 from kubefort_coordinator.core.operations.upgrade.leases import HeldLeases
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import require_usable
-from kubefort_coordinator.core.phases import drain
+from kubefort_coordinator.core.phases import drain, objects, writes
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.state.records.changes import HostChanges
@@ -41,31 +39,42 @@ def has_switched(coordinator: Coordinator, name: str) -> bool:
     return node_upgrade is not None and node_upgrade.step == "node"
 
 
-async def label_node(coordinator: Coordinator, name: str, version: str) -> None:
-    """Apply the labels that the node should have in `version`, and rename its control-plane taint if it has one."""
-    cluster = in_version(coordinator.records.require_cluster().cluster, version)
-    current = await coordinator.kubernetes().get("Node", name)
-    if current is not None:
-        node = labelled_node_of(cluster, coordinator.records.require_host(name))
-        patch = node_patch(current, node, cluster, coordinator.sessions.session(name).status, registering=False)
-        if patch:
-            await coordinator.kubernetes().patch_node(name, patch)
+@dataclass(frozen=True)
+class ChangeVersion(ChangeHosts):
+    """The base of the phases that take hosts to another version of Kubernetes."""
+
+    version: str = ""
+    settings: DrainSettings = field(default_factory=DrainSettings)
+    _warnings: dict[str, str] = field(default_factory=dict, init=False, compare=False, repr=False)
+    deadline: ClassVar[float] = 86400.0
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        outcome = await super().run(coordinator)
+        if isinstance(outcome, Done) and self._warnings:
+            lines = first_lines(list(self._warnings.values()), writes.SHOWN)
+            return replace(outcome, warnings="\n".join(lines))
+        return outcome
+
+    async def label_node(self, coordinator: Coordinator, name: str) -> None:
+        """Apply the labels that the node should have in `version`. The host has changed, so a refusal only warns."""
+        if name in self._warnings:
+            return
+        done = await writes.send(coordinator, [objects.node_labels(coordinator, name, self.version)], is_repair=True)
+        if done.warnings:
+            self._warnings[name] = done.warnings
 
 
 @dataclass(frozen=True)
-class UpgradeNodes(ChangeHosts):
+class UpgradeNodes(ChangeVersion):
     """Cordon, drain, upgrade and release all `hosts` at once.
 
     The next health gate checks that they stay healthy.
     """
 
-    version: str = ""
-    settings: DrainSettings = field(default_factory=DrainSettings)
     ignored: tuple[str, ...] = ()
     checked: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     leases: dict[str, HeldLeases] = field(default_factory=dict, init=False, compare=False, repr=False)
     name: ClassVar[str] = "upgrade-nodes"
-    deadline: ClassVar[float] = 86400.0
 
     @property
     def title(self) -> str:
@@ -131,7 +140,7 @@ class UpgradeNodes(ChangeHosts):
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:
         if not coordinator.hosts.has_version(name, self.version):
-            await label_node(coordinator, name, self.version)
+            await self.label_node(coordinator, name)
             coordinator.publisher.update_host(name, node_upgrade=NodeUpgradeState(self.version, "node", done=True))
         return await return_to_service(coordinator, name)
 

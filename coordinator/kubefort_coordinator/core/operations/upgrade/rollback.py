@@ -4,18 +4,19 @@ Kubernetes guarantees that the previous minor version can read what the next one
 etcd does so only until all its members run the next minor version.
 
 A rollback does not wait for a host to be healthy first, because the new version may be what broke it.
+Nor does it stop at an object that the API server refuses to update: it says what was left undone.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import ClassVar
 
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import DrainSettings, Loss, UpgradeArguments
+from kubefort.model.operation import Loss, UpgradeArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import minor_of
 from kubefort.model.text import format_names
@@ -34,8 +35,7 @@ from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
     DistributeArtifacts,
     plan_of,
 )
-from kubefort_coordinator.core.operations.upgrade.node_phases import has_switched, label_node
-from kubefort_coordinator.core.phases.change import ChangeHosts
+from kubefort_coordinator.core.operations.upgrade.node_phases import ChangeVersion, has_switched
 from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.phases.drain import drain_host
 from kubefort_coordinator.core.phases.kube_proxy import UpdateKubeProxy
@@ -48,8 +48,13 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
     recorded = coordinator.records.require_cluster().upgrade
     plan = recorded if recorded and recorded.rollback else make_plan(arguments, coordinator)
     version = plan.old
-    proxy = UpdateKubeProxy(max_unavailable=arguments.max_unavailable)
-    cluster_wide = (CommitVersion(version=version), ApplyObjects(), proxy, ApplyCoreComponents())
+    proxy = UpdateKubeProxy(max_unavailable=arguments.max_unavailable, is_repair=True)
+    cluster_wide = (
+        CommitVersion(version=version),
+        ApplyObjects(is_repair=True),
+        proxy,
+        ApplyCoreComponents(is_repair=True),
+    )
     reverse = rollout.phases(
         arguments,
         coordinator,
@@ -176,13 +181,10 @@ class DistributePreviousArtifacts(DistributeArtifacts):
 
 
 @dataclass(frozen=True)
-class RollBackNodes(ChangeHosts):
+class RollBackNodes(ChangeVersion):
     """Cordon, drain, roll back and release all `hosts` at once."""
 
-    version: str = ""
-    settings: DrainSettings = field(default_factory=DrainSettings)
     name: ClassVar[str] = "roll-back-nodes"
-    deadline: ClassVar[float] = 86400.0
     reverts: ClassVar[bool] = False
 
     @property
@@ -204,7 +206,7 @@ class RollBackNodes(ChangeHosts):
         return await host_health.node_blocker(coordinator, name, self.version)
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:
-        await label_node(coordinator, name, self.version)
+        await self.label_node(coordinator, name)
         return await return_to_service(coordinator, name)
 
     async def _drain(self, coordinator: Coordinator, name: str) -> str:

@@ -64,6 +64,7 @@ class ClusterChanges(TypedDict, total=False):
     data_problem: str
     newer_snapshot: str
     data_accepted: bool
+    refused_writes: tuple[str, ...]
     store_epoch: int
     health_baseline: HealthBaseline | None
     overrides: dict[str, str]

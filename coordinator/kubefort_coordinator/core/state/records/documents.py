@@ -235,6 +235,7 @@ class ClusterRecord(Document, frozen=True):
         core_objects: The objects that the cluster is known to have had; see features.addons.own_objects.
         removed_endpoint: The address of the last host that was removed while it was the API endpoint, or "".
         removed_gates: The feature gates that hosts omit; see kubefort.model.removed_flags.Gates.
+        refused_writes: The objects that a repair could not update; see core.phases.writes.
     """
 
     cluster: Cluster
@@ -276,6 +277,7 @@ class ClusterRecord(Document, frozen=True):
     removed_endpoint: str = ""
     newer_snapshot: str = ""
     data_accepted: bool = False
+    refused_writes: tuple[str, ...] = ()
 
     @property
     def in_effect(self) -> Cluster:

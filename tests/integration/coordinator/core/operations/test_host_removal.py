@@ -165,7 +165,7 @@ async def test_reset_waits_for_an_offline_host_unless_forced(running: Running) -
     task.cancel()
     runner = running.world.server.runner
     id = (await running.start("reset", ResetArguments("w-1"))).id
-    await running.world.until(lambda: "kfctl node remove --force --no-drain" in runner.state(id).phases[0].waiting_for)
+    await running.world.until(lambda: "kfctl node remove --force --no-drain" in runner.state(id).phases[1].waiting_for)
     forced = await running.end((await running.start("reset", ResetArguments("w-1", force=True))).id)
     assert forced.status == "succeeded"
     assert runner.state(id).status == "aborted"

@@ -63,7 +63,7 @@ async def test_workers_change_in_a_batch_of_which_only_the_failed_one_is_reverte
         state = await apply(running, {"maxPods": 50}, max_unavailable="100%")
     names = [each.name for each in state.phases]
     batch = ["record-connectivity", "reconfigure", "check-connectivity", "gate"]
-    assert names[:10] == ["record-health", *batch, *batch, "record-settings"]
+    assert names[:11] == ["try-writes", "record-health", *batch, *batch, "record-settings"]
     assert (state.status, LAST_LINE in state.error, max_pods(running)) == ("paused", True, [50, None, 50])
 
 

@@ -136,7 +136,7 @@ async def test_phases_for_each_change_of_kind(fleet: Fleet) -> None:
         return [
             (phase.name, phase.kind, *phase.hosts) if isinstance(phase, StartBalancers) else (phase.name, phase.host)
             for phase in OPERATION_TYPE.phases(LoadBalancerArguments(to, was, endpoint), fleet.coordinator)
-            if phase.name not in ("record-health", "gate")
+            if phase.name not in ("record-health", "gate", "try-writes")
         ]
 
     first = ("add-endpoint-sans", "")

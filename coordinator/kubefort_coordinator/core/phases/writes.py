@@ -1,0 +1,284 @@
+"""Kubefort's own writes to the Kubernetes API, which an admission policy or a webhook can refuse.
+
+An operation lists its writes once, and the same requests are sent in three ways:
+
+    in a plan               as dry runs; a warning names what refuses           plan_warnings, cordon_warnings
+    before the first host   as dry runs; a refusal stops the operation          TryWrites
+    in their phase          for real; a repair continues after a refusal        send
+
+What a repair has left undone is in ClusterRecord.refused_writes, until the next `kfctl apply` writes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import ClassVar
+
+from kubefort.errors import KubefortError, Refused
+from kubefort.model.document import Object
+from kubefort.model.operation import DrainSettings
+from kubefort.model.text import abridged, first_lines, format_names
+
+from kubefort_coordinator.core import hooks
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, Unexplained, WebhookFailed
+from kubefort_coordinator.core.clients.kubernetes.install import install
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import AT_ONCE, Done, Outcome, Phase, Wait, Withdrawn
+from kubefort_coordinator.core.util.fan_out import fan_out
+
+DRY_RUN_S = 20.0
+"""The time for all dry runs of a plan or a phase. By default, the API server waits 10 s for a webhook."""
+ADMISSION_S = 35.0
+"""The timeout of a request. It is longer than any webhook's, so that the API server's error names one that hangs."""
+RETRY_S = 1.0
+SHOWN = 5
+"""How many different refusals a message quotes."""
+FINISH = "kfctl config view >current.yaml && kfctl apply -f current.yaml"
+_NOT_OF_ADMISSION = ("NotFound", "Unauthorized")
+_FIX = "change or repair the policy or webhook, or edit the object so that it is admitted"
+
+
+@dataclass(frozen=True)
+class Write:
+    """A change of one object. `send` reads the object, and sends a request only if that is needed.
+
+    `target` is the object's kind and name, as `target_of` returns them.
+    """
+
+    target: str
+    send: Callable[[KubernetesClient], Awaitable[object]]
+
+
+def target_of(kind: str, name: str, namespace: str = "") -> str:
+    return f"{kind} {namespace}/{name}" if namespace else f"{kind} {name}"
+
+
+def of_objects(objects: Iterable[Object]) -> list[Write]:
+    """Return the writes that install these objects."""
+    writes = []
+    for wanted in objects:
+        metadata = wanted["metadata"]
+        target = target_of(wanted["kind"], metadata["name"], metadata.get("namespace", ""))
+        writes.append(Write(target, partial(install, objects=[wanted])))
+    return writes
+
+
+def of_node(name: str, patch_for: Callable[[Object], Object]) -> Write:
+    """Return the write that patches a Node, if it exists. `patch_for` gets the Node, and returns {} for no change."""
+
+    async def patch_node(api: KubernetesClient) -> None:
+        node = await api.get("Node", name)
+        if node is None:
+            return
+        if patch := patch_for(node):
+            await api.patch_node(name, patch)
+
+    return Write(target_of("Node", name), patch_node)
+
+
+def _cordon_patch(node: Object) -> Object:
+    is_cordoned = (node.get("spec") or {}).get("unschedulable")
+    return {} if is_cordoned else {"spec": {"unschedulable": True}}
+
+
+async def _refusal(api: KubernetesClient, write: Write) -> str | None:
+    """Send a write, and return why it was refused. Raises the client's error if there is no verdict."""
+    try:
+        try:
+            await write.send(api)
+        except Unexplained:  # from etcd, or from a webhook that denies with the code 500
+            await asyncio.sleep(RETRY_S)
+            await write.send(api)
+    except Unexplained as error:
+        is_ready, _ = await api.ready()
+        if not is_ready:
+            raise
+        return error.message
+    except WebhookFailed as error:
+        return error.message
+    except ApiError as error:
+        if error.reason in _NOT_OF_ADMISSION:
+            raise
+        return error.message
+    return None
+
+
+def _describe(refusals: dict[str, str]) -> str:
+    """Describe the refusals (target → message). Those that differ only in the object's name are quoted once."""
+    groups: dict[str, list[str]] = {}
+    for target, message in refusals.items():
+        name = target.split()[-1].rpartition("/")[2]
+        groups.setdefault(message.replace(f'"{name}"', ""), []).append(target)
+    lines = [f"{format_names(targets)}: {abridged(refusals[targets[0]], 600)}" for targets in groups.values()]
+    return "; ".join(first_lines(lines, SHOWN))
+
+
+# Real writes
+
+
+async def send(coordinator: Coordinator, writes: Iterable[Write], *, is_repair: bool) -> Done:
+    """Send the writes in order. Raises Unavailable if the API server does not answer.
+
+    A repair continues after a refusal, and the result warns of what was left undone. Otherwise a refusal raises
+    Refused, except that a webhook that fails may return, and raises Unavailable.
+    """
+    api = coordinator.kubernetes()
+    api.timeout = ADMISSION_S
+    written = []
+    refusals = {}
+    for write in writes:
+        if not is_repair:
+            await _require(api, write)
+        elif refusal := await _refusal(api, write):
+            refusals[write.target] = refusal
+            continue
+        written.append(write.target)
+    _record(coordinator, written, refusals)
+    if not refusals:
+        return Done()
+    return Done(f"no update of {_describe(refusals)}; to finish, {_FIX}, then run `{FINISH}`")
+
+
+async def _require(api: KubernetesClient, write: Write) -> None:
+    try:
+        await write.send(api)
+    except ApiError as error:
+        if error.reason in _NOT_OF_ADMISSION:
+            raise
+        hint = f"{_FIX}, then run `kfctl operation resume`"
+        raise Refused(f"cannot update {write.target}: {error.message}", hint) from error
+
+
+def _record(coordinator: Coordinator, written: Sequence[str], refusals: dict[str, str]) -> None:
+    before = set(coordinator.records.require_cluster().refused_writes)
+    after = before.difference(written).union(refusals)
+    if after == before:
+        return
+    with coordinator.publisher.transaction():
+        coordinator.publisher.update_cluster(refused_writes=tuple(sorted(after)))
+        if refusals:
+            message = f"did not update {_describe(refusals)}; to try again, run `{FINISH}`"
+            coordinator.events.record("", "WriteRefused", message, warning=True)
+
+
+def was_refused(coordinator: Coordinator, kind: str, name: str, namespace: str = "") -> bool:
+    """Return whether a repair has left this object as it was, so that there is no rollout of it to wait for."""
+    return target_of(kind, name, namespace) in coordinator.records.require_cluster().refused_writes
+
+
+# Dry runs
+
+
+@dataclass(frozen=True)
+class DryRun:
+    """The verdicts on some writes.
+
+    Attributes:
+        refusals: Target → the API server's message, which names the policy or the webhook.
+        unchecked: The targets for which there was no answer. Unknown is not broken, so they stop nothing.
+    """
+
+    refusals: dict[str, str]
+    unchecked: list[str]
+
+    def unchecked_warnings(self) -> list[str]:
+        if not self.unchecked:
+            return []
+        return [f"not checked, because the dry run got no answer: the writes to {format_names(self.unchecked)}"]
+
+
+async def dry_run(coordinator: Coordinator, writes: Sequence[Write]) -> DryRun:
+    """Send the writes with dryRun=All, for at most DRY_RUN_S in total."""
+    if not writes:
+        return DryRun({}, [])
+    api = coordinator.kubernetes().dry_running()
+    by_number = {str(number): write for number, write in enumerate(writes)}  # two writes can have the same target
+
+    async def try_write(number: str) -> str | None:
+        return await _refusal(api, by_number[number])
+
+    answers = await fan_out(by_number, try_write, timeout=None, at_once=AT_ONCE, total=DRY_RUN_S)
+    refusals = {}
+    unchecked = []
+    for number, write in by_number.items():
+        if number not in answers.results:
+            unchecked.append(write.target)
+        elif refusal := answers.results[number]:
+            refusals[write.target] = refusal
+    return DryRun(refusals, unchecked)
+
+
+async def plan_warnings(coordinator: Coordinator, writes: Sequence[Write], *, is_repair: bool = False) -> list[str]:
+    """Return what a plan says about these writes."""
+    result = await dry_run(coordinator, writes)
+    warnings = result.unchecked_warnings()
+    if result.refusals and is_repair:
+        warnings.append(f"the operation will continue without an update of {_describe(result.refusals)}")
+    elif result.refusals:
+        warnings.append(f"the operation will stop, because it cannot write {_describe(result.refusals)}; {_FIX}")
+    return warnings
+
+
+async def cordon_warnings(coordinator: Coordinator, drain: hooks.Drain) -> list[str]:
+    """Return what a plan says about the cordons of these drains."""
+    if drain.maintenance and len(coordinator.hosts.members()) == 1:  # the only node is not cordoned
+        return []
+    result = await dry_run(coordinator, [of_node(name, _cordon_patch) for name in drain.hosts])
+    warnings = result.unchecked_warnings()
+    if not result.refusals:
+        return warnings
+    refused = _describe(result.refusals)
+    if drain.settings.on_timeout == "stop":
+        warnings.append(f"the operation will stop, because it cannot cordon {refused}; {_cordon_hint(drain.settings)}")
+    else:
+        warnings.append(f"each drain will wait {drain.settings.timeout_s:.0f} s, because it cannot cordon {refused}")
+    return warnings
+
+
+def _cordon_hint(settings: DrainSettings) -> str:
+    hint = "change or repair the policy or webhook"
+    return hint if settings.scheduled else f"{hint}, or pass --on-drain-timeout=ignore"
+
+
+@dataclass(frozen=True)
+class TryWrites(Phase):
+    """Stop an operation before its first change if the API server would refuse a write that comes later.
+
+    Attributes:
+        writes: Returns the writes of the later phases. A repair has none to try, because it continues without them.
+        drained: Returns the hosts that the operation has yet to drain, in order.
+        settings: The settings of those drains.
+        withdraws: Whether a refusal undoes the operation's `begin`; see Withdrawn.
+    """
+
+    writes: Callable[[], Sequence[Write]] = field(default=tuple, compare=False, repr=False)
+    drained: Callable[[], Sequence[str]] = field(default=tuple, compare=False, repr=False)
+    settings: DrainSettings = field(default_factory=DrainSettings)
+    withdraws: bool = False
+    name: ClassVar[str] = "try-writes"
+    title: ClassVar[str] = "Check that the API server admits the changes"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        changes, cordons = await asyncio.gather(
+            dry_run(coordinator, self.writes()), dry_run(coordinator, self._later_cordons())
+        )
+        if changes.refusals:
+            raise self._error(f"cannot write {_describe(changes.refusals)}", _FIX)
+        if cordons.refusals and self.settings.scheduled:  # nobody is there to try again after a webhook's restart
+            return Wait(f"the API server to admit the cordon of {_describe(cordons.refusals)}", 30.0)
+        if cordons.refusals:
+            raise self._error(f"cannot cordon {_describe(cordons.refusals)}", _cordon_hint(self.settings))
+        return Done("\n".join(changes.unchecked_warnings() + cordons.unchecked_warnings()))
+
+    def _later_cordons(self) -> list[Write]:
+        """Return the cordons whose refusal would stop the operation halfway. The first one's drain waits for it."""
+        if self.settings.on_timeout != "stop":
+            return []
+        return [of_node(name, _cordon_patch) for name in self.drained()[1:]]
+
+    def _error(self, message: str, fix: str) -> KubefortError:
+        hint = f"this run has changed no host; {fix}, and re-run the command"
+        return Withdrawn(message, hint) if self.withdraws else Refused(message, hint)
