@@ -53,6 +53,7 @@ _NOT_FOR_WORKERS = {
         *("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "vip_rotated", "other_vips", "renew_before"),
         *("etcd_token", "restored", "unconfirmed", "operators_unconfirmed", "reverted_term", "endpoint_sans"),
         *("revision", "revision_time", "data_id", "data_problem", "newer_snapshot", "data_accepted", "core_objects"),
+        "refused_writes",
     )
 }
 """The ClusterRecord fields that no worker's spec depends on, with their defaults."""

@@ -131,6 +131,8 @@ def _is_repair(coordinator: Coordinator) -> bool:
 def _object_writes(arguments: ConfigureArguments, coordinator: Coordinator) -> list[writes.Write]:
     """Return the writes that follow from the settings, and that a repair can leave for later."""
     changed = _changed(arguments, coordinator.records.require_cluster().cluster)
+    if not coordinator.bundles.has(changed.kubernetes_version) or not coordinator.hosts.control_planes():
+        return []  # the objects cannot be built, which their phase reports
     wanted = []
     if _changes_configuration(arguments):
         wanted += objects.configuration(coordinator, changed)

@@ -223,6 +223,7 @@ CLUSTER_VALUES: dict[str, Any] = {
     "cluster": Cluster("v1.36.2", load_balancer="local"),
     "first": "cp2",
     "removed_gates": {"Gone": 35},
+    "refused_writes": ("DaemonSet kube-system/kube-proxy",),
     "core_objects": ("Service kube-system/kube-dns",),
     "expected": (HostEntry("w1", "worker"),),
     "ignored_checks": ("Mem",),
