@@ -23,7 +23,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.concurrency import Time
 from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, interruption
-from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
+from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Paused, Phase, Postponed, Wait, Withdrawn
 from kubefort_coordinator.core.engine.progress import Progress
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util import memory, off_loop
@@ -75,8 +75,8 @@ class Runner:
     ) -> OperationState:
         """Journal a new operation, which runs as soon as no other one blocks it. With `dry_run`, change nothing.
 
-        If an identical operation exists and has not succeeded, resume it. With `replace_failed`, abort it and start a
-        new one instead. Raises Refused if the operation cannot start.
+        If an identical operation exists and has not succeeded, resume it, with the consent of this request in place of
+        its own. With `replace_failed`, abort it and start a new one instead. Raises Refused if it cannot start.
         """
         kind = self.kind(kind_name)
         arguments = kind.resolve(arguments, self._coordinator)
@@ -97,9 +97,7 @@ class Runner:
                     for running in filter(preempts, self._records.running()):
                         self.abort(running.state.id)
                     queue.drop_after(self._coordinator, same.state.id)  # this request does not ask for them
-                    self._records.put_operation(  # and its plan may have asked about other workloads
-                        msgspec.structs.replace(self._records.require_operation(same.state.id), crowded=None)
-                    )
+                    journal.replace_consent(self._records, same.state.id, arguments)
                     return self.resume(same.state.id)
         kind.check(arguments, self._coordinator)
         if kind.satisfied(arguments, self._coordinator):
@@ -128,7 +126,7 @@ class Runner:
     def resume(self, id: str, ignored_checks: tuple[str, ...] = (), workloads: tuple[str, ...] = ()) -> OperationState:
         """Resume a failed, aborted or paused operation. If given, `ignored_checks` replaces the hosts' ignored checks.
 
-        A rollout adds `workloads` to those that it ignores, and must have stopped for that.
+        A rollout or a drain adds `workloads` to those that it ignores, and must have stopped for that.
         If it waits for an earlier operation of its queue, resume that one and return its state.
         Raises Refused if nothing is left to do, if its checks fail now, or if a running operation conflicts with it.
         """
@@ -161,12 +159,17 @@ class Runner:
         return self.state(id)
 
     def _ignoring(self, record: OperationRecord, workloads: tuple[str, ...]) -> OperationRecord:
+        """Return the record with `workloads` added to those that its rollout, or else its drain, ignores."""
         arguments = msgspec.convert(record.arguments, self.kind(record.state.kind).arguments)
-        if not isinstance(arguments, RolloutOptions):
-            raise InvalidInput(f"{record.state.id} is not a rollout", "resume it without --ignore-workloads")
-        require_workload_patterns(ignored := (*dict.fromkeys((*arguments.gate.ignored_workloads, *workloads)),))
-        gate = msgspec.structs.replace(arguments.gate, ignored_workloads=ignored)
-        return msgspec.structs.replace(record, arguments=journal.stored(msgspec.structs.replace(arguments, gate=gate)))
+        field = "gate" if isinstance(arguments, RolloutOptions) else "drain"
+        settings = getattr(arguments, field, None)
+        if settings is None:
+            raise InvalidInput(f"{record.state.id} is not a rollout or a drain", "resume it without --ignore-workloads")
+        ignored = tuple(dict.fromkeys(settings.ignored_workloads + workloads))
+        require_workload_patterns(ignored)
+        settings = msgspec.structs.replace(settings, ignored_workloads=ignored)
+        arguments = msgspec.structs.replace(arguments, **{field: settings})
+        return msgspec.structs.replace(record, arguments=journal.stored(arguments))
 
     def abort(self, id: str) -> OperationState:
         """Abort an operation between two steps. Its changes are not rolled back, and it can be resumed."""
@@ -419,7 +422,11 @@ class Runner:
                     self._progress.position[id] = index
                     journal.update_phase(self._records, id, index, status="running", started=self._coordinator.clock())
                     LOG.info(phase.title, operation=id, phase=phase.name)
-                    done = await self._until_done(id, phase)
+                    try:
+                        done = await self._until_done(id, phase)
+                    except Postponed as postponed:
+                        self._postpone(id, index, phase, postponed.host)
+                        return  # the main loop starts the operation again, with its new phases
                     if done is None:
                         journal.update_phase(self._records, id, index, status="pending")
                         self._end(self._records.require_operation(id), status="paused", hint=journal.resume_hint(id))
@@ -443,7 +450,7 @@ class Runner:
                 self._stop(id, error, "failed")
             return
         except KubefortError as error:
-            self._stop(id, error, "failed")
+            self._stop(id, error, "paused" if isinstance(error, Paused) else "failed")
             return
         except Exception as error:
             LOG.exception("unexpected exception in a phase", operation=id)
@@ -464,6 +471,17 @@ class Runner:
                     begun = tuple(name for name in phase.batch if name not in due)
                     return self._split(id, Split(phase.title, begun, failed=True))
         return phases
+
+    def _postpone(self, id: str, index: int, phase: Phase, host: str) -> None:
+        """Move a host from the batch of the running phase to the end of its group. The rest of the batch goes on."""
+        others = tuple(name for name in phase.batch if name != host)
+        with self._records.transaction():
+            self._note_wait(id, 0.0)
+            self._note_timers(id, {})
+            journal.update_phase(self._records, id, index, status="pending")
+            self._split(id, Split(phase.title, others, last=(host,)))
+            if not others:  # undo what prepared the host, such as the move of the virtual IP
+                self.kind(self._records.require_operation(id).state.kind).ended(self._coordinator)
 
     def _split(self, id: str, split: Split) -> tuple[Phase, ...]:
         """Journal that a rollout has changed a batch, and return its new phases."""

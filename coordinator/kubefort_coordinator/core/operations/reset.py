@@ -10,6 +10,7 @@ import msgspec
 from kubefort.config.validation import check_host_name
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.addresses import split_endpoint
+from kubefort.kubeadm.upgrades import require_workload_patterns
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings, Loss, ResetArguments
 from kubefort.model.text import first_lines
@@ -34,8 +35,9 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType, Risk, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
-from kubefort_coordinator.core.phases import cordon, detach, writes
+from kubefort_coordinator.core.phases import detach, writes
 from kubefort_coordinator.core.phases.drain import POLL_INTERVAL_S
+from kubefort_coordinator.core.phases.evict import Eviction
 from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
 from kubefort_coordinator.core.state.records.documents import HostRecord, LabelsAndTaints, OperationRecord
@@ -86,8 +88,7 @@ class DrainHost(Phase):
                     _require_removable(self.host, own.id, await member_health(etcd, members), force=self.force)
         if not self.force and (wait := await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))):
             return Wait(wait, POLL_INTERVAL_S)
-        await cordon.hold(coordinator, self.host)
-        wait = await cordon.evict_pods(coordinator, self.host, self.settings)
+        wait = await Eviction(coordinator, self.host, self.settings, ends_pods=True).step()
         wait = wait or await detach.await_volumes(coordinator, self.host, self.settings)
         return Wait(wait, POLL_INTERVAL_S) if wait else DONE
 
@@ -316,6 +317,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
     if arguments.successor:
         _check_successor(host, arguments.successor, coordinator)
     if arguments.drain is not None:
+        require_workload_patterns(arguments.drain.ignored_workloads)
         _check_last(host, coordinator, force=arguments.force)
     if not arguments.force:
         _check_etcd(host, coordinator)
@@ -408,7 +410,8 @@ async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> 
         lost += (Loss("service", f'the API endpoint is the address of {host}; afterwards, apply `endpoint: ""`'),)
     if settings is None or (arguments.force and coordinator.sessions.disconnected_for(host) > OFFLINE_AFTER_S):
         return lost
-    return *await feature.blockers(coordinator, hooks.Drain((host,), settings.for_repair(arguments.force))), *lost
+    drain = hooks.Drain((host,), settings.for_repair(arguments.force), ends_pods=True)
+    return *await feature.blockers(coordinator, drain), *lost
 
 
 async def _stranded(name: str, coordinator: Coordinator) -> tuple[Loss, ...]:

@@ -20,7 +20,7 @@ from kubefort.model.operation import (
     RolloutOptions,
     UpgradeArguments,
     etcd_questions,
-    with_confirmation,
+    without_confirmation,
 )
 from kubefort.model.reboot import drain_settings, gate_settings
 
@@ -175,9 +175,8 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
     if schedule.windows:
         with contextlib.suppress(KubefortError, TimeoutError):
             hosts = tuple(host.name for host in coordinator.hosts.members())
-            drain = hooks.Drain(
-                hosts, drain_settings(schedule), maintenance=True, reboots=True, gate=gate_settings(schedule)
-            )
+            options = RolloutOptions(gate=gate_settings(schedule))
+            drain = hooks.Drain(hosts, drain_settings(schedule), maintenance=True, ends_pods=True, options=options)
             return tuple(f"rebootSchedule: {each}" for each in await blockers.find(coordinator, drain, _PODS_TIMEOUT_S))
     return ()
 
@@ -185,7 +184,7 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
 def _identity(arguments: ApplyArguments) -> bytes:
     """Return what makes two requests the same: cluster.yaml, the files that it names, and the flags."""
     flags = msgspec.structs.replace(arguments, name="", content=b"", stored={}, confirmed=(), yes=False)
-    flags = with_confirmation(flags, False)
+    flags = without_confirmation(flags)
     # JSON omits a default only if it was not given.
     return arguments.content + "".join(arguments.stored.values()).encode() + repr(flags).encode()
 

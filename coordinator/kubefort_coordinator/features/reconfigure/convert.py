@@ -277,7 +277,7 @@ async def _is_parked(coordinator: Coordinator, node: Object) -> bool:
     pod = daemon_set.get("spec", {}).get("template", {}).get("spec", {})
     node_labels = dict(node["metadata"].get("labels") or {})
     node_labels.pop(OWN_PROXY, None)
-    return not scheduling.admits(pod, node_labels, ())
+    return not scheduling.admits(pod, node_labels, (), node["metadata"]["name"])
 
 
 OPERATION_TYPE = OperationType(

@@ -309,7 +309,10 @@ async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -
     )
     resolved = rollout.resolve(arguments, coordinator)
     hosts = _hosts_to_change(resolved, coordinator)
-    drain = hooks.Drain(hosts, arguments.drain.for_repair(arguments.rollback), maintenance=True, gate=arguments.gate)
+    if arguments.rollback:  # it goes in reverse, and nothing that the upgrade has broken holds it
+        drain = hooks.Drain(hosts[::-1], arguments.drain.for_repair(), maintenance=True, options=resolved)
+    else:
+        drain = hooks.Drain(hosts, arguments.drain, maintenance=True, kind=OPERATION_TYPE.name, options=resolved)
     incompatible, refused, blockers = await asyncio.gather(
         check_compatibility(coordinator, arguments.version),
         writes.plan_warnings(coordinator, _writes(resolved, coordinator), is_repair=arguments.rollback),

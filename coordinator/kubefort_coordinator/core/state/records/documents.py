@@ -30,6 +30,8 @@ from kubefort.model.spec import (
 from kubefort.model.status import Facts, NodeStatus
 from kubefort.model.tunnel import TunnelUse
 
+from kubefort_coordinator.core.rules.drain import DrainStart
+
 
 class Settings(Document, frozen=True):
     """The address at which agents reach the coordinator. Written by `setup`.
@@ -153,11 +155,13 @@ class Cordon(Document, frozen=True):
     """A node that Kubefort cordoned. `was_cordoned`: it was cordoned already. `keep`: do not uncordon it.
 
     `needs` are the steps of the connectivity check that must pass first, because one of them broke in a rollout.
+    `start` is what its drain found at the start, or None before that.
     """
 
     was_cordoned: bool = False
     keep: bool = False
     needs: tuple[Step, ...] = ()
+    start: DrainStart | None = None
 
 
 class LabelsAndTaints(Document, frozen=True):
@@ -451,7 +455,6 @@ class OperationRecord(Document, frozen=True):
         paced: Whether its batches have been set to start with one host, since it began or last failed.
         soaked_s: For how many seconds the cluster has stayed healthy at the current gate, in whole minutes.
         timers: The seconds that the running phase has used of its deadline and of its hosts' bounds, for a new leader.
-        crowded: The workloads whose downtime the request has confirmed, as namespace/name; None before the first drain.
         host_resumes: How often the joining host itself has resumed it.
         tolerated_problems: What was already wrong with the cluster when its rollout started.
         worked: The steps of the connectivity check that passed on the hosts of its current batch before they changed.
@@ -469,7 +472,6 @@ class OperationRecord(Document, frozen=True):
     worked: dict[str, tuple[Step, ...]] = {}
     gave_way: bool = False
     paced: bool = False
-    crowded: tuple[str, ...] | None = None
     soaked_s: float = 0.0
     waiting_since: float = 0.0
     timers: dict[str, float] = {}
