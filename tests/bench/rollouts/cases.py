@@ -21,6 +21,7 @@ CASES = {
         workers=2,
         workloads=(Workload("web", replicas=2, placement="spread"),),
         fault=Fault("version", "crash-soon", ("web",)),
+        attempts=(Attempt(("--gate-timeout=15s",)),),
         rollbacks=(Attempt(),),
     ),
     "newcomers": Scenario(

@@ -56,6 +56,12 @@ class WorkloadState(State, frozen=True, omit_defaults=True):
     generation: int = 1
 
 
+class BudgetState(State, frozen=True, omit_defaults=True):
+    """A PodDisruptionBudget. It has the key of its workload."""
+
+    allows_eviction: bool = True
+
+
 class GuardState(State, frozen=True, omit_defaults=True):
     """A policy or a webhook. See `scenario.Guard`."""
 
@@ -116,6 +122,7 @@ class History(Struct):
     pods: list[PodState] = []
     nodes: list[NodeState] = []
     workloads: list[WorkloadState] = []
+    budgets: list[BudgetState] = []
     guards: list[GuardState] = []
     removals: list[Removal] = []
     changes: list[HostChange] = []

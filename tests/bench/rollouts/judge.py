@@ -57,7 +57,10 @@ def judge(history: History) -> Verdict:
     outages = _outages(history)
     for run in history.runs:
         own_outages = [outage for outage in outages if run.planned < outage.time <= run.ended]
-        verdict.offences += _emptied(history, run, own_outages)
+        emptied = {offence.subject for offence in verdict.offences if offence.figure == "emptied"}
+        verdict.offences += [
+            offence for offence in _emptied(history, run, own_outages) if offence.subject not in emptied
+        ]
         verdict.offences += _false_alarm(run, own_outages)
         if run.status != "succeeded":
             verdict.stops += 1
@@ -202,6 +205,8 @@ def _broken_workers(history: History) -> list[tuple[float, str]]:
     first: PodState | None = None
     for pod in history.pods:
         is_moved = pod.created > history.runs[0].planned and pod.workload in history.bad_version_victims
+        if pod.is_terminating or pod.is_gone:
+            continue
         if is_moved and history.is_changed(pod.time, pod.node) and is_stable(history, pod.workload, pod.time):
             first = pod
             break

@@ -10,7 +10,7 @@ from datetime import datetime
 from pathlib import Path
 
 from tests.bench.rollouts.api import Api, Object, path_of
-from tests.bench.rollouts.history import GuardState, History, NodeState, PodState, Removal, WorkloadState
+from tests.bench.rollouts.history import BudgetState, GuardState, History, NodeState, PodState, Removal, WorkloadState
 from tests.bench.rollouts.manifests import API_VERSIONS, REFUSES, REFUSES_IN
 
 CRASH_EXIT_CODE = 1
@@ -45,6 +45,7 @@ class Recorder:
     def start(self, tasks: asyncio.TaskGroup) -> None:
         tasks.create_task(self._watch_pods())
         tasks.create_task(self._watch_nodes())
+        tasks.create_task(self._watch_budgets())
         for kind in ("Deployment", "StatefulSet", "DaemonSet", "Database"):
             tasks.create_task(self._watch_workloads(kind))
         for kind in ("ValidatingWebhookConfiguration", "ValidatingAdmissionPolicyBinding"):
@@ -105,6 +106,11 @@ class Recorder:
             if recorded.get(key) != (is_gone, wants, generation):
                 recorded[key] = (is_gone, wants, generation)
                 self._history.workloads.append(WorkloadState(time.time(), key, is_gone, kind, wants, generation))
+
+    async def _watch_budgets(self) -> None:
+        async for budget, is_gone in self._api.watch(path_of("policy/v1", "PodDisruptionBudget")):
+            allows_eviction = budget["status"]["disruptionsAllowed"] > 0
+            self._history.budgets.append(BudgetState(time.time(), _key(budget), is_gone, allows_eviction))
 
     async def _watch_guards(self, kind: str) -> None:
         async for guard, is_gone in self._api.watch(path_of("admissionregistration.k8s.io/v1", kind)):

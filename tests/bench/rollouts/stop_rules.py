@@ -109,6 +109,10 @@ class Stop:
         is_stuck = not pod.is_ready and self._time - pod.since > STARTING_S
         return bool(pod.node) and (is_stuck or self._time - pod.crashed < RECENT_CRASH_S)
 
+    def _has_no_node(self, pod: PodState) -> bool:
+        """Return whether the scheduler has had its time for a pod, and has not placed it."""
+        return not pod.node and self._time - pod.created > RACE_S
+
     def _cause(self, rule: str, workload: str) -> Cause:
         """Return a cause that concerns a workload, which the plan could know unless something has happened to it."""
         planned = self._run.planned
@@ -148,16 +152,17 @@ class Stop:
             if self._run.planned < removal.time < self._time:
                 last_codes[removal.pod] = removal.code
         guards = before(self._history.guards, self._time).values()
+        budgets = before(self._history.budgets, self._time)
         for pod in self._pods:
-            is_draining = pod.node in self._due and self._history.cordoned_since(self._time, pod.node) is not None
-            if not is_draining or last_codes.get(pod.name, 0) < 400:
+            if pod.node not in self._due or self._history.cordoned_since(self._time, pod.node) is None:
                 continue
-            is_futile = any(not sibling.node for sibling in self._pods_of(pod.workload))
-            if last_codes[pod.name] == 429 and (is_futile or self._has_timed_out(pod.node)):
+            is_used_up = pod.workload in budgets and not budgets[pod.workload].allows_eviction
+            is_held = last_codes.get(pod.name) == 429 or (pod.is_ready and is_used_up)
+            is_futile = any(self._has_no_node(sibling) for sibling in self._pods_of(pod.workload))
+            if is_held and (is_futile or self._has_timed_out(pod.node)):
                 yield self._cause("budget", pod.workload)
             for guard in guards:
-                is_guarded = guard.refuses == "evictions" and pod.name.startswith(f"{guard.namespace}/")
-                if is_guarded:
+                if guard.refuses == "evictions" and pod.name.startswith(f"{guard.namespace}/"):
                     yield Cause("refused eviction", guard.key, guard.time < self._run.planned)
 
     def _bare_pods(self) -> Iterator[Cause]:
@@ -212,7 +217,10 @@ class Stop:
             evictions = [(when, pod.node) for when, pod in removed if pod.workload == workload and when < self._time]
             is_draining = any(self._history.cordoned_since(self._time, node) is not None for _, node in evictions)
             working = [pod for pod in pods if self._counts_as_working(pod, is_draining=is_draining)]
-            if len(working) < self._expected(workload, [when for when, _ in evictions]):
+            uncreated = max(0, self._history.wants(self._time, workload) - len(pods))
+            just_evicted = sum(self._time - when < STARTING_S for when, _ in evictions)
+            being_replaced = min(uncreated, just_evicted)
+            if len(working) + being_replaced < self._expected(workload, [when for when, _ in evictions]):
                 yield self._cause("pods not ready again", workload)
 
     def _counts_as_working(self, pod: PodState, *, is_draining: bool) -> bool:

@@ -212,6 +212,15 @@ def test_a_pod_that_arrives_after_the_cordon_must_not_be_evicted() -> None:
     assert story.offences() == ["other_faults"]
 
 
+def test_a_pod_that_is_just_being_replaced_justifies_no_stop() -> None:
+    story = Story("w1")
+    story.evict(180.0, "db-0")
+    story.pod(180.1, "db-1", node="w1")
+    story.pod(181.0, "db-1", is_ready=True)
+    story.evict(199.0, "db-1")
+    assert "needless_stops" in story.offences(status="failed")
+
+
 def test_the_goals_allow_one_broken_host_and_one_false_alarm_in_ten_plans() -> None:
     alarm = Offence("false_alarms", 0.0, "")
     assert meets_goals(summary([Verdict(10, hosts_broken=1, offences=[alarm]), Verdict(hosts_broken=1)]))
