@@ -349,7 +349,7 @@ def parse_owner(owner: Owner, controller: Object) -> OwnerState:
         wanted=owners.wanted_pods(owner, controller),
         replicas=replicas if isinstance(replicas, int) else None,
         spec_hash=owners.spec_hash(owner, controller),
-        updated=owners.changed_pods(controller),
+        updated=owners.changed_pods(owner, controller),
         node=(template.get("spec") or {}).get("nodeName") or None,
         is_ordered=owner.kind == "StatefulSet" and spec.get("podManagementPolicy") == "OrderedReady",
     )

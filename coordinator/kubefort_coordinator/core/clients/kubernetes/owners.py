@@ -102,9 +102,9 @@ def wanted_pods(owner: Owner, found: Object) -> int | None:
     return int(min(parallelism, spec.get("completions", succeeded or parallelism) - succeeded))
 
 
-def changed_pods(found: Object) -> int:
+def changed_pods(owner: Owner, found: Object) -> int:
     """Return how many pods a StatefulSet or a DaemonSet has replaced in a rolling update that has not finished."""
-    if found.get("apiVersion") != _APPS:
+    if owner[1:3] not in ((_APPS, "StatefulSet"), (_APPS, "DaemonSet")):  # the items of a list do not name their kind
         return 0
     status, strategy = found.get("status") or {}, found["spec"].get("updateStrategy") or {}
     if strategy.get("type") != "RollingUpdate" or (strategy.get("rollingUpdate") or {}).get("partition"):
