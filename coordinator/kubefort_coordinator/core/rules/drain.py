@@ -119,7 +119,10 @@ def decide(view: View, drain: NodeDrain) -> DrainDecision:
     on_timeout = drain.settings.on_timeout if drain.is_timed_out else None
     if on_timeout == "ignore":
         return DrainDecision(holds=_last_pods_among(view, drain, _pods_left_behind(view, drain)))
-    if on_timeout != "delete" and (refusals := refusals_of(pods, drain.settings)):
+    refusals = refusals_of(pods, drain.settings)
+    if on_timeout == "delete" and not drain.settings.delete_unmanaged_pods:  # that ends unfinished pods too
+        refusals.extend(filter(None, (_empty_dir_refusal(pod, drain.settings) for pod in pods if finishes_alone(pod))))
+    if refusals:
         return DrainDecision(refusals=refusals)
 
     decision = DrainDecision()
