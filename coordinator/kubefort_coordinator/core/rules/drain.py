@@ -18,31 +18,32 @@ from kubefort.model.text import quoted
 from kubefort_coordinator.core.clients.kubernetes.large import SAFE_TO_EVICT
 from kubefort_coordinator.core.clients.kubernetes.owners import Owner
 from kubefort_coordinator.core.rules.view import Pod, View
+from kubefort_coordinator.core.util.fan_out import in_turns
 
 HEAD_START_S = 60.0
 """How long other pods wait, so that they do not take the last free place from a workload without a pod elsewhere."""
 REPLACEMENT_S = 120.0
 """How long a last ready pod that may go waits all the same, while a replacement can still spare the downtime."""
 MAX_LISTED = 1000
-"""The most pods that a DrainStart lists. A tenant can bind any number to a node, and the record must stay small."""
+"""The most pods that a DrainStart lists. A tenant can bind any number to a node, far more than its kubelet runs."""
 
 
 class DrainStart(Document, frozen=True):
     """What a drain found when it had cordoned its node. Workloads are named as "KIND NAMESPACE/NAME".
 
     Attributes:
-        pods: The UIDs of the pods on the node, or None if there were too many to list.
+        pods: The UIDs of the pods on the node, the ready ones first. The others count as newcomers.
         replicated: The workloads that wanted several pods. A custom kind may not say so once a pod is gone.
         fully_ready: Those of them that had all their pods ready.
     """
 
-    pods: tuple[str, ...] | None = None
+    pods: tuple[str, ...] = ()
     replicated: tuple[str, ...] = ()
     fully_ready: tuple[str, ...] = ()
 
     def lists(self, uid: str) -> bool:
         """Return whether a pod was on the node at the start."""
-        return self.pods is None or uid in self.pods
+        return uid in self.pods
 
 
 @dataclass(frozen=True)
@@ -106,8 +107,11 @@ def begin(view: View, node: str) -> DrainStart:
     pods = [pod for pod in view.pods_on(node) if not pod.stays]
     replicated = [workload for workload in _served_by(pods) if wanted_pods(view, workload) > 1]
     fully_ready = [workload for workload in replicated if is_fully_ready(view, workload)]
+    listed = pods
+    if len(pods) > MAX_LISTED:
+        listed = sorted(in_turns(pods, lambda pod: pod.namespace), key=lambda pod: not pod.is_ready)[:MAX_LISTED]
     return DrainStart(
-        pods=tuple(pod.uid for pod in pods) if len(pods) <= MAX_LISTED else None,
+        pods=tuple(pod.uid for pod in listed),
         replicated=tuple(map(str, replicated[:MAX_LISTED])),
         fully_ready=tuple(map(str, fully_ready[:MAX_LISTED])),
     )
