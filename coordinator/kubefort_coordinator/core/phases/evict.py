@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NoReturn
@@ -31,6 +32,7 @@ NO_NODE_TIMEOUT_S = 20.0
 """The first half lets an ordinary drain finish. The second lets the scheduler notice what has changed."""
 MAX_EXTENSION = 3
 """For this multiple of its timeout, the progress of a workload that a drain waits for counts as that of the drain."""
+_NEED_CONSENT = (HoldReason.LAST_READY_POD, HoldReason.UNREAD_WORKLOAD)
 
 
 @dataclass(frozen=True)
@@ -190,7 +192,7 @@ class Eviction:
 
     async def _check_deadlines(self, view: View, decision: DrainDecision, refused: list[Pod], waits: list[str]) -> None:
         """Stop the drain if its time is over, or if only a node that does not exist could help."""
-        last_pods = [hold for hold in decision.holds if hold.reason is HoldReason.LAST_READY_POD]
+        last_pods = [hold for hold in decision.holds if hold.reason in _NEED_CONSENT]
         held = [*refused, *(hold.pod for hold in last_pods)]
         self._note_workload_progress(view, held)
         is_stuck = len(held) == len(decision.remove) + len(decision.holds)
@@ -274,7 +276,7 @@ class Eviction:
             self.coordinator.events.record(self.name, "DrainPostponed", f"other hosts go before {self.name}: {message}")
             raise Postponed(self.name)
         workloads = list(dict.fromkeys(hold.pod.workload.full_name for hold in holds))
-        flag = f"--ignore-workloads {','.join(workloads[:20])}"
+        flag = f"--ignore-workloads {shlex.quote(','.join(workloads[:20]))}"  # a pod's owner can have any name
         hint = "repair the other pods, or add or uncordon a node; then resume"
         self._stop(message, f"{hint}\nto evict the last ready pod, resume with {flag}")
 

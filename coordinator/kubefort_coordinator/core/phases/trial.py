@@ -6,6 +6,7 @@ That host was empty when its gate passed, so the pods of the next drain are the 
 from __future__ import annotations
 
 import asyncio
+import shlex
 from dataclasses import dataclass, field
 from math import inf
 
@@ -83,7 +84,7 @@ async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> 
         raise Paused(
             f"cannot change {name}: timed out after {gate.timeout_s:.0f} s waiting for {what}",
             "run `kubectl describe pod` to see whether the change to its host is the cause; if it is not, "
-            f"resume with --ignore-workloads {workload.full_name}",
+            f"resume with --ignore-workloads {shlex.quote(workload.full_name)}",
         )
     # A controller may never replace a pod. The next gate reports that, so it does not stop the rollout here.
     if trial.under_way and elapsed_s < gate.min_pod_uptime_s:

@@ -178,12 +178,10 @@ def _hold_of(view: View, drain: NodeDrain, pod: Pod, crowded: Collection[Owner],
         return Hold(pod, HoldReason.HEAD_START, what)
     if not _is_protected(view, drain, pod):
         return None
-    if pod.workload in view.unread:
-        return _unread(view, pod)
     if len(view.ready_pods_of(pod.workload)) - leaving > 1:
         return None
     if not _has_consent(drain, pod.workload):
-        return _last_ready(pod)
+        return _unread(view, pod) if pod.workload in view.unread else _last_ready(pod)
     if _expects_replacement(view, drain, pod.workload):
         return Hold(pod, HoldReason.REPLACEMENT, f"a replacement for a pod of {pod.workload} to be ready")
     return None
@@ -268,8 +266,8 @@ def wanted_pods(view: View, workload: Owner) -> int:
 
 
 def is_fully_ready(view: View, workload: Owner) -> bool:
-    """Return whether a workload has as many ready pods as it wants."""
-    return len(view.ready_pods_of(workload)) >= wanted_pods(view, workload)
+    """Return whether a workload is known to have as many ready pods as it wants."""
+    return workload not in view.unread and len(view.ready_pods_of(workload)) >= wanted_pods(view, workload)
 
 
 def _served_by(pods: Iterable[Pod]) -> list[Owner]:

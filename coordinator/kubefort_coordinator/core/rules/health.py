@@ -19,6 +19,7 @@ from kubefort.model.cluster import Role
 from kubefort.model.document import Document, encode
 from kubefort.model.operation import GateSettings
 from kubefort.model.rollout_defaults import MIN_POD_UPTIME_S
+from kubefort.model.text import printable
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.owners import OWN, Owner
@@ -426,5 +427,6 @@ def concentrated(view: View, baseline: WorkloadBaseline) -> list[str]:
         else:
             action = ["delete", "pod", pods[-1].name]
         command = shlex.join(["kubectl", "-n", workload.namespace, *action])
-        lines.append(f"all pods of {workload} are now on {pods[0].node}; to spread them, run `{command}`")
+        line = f"all pods of {workload} are now on {pods[0].node}; to spread them, run `{command}`"
+        lines.append(printable(line))  # a pod's owner can have any name
     return lines

@@ -9,6 +9,7 @@ from dataclasses import replace
 from kubefort.errors import KubefortError
 from kubefort.model.connectivity import NAMESPACE
 from kubefort.model.document import Object
+from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.kubernetes import drain, owners
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
@@ -124,17 +125,22 @@ async def read_pods_on(api: KubernetesClient, node: str) -> View:
 async def with_replicas(api: KubernetesClient, view: View) -> View:
     """Add the state and the other pods of each workload that has a pod in the view.
 
-    A workload that cannot be read goes into `unread`, so that it holds only its own pods.
+    A workload that cannot be read goes into `unread`, so that it holds only its own last ready pod.
     """
     # A budget can hold a pod that is not ready, and then the other pods show whether waiting helps.
     replicas = [pod for pod in view.pods if pod.is_replica and not pod.is_terminating]
     by_key = {"/".join(pod.workload): pod.workload for pod in replicas}
     pods = {pod.uid: pod for pod in view.pods}
     states: dict[Owner, OwnerState | None] = {}
+    unread: dict[Owner, str] = {}
 
     async def read(key: str) -> None:
         workload = by_key[key]
-        controller = await owners.read_owner(api, workload)
+        controller = None
+        try:
+            controller = await within(READ_OWNERS_S / 2, owners.read_owner(api, workload))
+        except (KubefortError, TimeoutError) as error:  # its other pods may show that this is not the last one
+            unread[workload] = _describe(error)
         state = None if controller is None else parse_owner(workload, controller)
         states[workload] = state
         if state is not None and state.wanted is not None and state.wanted < 2:
@@ -146,7 +152,7 @@ async def with_replicas(api: KubernetesClient, view: View) -> View:
                     pods[pod.uid] = pod
 
     answers = await fan_out(in_turns(by_key, str), read, timeout=READ_OWNERS_S, at_once=drain.AT_ONCE)
-    unread = {by_key[key]: _describe(error) for key, error in answers.failures.items()}
+    unread |= {by_key[key]: _describe(error) for key, error in answers.failures.items()}
     return View(list(pods.values()), states, unread)
 
 
