@@ -86,11 +86,14 @@ class DrainHost(Phase):
                 members = await list_members(etcd, coordinator.records)
                 if own := member_of(members, host):
                     _require_removable(self.host, own.id, await member_health(etcd, members), force=self.force)
-        if not self.force and (wait := await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))):
-            return Wait(wait, POLL_INTERVAL_S)
-        wait = await Eviction(coordinator, self.host, self.settings, ends_pods=True).step()
-        wait = wait or await detach.await_volumes(coordinator, self.host, self.settings)
+        eviction = Eviction(coordinator, self.host, self.settings, ends_pods=True)
+        wait = await eviction.with_deadline(self._attempt(coordinator, eviction))
         return Wait(wait, POLL_INTERVAL_S) if wait else DONE
+
+    async def _attempt(self, coordinator: Coordinator, eviction: Eviction) -> str:
+        if not self.force and (wait := await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))):
+            return wait
+        return await eviction.step() or await detach.await_volumes(coordinator, self.host, self.settings)
 
 
 @dataclass(frozen=True)

@@ -73,10 +73,14 @@ class DrainNode(Phase):
         return f"Drain node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        await cordons.hold(coordinator, self.host, keep=True)  # the eviction tries again, and reports a refusal
-        wait = await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))
-        wait = wait or await Eviction(coordinator, self.host, self.settings, keep_cordon=True).step()
-        if wait:
+        eviction = Eviction(coordinator, self.host, self.settings, keep_cordon=True)
+
+        async def attempt() -> str:
+            await cordons.hold(coordinator, self.host, keep=True)  # the eviction tries again, and reports a refusal
+            wait = await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))
+            return wait or await eviction.step()
+
+        if wait := await eviction.with_deadline(attempt()):
             return Wait(wait, POLL_INTERVAL_S)
         await cordons.release(coordinator, self.host)
         return DONE
@@ -89,11 +93,16 @@ async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings, *
     become Ready or to be uncordoned, such as the operator of a network plugin or an admission webhook.
     """
     settings = pods_gate.with_ignored_workloads(settings, pods_gate.settings(coordinator))
+    eviction = Eviction(coordinator, name, settings, in_rollout=True, ends_pods=ends_pods)
+    return await eviction.with_deadline(_vacate(coordinator, name, eviction))
+
+
+async def _vacate(coordinator: Coordinator, name: str, eviction: Eviction) -> str:
+    settings = eviction.settings
     if wait := await feature.prepare(coordinator, hooks.Drain((name,), settings, maintenance=True)):
         return wait
     if await cordons.is_only_node(coordinator):
         return ""
-    eviction = Eviction(coordinator, name, settings, in_rollout=True, ends_pods=ends_pods)
     if kept := await trial.kept_pods(coordinator, name, settings):
         if wait := await eviction.step(kept) or await trial.wait(coordinator, name, settings):
             return wait

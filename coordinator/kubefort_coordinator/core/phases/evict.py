@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import Collection
+from collections.abc import Awaitable, Collection
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -56,10 +56,20 @@ class Eviction:
         """Return what to wait for, or "" if only the pods with the UIDs in `kept` have yet to leave.
 
         Raises KubefortError if a pod must not be evicted, or if the drain has timed out and cannot go on. In a rollout,
-        raises Paused for a timeout, or Postponed if another host can go first.
+        raises Paused for a timeout, or Postponed if another host can go first. For Unavailable, see `with_deadline`.
         """
+        if self._progress.kept_pods and not kept:
+            self.coordinator.timers.reset("drain", self.name)  # the trial has used up the time
+        self._progress.kept_pods = bool(kept)
+        wait = await self._wait_before_cordon()
+        wait = wait or await self._cordon()
+        wait = wait or await feature.prepare(self.coordinator, hooks.Evict(self.name))
+        return wait or await self._remove_pods(kept)
+
+    async def with_deadline(self, attempt: Awaitable[str]) -> str:
+        """Await one attempt at the whole drain, of which `step` is a part. Stop if the API stays unavailable."""
         try:
-            wait = await self._step(kept)
+            wait = await attempt
         except Unavailable as error:
             if self.coordinator.timers.elapsed("drain-api", self.name) >= self.settings.timeout_s:
                 self._stop(self._timed_out(f"the API server ({error.message})"), "run `kfctl doctor`; then resume")
@@ -74,15 +84,6 @@ class Eviction:
     @property
     def _elapsed_s(self) -> float:
         return self.coordinator.timers.elapsed("drain", self.name)
-
-    async def _step(self, kept: Collection[str]) -> str:
-        if self._progress.kept_pods and not kept:
-            self.coordinator.timers.reset("drain", self.name)  # the trial has used up the time
-        self._progress.kept_pods = bool(kept)
-        wait = await self._wait_before_cordon()
-        wait = wait or await self._cordon()
-        wait = wait or await feature.prepare(self.coordinator, hooks.Evict(self.name))
-        return wait or await self._remove_pods(kept)
 
     async def _wait_before_cordon(self) -> str:
         """Leave a host in service for as long as a last ready pod would hold its drain anyway."""
