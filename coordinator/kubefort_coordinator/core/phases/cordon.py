@@ -38,6 +38,7 @@ class DrainProgress:
             read them as ready a moment ago.
         newest_ready_pod: See `drain.newest_ready_pod`.
         kept_pods: Whether the last attempt had to leave some pods.
+        is_cordon_refused: Whether the last attempt could not cordon the node.
     """
 
     next_attempt: float = -inf
@@ -46,6 +47,7 @@ class DrainProgress:
     leaving: set[str] = field(default_factory=set)
     newest_ready_pod: str = ""
     kept_pods: bool = False
+    is_cordon_refused: bool = False
 
 
 class Drains(defaultdict[str, DrainProgress]):

@@ -106,7 +106,11 @@ class Eviction:
 
     async def _cordon(self) -> str:
         refusal = await cordon.hold(self.coordinator, self.name, keep=self.keep_cordon)
+        was_refused = self._progress.is_cordon_refused
+        self._progress.is_cordon_refused = refusal is not None
         if refusal is None:
+            if was_refused:  # the pods have had none of their time yet
+                self.coordinator.timers.reset("drain", self.name)
             return ""
         wait = f"the API server to accept the cordon of {self.name} ({refusal})"
         if self._elapsed_s < self.settings.timeout_s:
