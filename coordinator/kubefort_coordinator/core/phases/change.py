@@ -221,6 +221,7 @@ def ended(coordinator: Coordinator) -> None:
     """Clean up after an operation with such phases. Forget the reverts, so that resuming tries the change again."""
     vip.clear_preferences(coordinator)
     trial.reset(coordinator)
+    coordinator.forget(cordon.RefusedUncordons)
     for host in coordinator.records.hosts():
         if host.cordon is None:  # a drain may have waited before its cordon
             cordon.forget_drain(coordinator, host.name)

@@ -57,6 +57,14 @@ class Drains(defaultdict[str, DrainProgress]):
         super().__init__(DrainProgress)
 
 
+@dataclass
+class RefusedUncordons:
+    """The nodes that the running rollout cannot uncordon: those that it still waits for, and those that it has left."""
+
+    awaited: set[str] = field(default_factory=set)
+    left: set[str] = field(default_factory=set)
+
+
 def forget_drain(coordinator: Coordinator, name: str) -> None:
     """Forget the progress and the timers of a host's drain."""
     coordinator.memory(Drains).pop(name, None)
@@ -123,21 +131,29 @@ async def release(coordinator: Coordinator, name: str) -> None:
 
 async def release_in_rollout(coordinator: Coordinator, name: str) -> str:
     """Release a node. Return what to wait for, or "". Raises Paused if that fails for the timeout of the drain."""
+    refused = coordinator.memory(RefusedUncordons)
+    if name in refused.left:
+        return ""
     try:
         await release(coordinator, name)
     except KubefortError as error:
         return _wait_for_uncordon(coordinator, name, error)
-    coordinator.timers.reset("uncordon", name)
+    refused.awaited.discard(name)
     return ""
 
 
 def _wait_for_uncordon(coordinator: Coordinator, name: str, error: KubefortError) -> str:
     settings = pods_gate.drain_settings(coordinator)
     wait = f"the API server to accept the uncordon of {name} ({error.message})"
+    refused = coordinator.memory(RefusedUncordons)
+    if name not in refused.awaited:
+        refused.awaited.add(name)
+        coordinator.timers.reset("uncordon", name)
     if coordinator.timers.elapsed("uncordon", name) < settings.timeout_s:
         return wait
-    coordinator.timers.reset("uncordon", name)
+    refused.awaited.remove(name)
     if settings.on_timeout != "stop":  # the controller `cordons` tries again when the rollout has ended
+        refused.left.add(name)
         coordinator.events.record(name, "UncordonFailed", f"node {name} stays cordoned: {error.message}", warning=True)
         return ""
     hint = "repair the webhook or change the policy; then resume"

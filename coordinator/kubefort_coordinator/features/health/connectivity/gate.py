@@ -12,6 +12,7 @@ from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.agents.connectivity_results import Result
+from kubefort_coordinator.core.checks import pods_gate
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Wait
 from kubefort_coordinator.core.phases import cordon
@@ -97,7 +98,10 @@ class CheckConnectivity(BatchPhase):
             return DONE
         now = coordinator.monotonic()
         progress.waits, progress.next = wait, now + RETRY_S + (now - begun) / 10
-        if now - begun < self.settings.timeout_s:
+        timeout_s = self.settings.timeout_s
+        if not coordinator.memory(cordon.RefusedUncordons).awaited.isdisjoint(self.hosts):
+            timeout_s += pods_gate.drain_settings(coordinator).timeout_s  # that wait ends with a hint of its own
+        if now - begun < timeout_s:
             return Wait(wait, progress.next - now)
         return Pause(
             f"after {self.settings.timeout_s:.0f} s, still waiting for {wait}",
