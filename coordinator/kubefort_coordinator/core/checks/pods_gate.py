@@ -101,7 +101,11 @@ def start_again(coordinator: Coordinator) -> None:
     """
     kind = _kind(coordinator)
     STAKES_TABLE.delete(coordinator.records, kind)
-    if not has_just_stopped(coordinator, kind):
+    before = BASELINE_TABLE.get(coordinator.records, kind)
+    # The baseline of a rollback has no stable workloads, so it would turn off the trial and the rule for restarts.
+    if before is not None and before.stable and has_just_stopped(coordinator, kind):
+        BASELINE_TABLE.put(coordinator.records, replace(before, proven=()))  # this one may bring another change
+    else:
         BASELINE_TABLE.delete(coordinator.records, kind)
 
 
