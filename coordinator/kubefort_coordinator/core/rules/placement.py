@@ -46,6 +46,10 @@ class Placement:
         self._budgets = defaultdict[str, list[Budget]](list)
         for budget in view.budgets:
             self._budgets[budget.namespace].append(budget)
+        self._cost_of_budgets = {
+            namespace: sum(_cost(budget.selector) for budget in budgets[:MAX_BUDGETS])
+            for namespace, budgets in self._budgets.items()
+        }
         self._budgets_by_labels: dict[tuple[str, frozenset[tuple[str, str]]], list[BudgetName]] = {}
         self._spare = Counter[BudgetName]()
         for pod in view.pods:
@@ -117,7 +121,7 @@ class Placement:
         key = (pod.namespace, frozenset(pod.labels.items()))
         if key not in self._budgets_by_labels:
             matching = []
-            if self._may_spend(pod, len(budgets)):
+            if self._may_spend(pod, self._cost_of_budgets[pod.namespace]):
                 matching = [budget for budget in budgets if scheduling.selects(budget.selector, pod.labels)]
             self._budgets_by_labels[key] = [(budget.namespace, budget.name) for budget in matching]
         return self._budgets_by_labels[key]
@@ -177,7 +181,7 @@ class Placement:
     def _filters(self, pod: Pod) -> list[NodeFilter]:
         """Return the conditions that a node must meet for a pod, other than free resources and the cordon."""
         constraints = pod.constraints
-        cost = 1 + len(repr(constraints.node_rules)) // 500
+        cost = _cost(constraints.node_rules)
 
         def is_admitted(node: Node) -> bool:
             if not self._may_spend(pod, cost):
@@ -218,7 +222,7 @@ class Placement:
             forbidden.update((term.get("topologyKey", ""), domain) for domain in domains)
         for other in self._repelling[pod.namespace].values():
             terms = other.constraints.anti_affinity
-            if not self._may_spend(pod, len(terms)):
+            if not self._may_spend(pod, len(terms) + _cost(terms)):
                 break
             for term in terms:
                 domain = self._domain_of(other, term)
@@ -229,7 +233,7 @@ class Placement:
     def _spread_filter(self, pod: Pod, rule: Object) -> NodeFilter:
         key = rule.get("topologyKey", "")
         counts = self._count_by_domain(pod, rule)
-        if counts is None or not self._may_spend(pod, len(self._nodes)):
+        if counts is None or not self._may_spend(pod, len(self._nodes) * _cost(pod.constraints.node_rules)):
             return lambda node: True
         # By default a tainted or cordoned node counts as a domain, so it can keep pods from all the others.
         honors_taints = rule.get("nodeTaintsPolicy") == "Honor"
@@ -253,9 +257,10 @@ class Placement:
         if term.get("namespaceSelector") is not None:
             return None
         counts = Counter[str]()
+        cost = _cost(term)
         for namespace in term.get("namespaces") or (pod.namespace,):
             others = self._by_namespace[namespace].values()
-            if not self._may_spend(pod, 1 + len(others)):
+            if not self._may_spend(pod, (1 + len(others)) * cost):
                 return None
             for other in others:
                 domain = self._domain_of(other, term)
@@ -267,6 +272,11 @@ class Placement:
         if pod.node not in self._nodes:
             return None
         return self._nodes[pod.node].labels.get(term.get("topologyKey", ""))
+
+
+def _cost(rule: object) -> int:
+    """Return as how many comparisons one use of a selector counts. A tenant can give it thousands of requirements."""
+    return 1 + len(repr(rule)) // 250
 
 
 def _term_selects(term: Object, holder: Pod, candidate: Pod) -> bool:
