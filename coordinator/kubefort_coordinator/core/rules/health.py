@@ -49,6 +49,7 @@ class Stake(Document, frozen=True, array_like=True):
         displaced: The number of those on the batch's hosts; 0 once they have been replaced.
         newest: When its newest pod was created. A later one is a replacement, so it is at stake too.
         spec_hash: See `owners.spec_hash`; "" if changes do not matter or are unknown.
+        unready: The number of its other pods, which the rollout does not answer for.
     """
 
     owner: Owner
@@ -59,6 +60,7 @@ class Stake(Document, frozen=True, array_like=True):
     newest: str
     keeps_running: bool
     spec_hash: str = ""
+    unready: int = 0
 
 
 class BatchStakes(Document, frozen=True):
@@ -229,9 +231,8 @@ def take_stakes(view: View, record: BatchStakes, now: float) -> BatchStakes:
         keeps_running = pods[0].keeps_running
         if displaced > 0 or (at_stake > 0 and keeps_running):
             spec_hash = _spec_hash(view, owner)
-            stakes.append(
-                Stake(owner, pods[0].workload, len(ready), at_stake, displaced, newest, keeps_running, spec_hash)
-            )
+            stake = Stake(owner, pods[0].workload, len(ready), at_stake, displaced, newest, keeps_running, spec_hash)
+            stakes.append(replace(stake, unready=len(pods) - len(ready)))
     return replace(record, stakes=tuple(_that_fit(stakes)))
 
 
@@ -288,7 +289,7 @@ def short_stakes(view: View, record: BatchStakes, gate: GateSettings) -> list[St
             continue
         # Unless the rollout has removed pods, only one that stops working counts. Its owner may delete and add others.
         old_pods = (pod for pod in view.by_owner.get(stake.owner, ()) if pod.created <= stake.newest)
-        has_failed_pod = any(not pod.is_ready for pod in old_pods)
+        has_failed_pod = sum(not pod.is_ready for pod in old_pods) > stake.unready
         if stake.displaced > 0 or has_failed_pod or stake.owner in OWN:
             short.append(stake)
     return short
@@ -311,7 +312,7 @@ def missing(view: View, record: BatchStakes, short: Iterable[Stake]) -> dict[Own
 
 
 def _wanted_pods(view: View, stake: Stake) -> int:
-    """Return how many pods a controller wants, apart from those that a user's rolling update has replaced."""
+    """Return how many pods a controller wants, apart from those that were broken or that a user's update replaced."""
     state = view.owners.get(stake.owner)
     existing = len(view.by_owner.get(stake.owner, ()))
     if state is None:
@@ -320,7 +321,9 @@ def _wanted_pods(view: View, stake: Stake) -> int:
         return existing + stake.displaced if stake.keeps_running else existing
     if stake.owner in OWN:
         return state.wanted
-    return state.wanted - state.updated
+    # A StatefulSet that is scaled down keeps its first pods, even if they are broken.
+    unready = sum(not pod.is_ready and pod.created <= stake.newest for pod in view.by_owner.get(stake.owner, ()))
+    return state.wanted - max(state.updated, min(unready, stake.unready))
 
 
 # Repeated restarts
