@@ -127,7 +127,9 @@ async def record(
     last = stakes(coordinator)
     visited = tuple(dict.fromkeys((*last.visited, *batch)))
     new = BatchStakes(last.kind, batch=tuple(batch), visited=visited, everywhere=everywhere, is_rollback=is_rollback)
-    before = baseline(coordinator) or health.take_baseline(view, last.kind, now, is_repair=is_rollback)
+    before = baseline(coordinator)
+    if before is None or (last.is_rollback and not is_rollback):  # an upgrade can follow a rollback that has stopped
+        before = health.take_baseline(view, last.kind, now, is_repair=is_rollback)
     before = health.without_failing(view, before, now)
     changed = {host: restarts for host, restarts in before.changed.items() if host not in batch}
     with coordinator.records.transaction():
@@ -174,7 +176,9 @@ async def waits(coordinator: Coordinator, view: View, next_batch: Collection[str
 async def left_by_stopped_rollout(coordinator: Coordinator, view: View, kind: str, gate: GateSettings) -> list[str]:
     """Return what a new attempt of a stopped rollout would wait for, because of what the stopped one has changed."""
     before = BASELINE_TABLE.get(coordinator.records, kind)
-    if before is None or "pods" in gate.ignored or not has_just_stopped(coordinator, kind):
+    upgrade = coordinator.records.require_cluster().upgrade
+    continues_upgrade = kind == "upgrade" and upgrade is not None and not upgrade.done  # even after an abort
+    if before is None or "pods" in gate.ignored or not (continues_upgrade or has_just_stopped(coordinator, kind)):
         return []
     now = coordinator.clock()
     at_stake = STAKES_TABLE.get(coordinator.records, kind) or BatchStakes(kind)

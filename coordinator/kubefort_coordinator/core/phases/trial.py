@@ -33,12 +33,14 @@ class BatchTrial:
 
     Attributes:
         is_due: False if no host of the role has changed, or one has passed already.
+        can_prove: False if an earlier rollout has changed the hosts on trial, so that they say nothing about this one.
         kept: Host -> the UIDs of its pods that cannot move; None before the first poll. The moved pods may need them,
             and they would be down for the whole trial, so they leave after it.
         under_way: See `health.pods_under_way`.
     """
 
     is_due: bool = False
+    can_prove: bool = False
     kept: dict[str | None, set[str]] | None = None
     verdict: health.Trial = field(default_factory=lambda: health.Trial({}, has_evidence=False))
     under_way: list[Owner] = field(default_factory=list)
@@ -89,7 +91,7 @@ async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> 
     # A controller may never replace a pod. The next gate reports that, so it does not stop the rollout here.
     if trial.under_way and elapsed_s < gate.min_pod_uptime_s:
         return f"a pod of {trial.under_way[0]} to be scheduled"
-    if trial.verdict.has_evidence:
+    if trial.verdict.has_evidence and trial.can_prove:
         _note_passed(coordinator, coordinator.records.require_host(name).role)
         trial.is_due = False
     return ""
@@ -111,7 +113,10 @@ async def _poll(coordinator: Coordinator, name: str, settings: DrainSettings) ->
         baseline = pods_gate.baseline(coordinator) or WorkloadBaseline("")
         hosts = _hosts_on_trial(coordinator, baseline, coordinator.records.require_host(name).role, gate)
         if hosts:
-            await _judge(coordinator, trial, baseline, hosts, settings)
+            visited = set(pods_gate.stakes(coordinator).visited)
+            own_hosts = [host for host in hosts if host in visited]
+            trial.can_prove = bool(own_hosts)
+            await _judge(coordinator, trial, baseline, own_hosts or hosts, settings)
         trial.is_due = bool(hosts)
         now = coordinator.monotonic()
         trial.next_poll = now + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (now - began))
