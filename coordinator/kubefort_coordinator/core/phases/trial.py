@@ -37,6 +37,7 @@ class BatchTrial:
         kept: Host -> the UIDs of its pods that cannot move; None before the first poll. The moved pods may need them,
             and they would be down for the whole trial, so they leave after it.
         under_way: See `health.pods_under_way`.
+        last_terminating: When one of those workloads last had a terminating pod in the batch, in monotonic seconds.
     """
 
     is_due: bool = False
@@ -44,6 +45,7 @@ class BatchTrial:
     kept: dict[str | None, set[str]] | None = None
     verdict: health.Trial = field(default_factory=lambda: health.Trial({}, has_evidence=False))
     under_way: list[Owner] = field(default_factory=list)
+    last_terminating: float = -inf
     next_poll: float = -inf
     uptimes: pods_gate.UptimeWatch = field(default_factory=pods_gate.UptimeWatch)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -89,7 +91,8 @@ async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> 
             f"resume with --ignore-workloads {shlex.quote(workload.full_name)}",
         )
     # A controller may never replace a pod. The next gate reports that, so it does not stop the rollout here.
-    if trial.under_way and elapsed_s < gate.min_pod_uptime_s:
+    since_terminating_s = coordinator.monotonic() - trial.last_terminating
+    if trial.under_way and min(elapsed_s, since_terminating_s) < gate.min_pod_uptime_s and elapsed_s < gate.timeout_s:
         return f"a pod of {trial.under_way[0]} to be scheduled"
     if trial.verdict.has_evidence and trial.can_prove:
         _note_passed(coordinator, coordinator.records.require_host(name).role)
@@ -153,3 +156,7 @@ async def _judge(
     uptimes = trial.uptimes.observe(moved, coordinator.monotonic())
     trial.verdict = health.trial(view, baseline, moved, uptimes, gate)
     trial.under_way = health.pods_under_way(view, baseline, stakes, set[str]().union(*trial.kept.values()))
+    # A StatefulSet replaces a pod only when that has terminated, and the other hosts of the batch must wait for it.
+    terminating = {pod.workload for host in stakes.batch for pod in view.pods_on(host) if pod.is_terminating}
+    if not terminating.isdisjoint(trial.under_way):
+        trial.last_terminating = coordinator.monotonic()
