@@ -276,14 +276,21 @@ class Eviction:
         return f"{hint}\nto go on regardless, re-run the command with --on-drain-timeout=delete or =ignore"
 
     async def _stop_for_last_pods(self, holds: list[Hold], message: str) -> NoReturn:
-        if self.in_rollout and await self._can_postpone():
-            await cordon.release(self.coordinator, self.name)
+        if self.in_rollout and await self._can_postpone() and await self._uncordon():
             self.coordinator.events.record(self.name, "DrainPostponed", f"other hosts go before {self.name}: {message}")
             raise Postponed(self.name)
         workloads = list(dict.fromkeys(hold.pod.workload.full_name for hold in holds))
         flag = f"--ignore-workloads {shlex.quote(','.join(workloads[:20]))}"  # a pod's owner can have any name
         hint = "repair the other pods, or add or uncordon a node; then resume"
         self._stop(message, f"{hint}\nto evict the last ready pod, resume with {flag}")
+
+    async def _uncordon(self) -> bool:
+        """Return the host to service, and return whether the API server has accepted that."""
+        try:
+            await cordon.release(self.coordinator, self.name)
+        except KubefortError:
+            return False
+        return True
 
     async def _can_postpone(self) -> bool:
         """Return whether a later host of the same role and group is free to go. Each host is postponed only once."""
