@@ -6,6 +6,7 @@ It uses none of Kubefort's logic. Pods take time to start and to stop; controlle
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
 import math
 import random
@@ -20,6 +21,8 @@ from tests.bench.busy_api import IndexedApi, Key, controller_of, key_of
 from tests.explore.kubernetes import Object, _status, merged
 
 START_S, STOP_S = 15.0, 30.0
+RUN_S = 20.0
+BACK_OFF_S = 10.0
 SYSTEM_START_S, SYSTEM_STOP_S = 3.0, 1.0
 """For Kubefort's own pods. In `make bench-upgrade`, kube-proxy takes 4 s for each node."""
 NODE_MILLICORES, NODE_MIB, NODE_PODS = 8000, 32000, 110
@@ -44,6 +47,7 @@ class BusyCluster(IndexedApi):
     Attributes:
         bad_version: On a node with this kubelet, tenants' pods that start never become ready.
         broken_nodes: The workers that have ever run `bad_version`.
+        crashes: Returns whether a pod that starts now exits after RUN_S. Its kubelet restarts it after BACK_OFF_S.
         emptied: The workloads of two or more pods whose last ready pod a client has evicted or deleted.
         budget_violations: How often a client has removed a ready pod that its budget needed.
         evictions: How many pods of tenants a client has evicted or deleted.
@@ -54,9 +58,11 @@ class BusyCluster(IndexedApi):
         super().__init__()
         self.bad_version = ""
         self.broken_nodes: set[str] = set()
+        self.crashes: Callable[[Object], bool] = lambda pod: False
         self.emptied: set[Key] = set()
         self.budget_violations = self.evictions = self.most_cordoned = 0
         self._loop, self._random = loop, random.Random(seed)
+        self._context = contextvars.copy_context()  # a timer must not end with the coordinator whose request set it
         self._due: dict[tuple[str, str, str], None] = {}  # the workloads to reconcile
         self._pending: dict[Key, None] = {}  # the pods that the scheduler has yet to try
         self._serving: set[str] = set()  # the UIDs of the pods that are ready and not terminating
@@ -214,7 +220,7 @@ class BusyCluster(IndexedApi):
                 action(current)
                 self.reconcile()
 
-        self._loop.call_later(seconds, act)
+        self._loop.call_later(seconds, act, context=self._context)
 
     def _started(self, pod: Object) -> None:
         if not _is_live(pod) or self._count_serving([pod]):
@@ -226,15 +232,34 @@ class BusyCluster(IndexedApi):
         scheduled, unready = _conditions(pod)
         state = {"running": {"startedAt": _stamp()}} if works else {"waiting": {"reason": "CrashLoopBackOff"}}
         address = f"10.128.0.{zlib.crc32(pod['metadata']['name'].encode()) % 250 + 2}"
+        (before,) = pod["status"].get("containerStatuses") or [{"restartCount": int(not works)}]
         status = {
             "phase": "Running",
             "conditions": [scheduled, _condition("Ready", "True") if works else unready],
-            "containerStatuses": [
-                {"name": container["name"], "ready": works, "restartCount": int(not works), "state": state}
-            ],
+            "containerStatuses": [{**before, "name": container["name"], "ready": works, "state": state}],
             "podIPs": [{"ip": address}],
         }
         self.put("pods", {**pod, "status": status})
+        if works and self.crashes(pod):
+            self._later(RUN_S, self.exit_container, pod)
+
+    def exit_container(self, pod: Object, restart_after_s: float = BACK_OFF_S) -> None:
+        """End the container of a pod, if it is ready, and restart it later."""
+        if not self._count_serving([pod]):
+            return
+        (before,) = pod["status"]["containerStatuses"]
+        last_run = {"reason": "Error", "startedAt": before["state"]["running"]["startedAt"], "finishedAt": _stamp()}
+        container = {
+            **before,
+            "ready": False,
+            "restartCount": before["restartCount"] + 1,
+            "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+            "lastState": {"terminated": last_run},
+        }
+        scheduled, _ = _conditions(pod)
+        status = {"conditions": [scheduled, _condition("Ready")], "containerStatuses": [container]}
+        self.patch("pods", pod, {"status": status})
+        self._later(restart_after_s, self._started, pod)
 
     def _terminate(self, pod: Object) -> None:
         """Start to delete a pod. As in Kubernetes, it keeps its Ready condition and its resources until it is gone."""
@@ -283,6 +308,8 @@ class BusyCluster(IndexedApi):
         affinity = pod["spec"].get("affinity", {}).get("nodeAffinity", {})
         terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", ())
         named = [name for term in terms for field in term.get("matchFields", ()) for name in field["values"]]
+        if volume := self.get("persistentvolumes", key_of(pod)[1]):
+            named = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchFields"][0]["values"]
         tolerated = {each.get("key") for each in pod["spec"].get("tolerations", ())}
         millicores, mib, _ = _requests(pod)
         for name in named or sorted(self._load, key=self._load.__getitem__):
@@ -291,6 +318,17 @@ class BusyCluster(IndexedApi):
                 used = self._used[name]
                 if used[0] + millicores <= NODE_MILLICORES and used[1] + mib <= NODE_MIB and used[2] < NODE_PODS:
                     yield name
+
+    def bind_local_volume(self, pod: Object) -> None:
+        """Give the pod of a StatefulSet, and each that replaces it, a volume on its current node."""
+        namespace, name = key_of(pod)
+        terms = [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [pod["spec"]["nodeName"]]}]}]
+        spec = {
+            "claimRef": {"namespace": namespace, "name": name},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": terms}},
+        }
+        self.put("persistentvolumes", {"metadata": {"name": name}, "spec": spec})
+        self.patch("pods", pod, {"spec": {"volumes": _claim(name)}})
 
     # The controllers
 
@@ -304,6 +342,8 @@ class BusyCluster(IndexedApi):
             "ownerReferences": [_reference(owner)],
         }
         spec = template["spec"]
+        if name and self.get("persistentvolumes", name):
+            spec = {**spec, "volumes": _claim(name)}
         if node:
             terms = [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}]
             required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
@@ -447,6 +487,10 @@ def _is_live(pod: Object) -> bool:
 
 def _is_tenant(pod: Object) -> bool:
     return key_of(pod)[0].startswith(TENANT)
+
+
+def _claim(name: str) -> list[Object]:
+    return [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]
 
 
 def _pinned_to(pod: Object) -> str:

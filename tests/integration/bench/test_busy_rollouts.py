@@ -2,96 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
 from unittest.mock import patch
 
 import msgspec
 import pytest
 import yaml
 from kubefort.model.cluster import RebootSchedule
-from kubefort.model.operation import OperationState
 from kubefort.model.reboot import gate_settings
 from kubefort_coordinator.features.reboot import operation, schedule
 
 from tests.bench import busy
-from tests.bench.busy_api import Key, key_of
-from tests.bench.busy_cluster import STOP_S, TYPO, BusyCluster
-from tests.explore.kubernetes import Object, merged
+from tests.bench.busy_api import key_of
+from tests.bench.busy_cluster import STOP_S, TYPO
+from tests.bench.busy_site import Site, with_workers
+from tests.explore.kubernetes import merged
 from tests.support.paths import REPOSITORY
 
-HOUR_S = 3600.0
 READY = {"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}}
-
-
-@dataclass
-class Site:
-    simulation: busy.BusySimulation
-    tenants: busy.Tenants
-    cluster: BusyCluster
-
-    @property
-    def state(self) -> OperationState:
-        own = (each for each in self.simulation.operations if each.kind in ("upgrade", "reboot", "restart"))
-        return self.simulation.server.runner.state([*own][-1].id)
-
-    def until(self, condition: Callable[[], object]) -> None:
-        for _ in range(int(4 * HOUR_S)):
-            if condition():
-                return
-            self.simulation.loop.run_for(1.0)
-        raise AssertionError(f"the condition never held: {self.state}")
-
-    def end(self, *command: str) -> OperationState:
-        """Run a command, if there is one, and return the rollout when it no longer runs."""
-        if command:
-            self.simulation.command(*command)
-        self.until(lambda: self.state.status != "running")
-        return self.state
-
-    def deploy(self, size: int, *, on: str = "", **options: bool) -> Key:
-        """Create a workload, with all its pods `on` one node if that is given, and wait until they are ready."""
-        others = [each["metadata"]["name"] for each in self.cluster.all("nodes") if on]
-        self.cordon([name for name in others if name != on], True)
-        key = self.tenants.create(size, **{"has_budget": False, **options})
-        self.cordon(others, False)
-        self.simulation.loop.run_for(60.0)
-        return key
-
-    def cordon(self, names: list[str], unschedulable: bool) -> None:
-        for name in names:
-            self.change("nodes", ("", name), {"spec": {"unschedulable": unschedulable or None}})
-
-    def change(self, resource: str, key: Key, patch: Object) -> None:
-        self.cluster.patch(resource, self.cluster.get(resource, key[1], key[0]) or {}, patch)
-        self.cluster.reconcile()
-
-    def crash_pods(self, key: Key, node: str = "") -> None:
-        """Make the pods of a workload, or those on one node, unready for good. Their owner does not change."""
-        for pod in self.cluster.all("pods", key[0]):
-            if pod["metadata"]["labels"]["app"] == key[1] and node in ("", pod["spec"]["nodeName"]):
-                conditions = [pod["status"]["conditions"][0], {"type": "Ready", "status": "False"}]
-                container = {**pod["spec"]["containers"][0], "command": [TYPO]}
-                self.cluster.patch(
-                    "pods", pod, {"spec": {"containers": [container]}, "status": {"conditions": conditions}}
-                )
-
-    def is_at(self, name: str, host: str) -> bool:
-        running = (each for each in self.state.phases if each.status == "running" and each.name == name)
-        return any(host in (each.host, *each.batch) for each in running)
-
-    def batches(self, name: str) -> list[int]:
-        """Return the sizes of the workers' batches."""
-        own = (each.batch or (each.host,) for each in self.state.phases if each.name == name)
-        return [len(batch) for batch in own if batch[0].startswith("w")]
-
-
-@contextlib.contextmanager
-def with_workers(workers: int) -> Iterator[Site]:
-    with busy.simulated(busy.CONTROL_PLANES + workers, seed=1) as simulation:
-        yield Site(simulation, busy.Tenants(simulation.cluster, workers, seed=1), simulation.cluster)
 
 
 @pytest.fixture

@@ -1,0 +1,198 @@
+"""What the gate `pods` and the trial wait for, after the node "a" has been changed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from kubefort.model.document import encode
+from kubefort.model.operation import GateSettings
+from kubefort_coordinator.core.rules import health
+from kubefort_coordinator.core.rules.health import BatchStakes, WorkloadBaseline
+from kubefort_coordinator.core.rules.view import LastRun, OwnerState, Pod, View
+from msgspec import structs
+
+from tests.support.coordinator.views import LATER, NOW, pods, view, workload
+
+GATE = GateSettings()
+CRASH = LastRun(seconds=20.0, restarted_at=NOW - 5)
+CHANGED = OwnerState(wanted=2, spec_hash="second")
+BATCH = BatchStakes("reboot", batch=("a",), visited=("a",))
+EVERYWHERE = structs.replace(BATCH, everywhere=True)
+ROLLBACK = structs.replace(BATCH, is_rollback=True)
+
+
+def new_pods(nodes: str, **fields: object) -> list[Pod]:
+    return pods("web", nodes, created=LATER, **fields)  # type: ignore[arg-type]
+
+
+def broken(nodes: str) -> list[Pod]:
+    return pods("web", nodes, is_ready=False)
+
+
+def baseline_of(before: list[Pod], *, is_repair: bool = False) -> WorkloadBaseline:
+    baseline = health.take_baseline(view(before), "reboot", NOW, is_repair=is_repair)
+    return structs.replace(baseline, changed={"a": {}})
+
+
+@pytest.mark.parametrize(
+    ("record", "before", "after", "wanted", "is_held"),
+    [
+        (BATCH, pods("web", "ab"), pods("web", "b") + new_pods("c"), 2, False),
+        (BATCH, pods("web", "ab"), pods("web", "b") + new_pods("c", is_ready=False), 2, True),
+        (BATCH, pods("web", "ab"), pods("web", "b"), 2, True),
+        (BATCH, pods("web", "ab"), pods("web", "b"), 1, False),
+        (BATCH, pods("web", "ab"), pods("web", "b"), CHANGED, False),
+        (BATCH, pods("web", "ab"), [], None, False),
+        (BATCH, pods("web", "ab"), pods("web", "b") + new_pods("c") + new_pods("--"), 4, False),
+        (BATCH, pods("web", "bc"), broken("bc"), 2, False),
+        (EVERYWHERE, pods("web", "bc"), pods("web", "b") + broken("c"), 2, True),
+        # Broken before
+        (BATCH, broken("a"), new_pods("b", is_ready=False), 1, False),
+        (BATCH, pods("web", "a") + broken("b"), broken("b") + new_pods("c", is_ready=False), 2, True),
+        (EVERYWHERE, pods("web", "b", last_run=CRASH), broken("b"), 1, False),
+        # Scaled down, and up again
+        (EVERYWHERE, pods("web", "bcde"), pods("web", "bc") + new_pods("de", is_ready=False), 4, False),
+        (EVERYWHERE, broken("b") + pods("web", "cde"), broken("b") + pods("web", "c"), 2, False),
+        (EVERYWHERE, broken("b") + pods("web", "cde"), broken("b") + pods("web", "c") + new_pods("--"), 4, False),
+        (EVERYWHERE, broken("b") + pods("web", "cde"), broken("bc") + pods("web", "de"), 4, True),
+        (BATCH, broken("b") + pods("web", "acd"), broken("b") + new_pods("c"), 2, False),
+        # The pod has moved to a host that has yet to be rolled back, or keeps restarting
+        (ROLLBACK, pods("web", "a"), new_pods("b", is_ready=False), 1, False),
+        (ROLLBACK, pods("web", "a"), new_pods("a", is_ready=False, restarts=3), 1, False),
+        (ROLLBACK, pods("web", "a"), new_pods("-"), 1, True),
+    ],
+)
+def test_missing_pods(
+    record: BatchStakes, before: list[Pod], after: list[Pod], wanted: int | OwnerState | None, is_held: bool
+) -> None:
+    record = health.take_stakes(view(before), record, NOW)
+    now = view(after, wanted={"web": wanted})
+    waits = health.missing(now, record, health.short_stakes(now, record, GATE))
+    assert list(waits) == ([workload("web")] if is_held else [])
+    assert health.short_stakes(now, record, GateSettings(ignored_workloads=("shop/web",))) == []
+
+
+def test_scaling_does_not_count_once_the_displaced_pods_are_back() -> None:
+    record = health.take_stakes(view(pods("web", "abcd")), BATCH, NOW)
+    recovered = health.after_recovery(view(pods("web", "bbcd")), record)
+    scaled_up_again = view(pods("web", "bc") + new_pods("--"))
+    assert health.short_stakes(scaled_up_again, record, GATE)
+    assert not health.short_stakes(scaled_up_again, recovered, GATE)
+
+
+@pytest.mark.parametrize(
+    ("baseline", "after", "state", "uptime_s", "is_held"),
+    [
+        (baseline_of(pods("web", "ab")), new_pods("a", restarts=2, last_run=CRASH), 2, 39.0, True),
+        (baseline_of(pods("web", "ab")), new_pods("a", restarts=2, last_run=CRASH), 2, 40.0, False),
+        (baseline_of(pods("web", "ab")), new_pods("a", restarts=2, last_run=CRASH, is_ready=False), 2, 0.0, True),
+        (baseline_of(pods("web", "ab")), new_pods("a", restarts=2, last_run=LastRun(1.0, NOW)), 2, 29.0, True),
+        (baseline_of(pods("web", "ab")), new_pods("a", restarts=2, last_run=LastRun(500.0, NOW)), 2, 300.0, False),
+        (baseline_of(pods("web", "ab")), new_pods("a", restarts=1, last_run=CRASH), 2, 0.0, False),
+        (baseline_of(pods("web", "ab")), new_pods("b", restarts=9, last_run=CRASH), 2, 0.0, False),
+        (baseline_of(pods("web", "ab")), new_pods("a", restarts=9, last_run=CRASH), CHANGED, 0.0, False),
+        (baseline_of(pods("web", "ab"), is_repair=True), new_pods("a", restarts=9), 2, 0.0, False),
+        (baseline_of(pods("web", "ab", last_run=CRASH)), new_pods("a", restarts=9), 2, 0.0, False),
+        (baseline_of(pods("web", "a") + broken("b")), new_pods("a", restarts=9), 2, 0.0, False),
+    ],
+)
+def test_repeated_restarts(
+    baseline: WorkloadBaseline, after: list[Pod], state: int | OwnerState, uptime_s: float, is_held: bool
+) -> None:
+    now = view(after, wanted={"web": state})
+    restarted = health.restarted_pods(now, baseline, batch=["b"])
+    assert bool(health.restarting(now, baseline, restarted, {after[0].uid: uptime_s}, GATE)) == is_held
+
+
+@pytest.mark.parametrize(("later_restarts", "is_repeated"), [(0, False), (1, False), (2, True)])
+def test_restarts_during_a_boot_do_not_count(later_restarts: int, is_repeated: bool) -> None:
+    (pod,) = pods("web", "a", kind="DaemonSet")
+    booting = structs.replace(baseline_of([pod]), changed={"a": None})
+    assert health.restarted_pods(view([replace(pod, restarts=5)]), booting, ()) == []
+    booted = health.after_boot(view([replace(pod, restarts=5)]), booting)
+    assert bool(health.restarted_pods(view([replace(pod, restarts=5 + later_restarts)]), booted, ())) == is_repeated
+
+
+@pytest.mark.parametrize(
+    ("after", "is_stable"),
+    [
+        (pods("web", "b", last_run=CRASH), False),
+        (pods("web", "a", last_run=CRASH), True),
+        (new_pods("b", last_run=CRASH), True),
+        (pods("web", "b", last_run=LastRun(health.LONG_RUN_S, NOW)), True),
+    ],
+)
+def test_a_workload_that_crashes_by_itself_is_no_longer_stable(after: list[Pod], is_stable: bool) -> None:
+    assert bool(health.without_failing(view(after), baseline_of(pods("web", "ab")), NOW).stable) == is_stable
+
+
+@pytest.mark.parametrize(
+    ("after", "state", "uptimes_s", "expected"),
+    [
+        (new_pods("a"), 2, [29.0], "waits"),
+        (new_pods("a"), 2, [30.0], "passed"),
+        (new_pods("a", is_ready=False), 2, [30.0], "waits"),
+        (new_pods("aa"), 2, [0.0, 30.0], "passed"),
+        (new_pods("a"), CHANGED, [0.0], "no evidence"),
+        (new_pods("b"), 2, [0.0], "no evidence"),
+        (pods("other", "a", created=LATER), 2, [0.0], "no evidence"),
+    ],
+)
+def test_the_trial(after: list[Pod], state: int | OwnerState, uptimes_s: list[float], expected: str) -> None:
+    baseline = baseline_of(pods("web", "bc"))
+    now = view(after, wanted={"web": state})
+    uptimes = {pod.uid: seconds for pod, seconds in zip(after, uptimes_s, strict=True)}
+    trial = health.trial(now, baseline, health.moved_pods(now, baseline, ["a"]), uptimes, GATE)
+    verdicts = {(True, True): "waits", (False, True): "passed", (False, False): "no evidence"}
+    assert verdicts[bool(trial.waits), trial.has_evidence] == expected
+
+
+@pytest.mark.parametrize(
+    ("after", "is_under_way"),
+    [
+        (pods("web", "a"), True),
+        ([], True),
+        (new_pods("-"), True),
+        (new_pods("-", unschedulable="no node"), False),
+        (new_pods("b", is_ready=False), False),
+    ],
+)
+def test_a_pod_that_has_yet_to_reach_the_scheduler(after: list[Pod], is_under_way: bool) -> None:
+    before = pods("web", "a")
+    record = health.take_stakes(view(before), BATCH, NOW)
+    assert bool(health.pods_under_way(view(after), baseline_of(before), record, kept=())) == is_under_way
+
+
+@pytest.mark.parametrize(
+    ("kind", "before", "after", "command"),
+    [
+        ("StatefulSet", "ab", "aa", "kubectl -n shop rollout restart statefulset/web"),
+        ("Custom", "ab", "aa", "kubectl -n shop delete pod web-1"),
+        ("StatefulSet", "bb", "aa", None),
+        ("StatefulSet", "ab", "ac", None),
+        ("StatefulSet", "ab", "a", None),
+    ],
+)
+def test_workloads_that_are_now_on_one_node(kind: str, before: str, after: str, command: str | None) -> None:
+    lines = health.concentrated(view(pods("web", after, kind=kind)), baseline_of(pods("web", before, kind=kind)))
+    assert [line.split("`")[1] for line in lines] == ([command] if command else [])
+
+
+def test_the_name_of_an_owner_cannot_control_the_terminal() -> None:
+    (line,) = health.concentrated(view(pods("\x1b[2J\n", "aa")), baseline_of(pods("\x1b[2J\n", "ab")))
+    assert line.isprintable()
+
+
+def test_the_records_stay_small_and_a_tenant_cannot_push_another_one_out() -> None:
+    (pod,) = pods("web", "a")
+    flood = []
+    for number in range(health.MAX_WORKLOADS + 1):
+        owner = pod.owner._replace(namespace="flood", name=f"{number:0253}")
+        flood.append(replace(pod, owner=owner, workload=owner))
+    cluster = View([*flood, pod])
+    stakes = health.take_stakes(cluster, BATCH, NOW)
+    baseline = health.take_baseline(cluster, "reboot", NOW)
+    assert max(len(encode(stakes)), len(encode(baseline))) < 2**20
+    assert pod.owner in [stake.owner for stake in stakes.stakes]
+    assert health.digest(pod.owner) in baseline.stable
