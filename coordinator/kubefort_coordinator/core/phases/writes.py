@@ -222,11 +222,16 @@ async def plan_warnings(coordinator: Coordinator, writes: Sequence[Write], *, is
     return warnings
 
 
+async def try_cordons(coordinator: Coordinator, hosts: Iterable[str]) -> DryRun:
+    """Send the cordon of each host as a dry run."""
+    return await dry_run(coordinator, [of_node(name, _cordon_patch) for name in hosts])
+
+
 async def cordon_warnings(coordinator: Coordinator, drain: hooks.Drain) -> list[str]:
     """Return what a plan says about the cordons of these drains."""
     if drain.maintenance and len(coordinator.hosts.members()) == 1:  # the only node is not cordoned
         return []
-    result = await dry_run(coordinator, [of_node(name, _cordon_patch) for name in drain.hosts])
+    result = await try_cordons(coordinator, drain.hosts)
     warnings = result.unchecked_warnings()
     if not result.refusals:
         return warnings

@@ -6,7 +6,7 @@ The copy assumes that an evicted pod is replaced at once, and that nothing else 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Literal, NamedTuple
@@ -46,12 +46,16 @@ class PlannedDrains:
         settings: As in NodeDrain.
         gate: That of the rollout, or None if the hosts do not return to service.
         ends_pods: As in NodeDrain.
+        refused_cordons: The hosts whose cordon the API server has refused in a dry run.
+        refused_evictions: Likewise, the UIDs of pods.
     """
 
     groups: Sequence[HostGroup]
     settings: DrainSettings
     gate: GateSettings | None = None
     ends_pods: bool = False
+    refused_cordons: Collection[str] = ()
+    refused_evictions: Collection[str] = ()
 
 
 class Prediction(NamedTuple):
@@ -99,7 +103,7 @@ class _Rollout:
         self._plan = plan
         self._now = now
         self._placement = Placement(view)
-        self._settings = structs.replace(plan.settings, downtime=(), answered=True)
+        self._settings = _without_stops(plan.settings)
         self._failing = _failing_controllers(view, now - (plan.gate or GateSettings()).timeout_s / 2)
         self._exhausted = {(budget.namespace, budget.name) for budget in view.budgets if budget.spare <= 0}
         self._unscheduled: list[Pod] = []
@@ -114,7 +118,7 @@ class _Rollout:
         self._predictions = []
         before = self._placement.view_around(batch)
         cordoned = set(self._placement.cordoned)
-        self._placement.cordoned.update(batch)
+        self._placement.cordoned.update(host for host in batch if host not in self._plan.refused_cordons)
         for host in batch:
             self._drain(host)
         self._note_unavailable(before, batch)
@@ -125,41 +129,38 @@ class _Rollout:
         return self._predictions
 
     def _drain(self, host: str) -> None:
+        """Take the steps of a drain. Time passes only when nothing else can happen: first half of it, then all."""
+        timeout_s = self._settings.timeout_s
         start = drain.begin(self._placement.view_around([host]), host)
-        refused: dict[str, BudgetName] = {}
-        elapsed_s = 0.0
-        # The pods that a drain refuses to evict are reported with their flags, so they leave here.
-        lenient = structs.replace(self._settings, delete_unmanaged_pods=True, delete_emptydir_data=True)
+        refused: dict[str, BudgetName | None] = {}
+        elapsed_s = timeout_s if host in self._plan.refused_cordons else 0.0
         while True:
-            settings = structs.replace(lenient, downtime=self._settings.downtime)
-            if settings.on_timeout == "stop":  # the note has been made, so see what would come after the stop
-                settings = structs.replace(settings, on_timeout="delete")
-            current = NodeDrain(host, settings, start, self._plan.ends_pods, elapsed_s, refused=set(refused))
+            current = NodeDrain(host, self._settings, start, self._plan.ends_pods, elapsed_s, refused=set(refused))
             decision = drain.decide(self._placement.view_around([host]), current)
-            if self._remove(decision.remove, refused, despite_budgets=current.is_timed_out):
+            if self._remove(decision.remove, refused, delete=current.is_timed_out):
                 continue
+            still_refused = {pod.workload for pod in decision.remove}
             last_pods = [hold.pod for hold in decision.holds if hold.reason is HoldReason.LAST_READY_POD]
-            is_patient = elapsed_s < settings.timeout_s / 2
-            held_by_budgets = {pod.workload for pod in decision.remove}
-            last_pods = [pod for pod in last_pods if pod.workload not in held_by_budgets]
-            if is_patient:
-                elapsed_s = settings.timeout_s / 2  # the waits that only spare downtime have ended
+            last_pods = [pod for pod in last_pods if pod.workload not in still_refused]
+            if elapsed_s < timeout_s / 2:
+                elapsed_s = timeout_s / 2  # the waits that only spare downtime have ended
             elif last_pods:
                 for pod in last_pods:
                     self._ask(pod)
             elif not current.is_timed_out:
                 for pod in decision.remove:
                     self._note_budget(pod, refused[pod.uid])
-                elapsed_s = settings.timeout_s
+                elapsed_s = timeout_s
             else:
                 return
 
-    def _remove(self, pods: Sequence[Pod], refused: dict[str, BudgetName], *, despite_budgets: bool) -> bool:
-        """Evict pods as far as their budgets allow. Return whether a pod has left, or is newly refused."""
+    def _remove(self, pods: Sequence[Pod], refused: dict[str, BudgetName | None], *, delete: bool) -> bool:
+        """Evict or delete pods, and add those that stay to `refused`. Return whether anything has changed."""
         has_changed = False
         for pod in pods:
-            budget = None if despite_budgets else self._refusing_budget(pod)
-            if budget is not None:
+            budget = self._refusing_budget(pod)
+            is_refused = budget is not None or pod.uid in self._plan.refused_evictions
+            if is_refused and not delete:
                 has_changed = has_changed or pod.uid not in refused
                 refused[pod.uid] = budget
                 continue
@@ -214,8 +215,8 @@ class _Rollout:
         self._predictions.append(Prediction("downtime", workload, message, is_degraded))
         self._settings = structs.replace(self._settings, downtime=(*self._settings.downtime, str(workload)))
 
-    def _note_budget(self, pod: Pod, budget: BudgetName) -> None:
-        if budget in self._exhausted:  # the plan's dry run of the eviction reports that, in the API server's words
+    def _note_budget(self, pod: Pod, budget: BudgetName | None) -> None:
+        if budget is None or budget in self._exhausted:  # the dry run reports that, in the API server's words
             return
         settings = self._plan.settings
         message = (
@@ -258,6 +259,18 @@ class _Rollout:
                 why = "a replacement cannot start on any node"
             message = f"the health gate after {format_names(batch)} will stop the rollout, waiting for {what}: {why}"
             self._predictions.append(Prediction("stop", workload, message))
+
+
+def _without_stops(settings: DrainSettings) -> DrainSettings:
+    """Return settings with which only a last ready pod holds a drain for good, so that the copy can go on."""
+    return structs.replace(
+        settings,
+        on_timeout="delete" if settings.on_timeout == "stop" else settings.on_timeout,
+        delete_unmanaged_pods=True,
+        delete_emptydir_data=True,
+        downtime=(),
+        answered=True,
+    )
 
 
 def _failing_controllers(view: View, started_before: float) -> set[Owner]:

@@ -20,6 +20,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Paused
+from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.core.phases.cordon import is_only_node
 from kubefort_coordinator.core.rules import drain as rules
 from kubefort_coordinator.core.rules import forecast, reader
@@ -92,7 +93,6 @@ async def find(coordinator: Coordinator, step: hooks.Drain, total_s: float) -> l
         return []
     api = coordinator.kubernetes()
     settings = pods_gate.with_ignored_workloads(step.settings, step.options.gate)
-    step = step._replace(settings=settings)
     clock = asyncio.get_running_loop().time
     end = clock() + total_s
     is_drained = not (step.maintenance and await within(total_s, is_only_node(coordinator)))
@@ -103,11 +103,23 @@ async def find(coordinator: Coordinator, step: hooks.Drain, total_s: float) -> l
     if settings.ignore_admission_errors:
         recreated = []
 
-    verdicts, (refused, unknown), predictions = await asyncio.gather(
+    verdicts, (refused, unknown), refused_cordons = await asyncio.gather(
         admission.check(api, admission.replaceable(_not_ignored(recreated, settings)), end - clock()),
         _try_evictions(api, evicted if is_drained else [], end - clock()),
-        _forecast(coordinator, step if is_drained and pods else step._replace(hosts=()), end - clock()),
+        _skipped_cordons(coordinator, step),
     )
+    predictions: list[str | Loss] = []
+    if is_drained and pods:
+        plan = forecast.PlannedDrains(
+            rollout.host_groups(step.options, coordinator, step.hosts),
+            settings,
+            gate=step.options.gate if step.maintenance else None,
+            ends_pods=step.ends_pods,
+            refused_cordons=refused_cordons,
+            refused_evictions={drain.uid_of(pod) for _, group in refused for pod in group},
+        )
+        # It has time of its own, so that a tenant's webhook that hangs cannot take the question out of the plan.
+        predictions = await _forecast(coordinator, plan, step.kind, total_s)
     ended = evicted if is_drained or step.ends_pods else []
     lines: list[str | Loss] = []
     lines += first_lines(list(_irreplaceable(verdicts)), SHOWN)
@@ -138,21 +150,26 @@ def _refused_eviction(pods: Sequence[Object], why: str, settings: DrainSettings)
     return f"{_pods(pods)} cannot be evicted now ({why}), so {_drain_of(pods)} {then}"
 
 
-async def _forecast(coordinator: Coordinator, step: hooks.Drain, total_s: float) -> list[str | Loss]:
-    """Return what the rules predict for the drains, as far as the time allows."""
-    if not step.hosts:
-        return []
+async def _skipped_cordons(coordinator: Coordinator, step: hooks.Drain) -> set[str]:
+    """Return the hosts that would be changed although their cordon is refused."""
+    if step.settings.on_timeout == "stop":
+        return set()
+    result = await writes.try_cordons(coordinator, step.hosts)
+    return {name for name in step.hosts if writes.target_of("Node", name) in result.refusals}
+
+
+async def _forecast(
+    coordinator: Coordinator, plan: forecast.PlannedDrains, kind: str | None, total_s: float
+) -> list[str | Loss]:
+    """Return what the rules predict for the drains, as far as the time allows. `kind` is as in hooks.Drain."""
     api = coordinator.kubernetes()
-    gate = step.options.gate
-    groups = rollout.host_groups(step.options, coordinator, step.hosts)
-    plan = forecast.PlannedDrains(groups, step.settings, gate if step.maintenance else None, step.ends_pods)
     predictions: list[forecast.Prediction] = []
     lines: list[str | Loss] = []
     try:
         async with asyncio.timeout(total_s):
             view = await reader.with_placement(api, await reader.read_pods(api))
-            if step.kind is not None:
-                waits = await pods_gate.left_by_stopped_rollout(coordinator, view, step.kind, gate)
+            if kind is not None and plan.gate is not None:
+                waits = await pods_gate.left_by_stopped_rollout(coordinator, view, kind, plan.gate)
                 why = "a health gate will stop the rollout, because of the hosts that the last attempt has changed"
                 lines += first_lines([f"{why}: it waits for {wait}" for wait in waits], SHOWN)
             batches = forecast.predict(view, plan, coordinator.clock())
@@ -162,7 +179,7 @@ async def _forecast(coordinator: Coordinator, step: hooks.Drain, total_s: float)
         lines.append("not every drain was checked for pods that cannot move, because that took too long")
     lines += first_lines([prediction.message for prediction in predictions if prediction.kind == "stop"], SHOWN)
     lines += first_lines([prediction.message for prediction in predictions if prediction.kind == "notice"], SHOWN)
-    return lines + _downtime([prediction for prediction in predictions if prediction.kind == "downtime"], step.settings)
+    return lines + _downtime([prediction for prediction in predictions if prediction.kind == "downtime"], plan.settings)
 
 
 def _downtime(predictions: Sequence[forecast.Prediction], settings: DrainSettings) -> list[str | Loss]:
