@@ -135,10 +135,16 @@ def last_ready_pod(draft: Draft) -> None:
 
 
 def slow_restart(draft: Draft) -> None:
-    nodes = (draft.workers[-1], draft.workers[0])
-    database = draft.add(Workload(draft.name("db"), "StatefulSet", 2, "local-volumes", nodes))
-    start_s = draft.draw.choice((12.0, 300.0))
-    draft.actions.append(Action("restart", database, after_s=0.5, start_s=start_s))
+    """Restart one of two pods shortly before the drain reaches the other."""
+    start_s = draft.draw.choice((15.0, 300.0))
+    if len(draft.workers) > 2:
+        database = Workload(draft.name("db"), "StatefulSet", 2, "local-volumes", (draft.workers[-1], "w2"))
+        restart = Action("restart", database, cordon_of="w1", start_s=start_s)
+    else:
+        database = Workload(draft.name("db"), "StatefulSet", 2, "local-volumes", ("w2", "w1"))
+        restart = Action("restart", database, after_s=0.5, start_s=start_s)
+    draft.add(database)
+    draft.actions.append(restart)
     draft.ignored.append(database.key)
 
 

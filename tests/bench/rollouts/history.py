@@ -110,6 +110,10 @@ class Run(Struct, omit_defaults=True):
         values = [flag.partition("=")[2] for flag in self.flags if flag.startswith(f"--{name}=")]
         return values[-1] if values else ""
 
+    @property
+    def drain_timeout_s(self) -> float:
+        return float(self.flag("drain-timeout").removesuffix("s"))
+
 
 class History(Struct):
     """Each list is in the order of time.

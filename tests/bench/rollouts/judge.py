@@ -167,10 +167,11 @@ def _false_alarm(run: Run, outages: Sequence[Outage]) -> list[Offence]:
 
 
 def _is_announced(history: History, run: Run, cause: Cause) -> bool:
-    """Return whether the plan named a cause, or the command named it before it changed any host."""
+    """Return whether the plan named a cause, or the command refused to start and named it."""
     has_changed_hosts = any(run.planned < change.time < run.ended for change in history.changes)
-    is_own_write = cause.rule in ("refused write", "refused cordon")
-    if is_own_write and not has_changed_hosts and _mentions(run.error, cause.subject):
+    has_waited = run.ended - run.planned > run.drain_timeout_s
+    is_refusal = cause.rule == "refused write" or (cause.rule == "refused cordon" and not has_waited)
+    if is_refusal and not has_changed_hosts and _mentions(run.error, cause.subject):
         return True
     if cause.rule == "refused write":  # a warning is too little: the upgrade must not begin
         return False

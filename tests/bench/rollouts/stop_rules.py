@@ -78,7 +78,6 @@ class Stop:
         self._run = run
         self._time = time
         self._pods = [pod for pod in history.pods_before(time) if not pod.is_finished and not pod.is_terminating]
-        self._drain_timeout_s = float(run.flag("drain-timeout").removesuffix("s"))
         self._stops_at_timeout = run.flag("on-drain-timeout") in ("", "stop")
         self._due = [host for host in run.hosts if self._is_due(host)]
 
@@ -127,7 +126,7 @@ class Stop:
     def _has_timed_out(self, node: str) -> bool:
         cordoned = self._history.cordoned_since(self._time, node)
         began = self._run.planned if cordoned is None else cordoned
-        return self._time - began > self._drain_timeout_s - RACE_S
+        return self._time - began > self._run.drain_timeout_s - RACE_S
 
     def _guards(self) -> Iterator[Cause]:
         """Yield the policies and webhooks that refuse the cordon, the upgrade's own writes, or replacement pods."""

@@ -221,6 +221,13 @@ def test_a_pod_that_is_just_being_replaced_justifies_no_stop() -> None:
     assert "needless_stops" in story.offences(status="failed")
 
 
+def test_a_wait_for_a_refused_cordon_is_a_surprise_unless_the_plan_named_the_webhook() -> None:
+    story = Story("w1", "w2")
+    story.history.guards.append(GuardState(50.0, "node-guard", refuses="nodes"))
+    assert story.offences(status="paused", error="node-guard is down") == ["surprises"]
+    assert story.offences(status="paused", warnings=("the drain will stop: node-guard is down",)) == []
+
+
 def test_the_goals_allow_one_broken_host_and_one_false_alarm_in_ten_plans() -> None:
     alarm = Offence("false_alarms", 0.0, "")
     assert meets_goals(summary([Verdict(10, hosts_broken=1, offences=[alarm]), Verdict(hosts_broken=1)]))
