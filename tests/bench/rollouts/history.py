@@ -181,6 +181,10 @@ class History(Struct):
         change = self.last_change(time, host)
         return change is not None and change.kind != "rollback"
 
+    def run_at(self, time: float) -> Run:
+        """Return the last run that was planned before `time`. A host can act on its order just after it has stopped."""
+        return [run for run in self.runs if run.planned < time][-1]
+
     def removed_pods(self) -> list[tuple[float, PodState]]:
         """Return when each pod that the coordinator evicted or deleted began to terminate, and its state until then."""
         removed = {}

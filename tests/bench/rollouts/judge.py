@@ -56,7 +56,7 @@ def judge(history: History) -> Verdict:
     verdict = Verdict(plans=len(history.runs))
     outages = _outages(history)
     for run in history.runs:
-        own_outages = [outage for outage in outages if run.planned < outage.time <= run.ended]
+        own_outages = [outage for outage in outages if history.run_at(outage.time) is run]
         emptied = {offence.subject for offence in verdict.offences if offence.figure == "emptied"}
         verdict.offences += [
             offence for offence in _emptied(history, run, own_outages) if offence.subject not in emptied
@@ -220,7 +220,7 @@ def _broken_workers(history: History) -> list[tuple[float, str]]:
         known = first.time if change.host in sources else first.time + RACE_S
         if change.kind == "rollback" or change.host == CONTROL_PLANE or change.time < known:
             continue
-        run = [run for run in history.runs if run.planned < change.time][-1]
+        run = history.run_at(change.time)
         is_overridden = is_ignored(run, first.workload) or "pods" in run.flag("ignore-gates").split(",")
         if not is_overridden and not history.is_changed(change.time, change.host):
             broken.setdefault(change.host, change.time)

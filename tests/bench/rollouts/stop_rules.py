@@ -194,15 +194,20 @@ class Stop:
         )
         for group in groups:
             held = {host: self._held_workloads(host) for host in group}
-            if any(not held[host] and not self._has_rebooted(host) for host in group):
+            if any(not held[host] and self._is_left(host) for host in group):
                 continue
             for workloads in held.values():
                 for workload in workloads:
                     yield self._cause("last ready pod", workload)
 
-    def _has_rebooted(self, host: str) -> bool:
-        """Return whether an earlier run has rebooted a host. A run that continues the earlier one skips it."""
-        return self._run.kind == "reboot" and self._history.is_changed(self._time, host)
+    def _is_left(self, host: str) -> bool:
+        """Return whether the run has stopped without changing a host that is due."""
+        change = self._history.last_change(self._run.ended + RACE_S, host)
+        if change is None:
+            return True
+        if self._run.kind == "reboot":  # a run that continues an earlier one skips the hosts of that one
+            return False
+        return change.time < self._time
 
     def _gated_workloads(self) -> list[str]:
         workloads = before(self._history.workloads, self._time)

@@ -97,9 +97,10 @@ def test_a_sibling_that_fails_just_before_the_eviction_is_no_offence() -> None:
     assert degraded_at(110.9).offences() == []
 
 
-def test_a_reboot_under_the_last_ready_pods_empties_their_workload() -> None:
+@pytest.mark.parametrize("time", [120.0, ENDED + 0.1])
+def test_a_reboot_under_the_last_ready_pods_empties_their_workload(time: float) -> None:
     story = Story("w1", "w1")
-    story.change(120.0, "w1", "reboot")
+    story.change(time, "w1", "reboot")
     assert story.offences(kind="reboot") == ["emptied"]
 
 
@@ -173,7 +174,7 @@ def test_a_last_ready_pod_requires_a_stop_only_when_no_other_host_is_left() -> N
     story.pod(50.0, "db-1", is_ready=False)
     story.change(110.0, "w2")
     assert "needless_stops" in story.offences(status="paused", **NAMED)
-    story.change(120.0, "w3")
+    story.change(ENDED + 0.1, "w3")
     assert story.offences(status="paused", **NAMED) == []
 
 
