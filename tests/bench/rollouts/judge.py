@@ -56,7 +56,7 @@ def judge(history: History) -> Verdict:
     verdict = Verdict(plans=len(history.runs))
     outages = _outages(history)
     for run in history.runs:
-        own_outages = [outage for outage in outages if run.planned < outage.time <= run.ended]
+        own_outages = [outage for outage in outages if history.run_at(outage.time) is run]
         emptied = {offence.subject for offence in verdict.offences if offence.figure == "emptied"}
         verdict.offences += [
             offence for offence in _emptied(history, run, own_outages) if offence.subject not in emptied
@@ -167,10 +167,11 @@ def _false_alarm(run: Run, outages: Sequence[Outage]) -> list[Offence]:
 
 
 def _is_announced(history: History, run: Run, cause: Cause) -> bool:
-    """Return whether the plan named a cause, or the command named it before it changed any host."""
+    """Return whether the plan named a cause, or the command refused to start and named it."""
     has_changed_hosts = any(run.planned < change.time < run.ended for change in history.changes)
-    is_own_write = cause.rule in ("refused write", "refused cordon")
-    if is_own_write and not has_changed_hosts and _mentions(run.error, cause.subject):
+    has_waited = run.ended - run.planned > run.drain_timeout_s
+    is_refusal = cause.rule == "refused write" or (cause.rule == "refused cordon" and not has_waited)
+    if is_refusal and not has_changed_hosts and _mentions(run.error, cause.subject):
         return True
     if cause.rule == "refused write":  # a warning is too little: the upgrade must not begin
         return False
@@ -219,7 +220,7 @@ def _broken_workers(history: History) -> list[tuple[float, str]]:
         known = first.time if change.host in sources else first.time + RACE_S
         if change.kind == "rollback" or change.host == CONTROL_PLANE or change.time < known:
             continue
-        run = [run for run in history.runs if run.planned < change.time][-1]
+        run = history.run_at(change.time)
         is_overridden = is_ignored(run, first.workload) or "pods" in run.flag("ignore-gates").split(",")
         if not is_overridden and not history.is_changed(change.time, change.host):
             broken.setdefault(change.host, change.time)

@@ -78,7 +78,6 @@ class Stop:
         self._run = run
         self._time = time
         self._pods = [pod for pod in history.pods_before(time) if not pod.is_finished and not pod.is_terminating]
-        self._drain_timeout_s = float(run.flag("drain-timeout").removesuffix("s"))
         self._stops_at_timeout = run.flag("on-drain-timeout") in ("", "stop")
         self._due = [host for host in run.hosts if self._is_due(host)]
 
@@ -127,7 +126,7 @@ class Stop:
     def _has_timed_out(self, node: str) -> bool:
         cordoned = self._history.cordoned_since(self._time, node)
         began = self._run.planned if cordoned is None else cordoned
-        return self._time - began > self._drain_timeout_s - RACE_S
+        return self._time - began > self._run.drain_timeout_s - RACE_S
 
     def _guards(self) -> Iterator[Cause]:
         """Yield the policies and webhooks that refuse the cordon, the upgrade's own writes, or replacement pods."""
@@ -195,15 +194,20 @@ class Stop:
         )
         for group in groups:
             held = {host: self._held_workloads(host) for host in group}
-            if any(not held[host] and not self._has_rebooted(host) for host in group):
+            if any(not held[host] and self._is_left(host) for host in group):
                 continue
             for workloads in held.values():
                 for workload in workloads:
                     yield self._cause("last ready pod", workload)
 
-    def _has_rebooted(self, host: str) -> bool:
-        """Return whether an earlier run has rebooted a host. A run that continues the earlier one skips it."""
-        return self._run.kind == "reboot" and self._history.is_changed(self._time, host)
+    def _is_left(self, host: str) -> bool:
+        """Return whether the run has stopped without changing a host that is due."""
+        change = self._history.last_change(self._run.ended + RACE_S, host)
+        if change is None:
+            return True
+        if self._run.kind == "reboot":  # a run that continues an earlier one skips the hosts of that one
+            return False
+        return change.time < self._time
 
     def _gated_workloads(self) -> list[str]:
         workloads = before(self._history.workloads, self._time)

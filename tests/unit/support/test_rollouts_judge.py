@@ -97,9 +97,10 @@ def test_a_sibling_that_fails_just_before_the_eviction_is_no_offence() -> None:
     assert degraded_at(110.9).offences() == []
 
 
-def test_a_reboot_under_the_last_ready_pods_empties_their_workload() -> None:
+@pytest.mark.parametrize("time", [120.0, ENDED + 0.1])
+def test_a_reboot_under_the_last_ready_pods_empties_their_workload(time: float) -> None:
     story = Story("w1", "w1")
-    story.change(120.0, "w1", "reboot")
+    story.change(time, "w1", "reboot")
     assert story.offences(kind="reboot") == ["emptied"]
 
 
@@ -173,7 +174,7 @@ def test_a_last_ready_pod_requires_a_stop_only_when_no_other_host_is_left() -> N
     story.pod(50.0, "db-1", is_ready=False)
     story.change(110.0, "w2")
     assert "needless_stops" in story.offences(status="paused", **NAMED)
-    story.change(120.0, "w3")
+    story.change(ENDED + 0.1, "w3")
     assert story.offences(status="paused", **NAMED) == []
 
 
@@ -219,6 +220,13 @@ def test_a_pod_that_is_just_being_replaced_justifies_no_stop() -> None:
     story.pod(181.0, "db-1", is_ready=True)
     story.evict(199.0, "db-1")
     assert "needless_stops" in story.offences(status="failed")
+
+
+def test_a_wait_for_a_refused_cordon_is_a_surprise_unless_the_plan_named_the_webhook() -> None:
+    story = Story("w1", "w2")
+    story.history.guards.append(GuardState(50.0, "node-guard", refuses="nodes"))
+    assert story.offences(status="paused", error="node-guard is down") == ["surprises"]
+    assert story.offences(status="paused", warnings=("the drain will stop: node-guard is down",)) == []
 
 
 def test_the_goals_allow_one_broken_host_and_one_false_alarm_in_ten_plans() -> None:
