@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+import shlex
+from collections.abc import Awaitable, Collection
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -31,6 +32,7 @@ NO_NODE_TIMEOUT_S = 20.0
 """The first half lets an ordinary drain finish. The second lets the scheduler notice what has changed."""
 MAX_EXTENSION = 3
 """For this multiple of its timeout, the progress of a workload that a drain waits for counts as that of the drain."""
+_NEED_CONSENT = (HoldReason.LAST_READY_POD, HoldReason.UNREAD_WORKLOAD)
 
 
 @dataclass(frozen=True)
@@ -54,10 +56,20 @@ class Eviction:
         """Return what to wait for, or "" if only the pods with the UIDs in `kept` have yet to leave.
 
         Raises KubefortError if a pod must not be evicted, or if the drain has timed out and cannot go on. In a rollout,
-        raises Paused for a timeout, or Postponed if another host can go first.
+        raises Paused for a timeout, or Postponed if another host can go first. For Unavailable, see `with_deadline`.
         """
+        if self._progress.kept_pods and not kept:
+            self.coordinator.timers.reset("drain", self.name)  # the trial has used up the time
+        self._progress.kept_pods = bool(kept)
+        wait = await self._wait_before_cordon()
+        wait = wait or await self._cordon()
+        wait = wait or await feature.prepare(self.coordinator, hooks.Evict(self.name))
+        return wait or await self._remove_pods(kept)
+
+    async def with_deadline(self, attempt: Awaitable[str]) -> str:
+        """Await one attempt at the whole drain, of which `step` is a part. Stop if the API stays unavailable."""
         try:
-            wait = await self._step(kept)
+            wait = await attempt
         except Unavailable as error:
             if self.coordinator.timers.elapsed("drain-api", self.name) >= self.settings.timeout_s:
                 self._stop(self._timed_out(f"the API server ({error.message})"), "run `kfctl doctor`; then resume")
@@ -72,15 +84,6 @@ class Eviction:
     @property
     def _elapsed_s(self) -> float:
         return self.coordinator.timers.elapsed("drain", self.name)
-
-    async def _step(self, kept: Collection[str]) -> str:
-        if self._progress.kept_pods and not kept:
-            self.coordinator.timers.reset("drain", self.name)  # the trial has used up the time
-        self._progress.kept_pods = bool(kept)
-        wait = await self._wait_before_cordon()
-        wait = wait or await self._cordon()
-        wait = wait or await feature.prepare(self.coordinator, hooks.Evict(self.name))
-        return wait or await self._remove_pods(kept)
 
     async def _wait_before_cordon(self) -> str:
         """Leave a host in service for as long as a last ready pod would hold its drain anyway."""
@@ -103,7 +106,11 @@ class Eviction:
 
     async def _cordon(self) -> str:
         refusal = await cordon.hold(self.coordinator, self.name, keep=self.keep_cordon)
+        was_refused = self._progress.is_cordon_refused
+        self._progress.is_cordon_refused = refusal is not None
         if refusal is None:
+            if was_refused:  # the pods have had none of their time yet
+                self.coordinator.timers.reset("drain", self.name)
             return ""
         wait = f"the API server to accept the cordon of {self.name} ({refusal})"
         if self._elapsed_s < self.settings.timeout_s:
@@ -190,7 +197,7 @@ class Eviction:
 
     async def _check_deadlines(self, view: View, decision: DrainDecision, refused: list[Pod], waits: list[str]) -> None:
         """Stop the drain if its time is over, or if only a node that does not exist could help."""
-        last_pods = [hold for hold in decision.holds if hold.reason is HoldReason.LAST_READY_POD]
+        last_pods = [hold for hold in decision.holds if hold.reason in _NEED_CONSENT]
         held = [*refused, *(hold.pod for hold in last_pods)]
         self._note_workload_progress(view, held)
         is_stuck = len(held) == len(decision.remove) + len(decision.holds)
@@ -274,7 +281,7 @@ class Eviction:
             self.coordinator.events.record(self.name, "DrainPostponed", f"other hosts go before {self.name}: {message}")
             raise Postponed(self.name)
         workloads = list(dict.fromkeys(hold.pod.workload.full_name for hold in holds))
-        flag = f"--ignore-workloads {','.join(workloads[:20])}"
+        flag = f"--ignore-workloads {shlex.quote(','.join(workloads[:20]))}"  # a pod's owner can have any name
         hint = "repair the other pods, or add or uncordon a node; then resume"
         self._stop(message, f"{hint}\nto evict the last ready pod, resume with {flag}")
 
