@@ -121,7 +121,7 @@ ROWS = (
     Row(
         "busy",
         "Upgrade of a [busy simulated cluster](measured-method.md#the-busy-cluster): 50 hosts; 500 hosts",
-        (Figure("minutes_50", " min", 30), Figure("minutes_500", " min", 60)),
+        (Figure("minutes_50", " min"), Figure("minutes_500", " min", 60)),
     ),
     Row(
         "busy",
@@ -129,6 +129,19 @@ ROWS = (
         (
             *(Figure(key, goal=0) for key in ("needed_a_person", "emptied", "budget_violations")),
             Figure("hosts_broken", goal=1),
+        ),
+    ),
+    Row(
+        "rollouts",
+        "[Generated rollouts](measured-method.md#generated-rollouts): emptied workloads; workers that got a bad version",
+        (Figure("emptied", goal=0), Figure("hosts_broken", goal=1)),
+    ),
+    Row(
+        "rollouts",
+        "Their stops that the plan did not name; needless stops; failed rollbacks; share of false alarms",
+        (
+            *(Figure(key, goal=0) for key in ("surprises", "needless_stops", "failed_rollbacks")),
+            Figure("false_alarms", goal=0.1),
         ),
     ),
     Row(

@@ -12,6 +12,7 @@ from math import inf
 
 from kubefort.model.cluster import Role
 from kubefort.model.operation import DrainSettings, GateSettings
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import pods_gate
@@ -35,13 +36,14 @@ class BatchTrial:
         is_due: False if no host of the role has changed, or one has passed already.
         kept: Host -> the UIDs of its pods that cannot move; None before the first poll. The moved pods may need them,
             and they would be down for the whole trial, so they leave after it.
-        under_way: See `health.pods_under_way`.
+        under_way, undrained: See `health.pods_under_way` and `health.undrained_hosts`.
     """
 
     is_due: bool = False
     kept: dict[str | None, set[str]] | None = None
     verdict: health.Trial = field(default_factory=lambda: health.Trial({}, has_evidence=False))
     under_way: list[Owner] = field(default_factory=list)
+    undrained: set[str] = field(default_factory=set)
     next_poll: float = -inf
     uptimes: pods_gate.UptimeWatch = field(default_factory=pods_gate.UptimeWatch)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -89,6 +91,9 @@ async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> 
     # A controller may never replace a pod. The next gate reports that, so it does not stop the rollout here.
     if trial.under_way and elapsed_s < gate.min_pod_uptime_s:
         return f"a pod of {trial.under_way[0]} to be scheduled"
+    other_hosts = sorted(trial.undrained - {name})
+    if other_hosts and not trial.verdict.has_evidence and elapsed_s < gate.timeout_s:
+        return f"the pods of {format_names(other_hosts)} to move, because none has run on a changed host yet"
     if trial.verdict.has_evidence:
         _note_passed(coordinator, coordinator.records.require_host(name).role)
         trial.is_due = False
@@ -147,4 +152,6 @@ async def _judge(
     view = await reader.with_owners(api, view, [pod.owner for pod in moved if health.can_change(pod.owner)])
     uptimes = trial.uptimes.observe(moved, coordinator.monotonic())
     trial.verdict = health.trial(view, baseline, moved, uptimes, gate)
-    trial.under_way = health.pods_under_way(view, baseline, stakes, set[str]().union(*trial.kept.values()))
+    kept = {uid for uids in trial.kept.values() for uid in uids}
+    trial.under_way = health.pods_under_way(view, baseline, stakes, kept)
+    trial.undrained = health.undrained_hosts(view, baseline, stakes, kept)

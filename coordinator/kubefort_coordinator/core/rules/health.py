@@ -396,19 +396,37 @@ def pods_under_way(view: View, baseline: WorkloadBaseline, record: BatchStakes, 
     Such a pod may land on a changed host, so the trial cannot end without it. `kept` has the UIDs of pods that stay.
     """
     workloads = []
-    for stake in record.stakes:
-        if stake.displaced == 0 or stake.owner in OWN or digest(stake.owner) not in baseline.stable:
-            continue
+    for stake in _moving_stakes(baseline, record):
         settled = 0
         for pod in view.by_owner.get(stake.owner, ()):
-            must_leave = pod.node in record.batch and pod.created <= stake.newest and pod.uid not in kept
             is_scheduled = pod.node is not None or pod.unschedulable is not None
-            if pod.stays or (is_scheduled and not must_leave):
+            if is_scheduled and not _must_leave(pod, record, stake, kept):
                 settled += 1
-        is_replaced = stake.owner.kind != "Pod" and not stake.owner.is_daemon_set
-        if is_replaced and settled < stake.ready:
+        if settled < stake.ready:
             workloads.append(stake.workload)
     return workloads
+
+
+def undrained_hosts(view: View, baseline: WorkloadBaseline, record: BatchStakes, kept: Collection[str]) -> set[str]:
+    """Return the hosts of the batch that some of the `pods_under_way` have yet to leave."""
+    hosts = set()
+    for stake in _moving_stakes(baseline, record):
+        for pod in view.by_owner.get(stake.owner, ()):
+            if pod.node is not None and _must_leave(pod, record, stake, kept):
+                hosts.add(pod.node)
+    return hosts
+
+
+def _moving_stakes(baseline: WorkloadBaseline, record: BatchStakes) -> Iterator[Stake]:
+    """Yield the stakes of the stable workloads whose pods the batch evicts."""
+    for stake in record.stakes:
+        is_replaced = stake.owner.kind != "Pod" and not stake.owner.is_daemon_set and stake.owner not in OWN
+        if is_replaced and stake.displaced > 0 and digest(stake.owner) in baseline.stable:
+            yield stake
+
+
+def _must_leave(pod: Pod, record: BatchStakes, stake: Stake, kept: Collection[str]) -> bool:
+    return pod.node in record.batch and pod.created <= stake.newest and pod.uid not in kept
 
 
 # The end
