@@ -135,7 +135,9 @@ class Stop:
             is_foreseeable = guard.time < run.planned
             if guard.refuses == "nodes" and self._due and run.flag("on-drain-timeout") != "ignore":
                 yield Cause("refused cordon", guard.key, is_foreseeable)
-            if guard.refuses == "workloads" and run.kind == "upgrade":
+            # A policy that arrives during the run may come too late to refuse anything.
+            is_in_time = is_foreseeable or guard.key in run.error
+            if guard.refuses == "workloads" and run.kind == "upgrade" and is_in_time:
                 yield Cause("refused write", guard.key, is_foreseeable)
             if guard.refuses == "pods" and run.kind != "rollback" and "--ignore-admission-errors" not in run.flags:
                 pods = [pod for pod in self._pods if pod.name.startswith(f"{guard.namespace}/")]
@@ -187,15 +189,17 @@ class Stop:
     def _last_ready_pods(self) -> Iterator[Cause]:
         """Yield the workloads that hold their hosts, unless another host of the same role and group could go first."""
         canaries = self._run.flag("canary").split(",")
-        groups = (
+        groups = [
             [host for host in self._due if host == CONTROL_PLANE],
             [host for host in self._due if host in canaries],
             [host for host in self._due if host != CONTROL_PLANE and host not in canaries],
-        )
+        ]
+        if self._run.kind == "rollback":
+            groups.reverse()
         for group in groups:
             held = {host: self._held_workloads(host) for host in group}
             if any(not held[host] and self._is_left(host) for host in group):
-                continue
+                return  # it is not yet the turn of the later groups
             for workloads in held.values():
                 for workload in workloads:
                     yield self._cause("last ready pod", workload)

@@ -195,7 +195,8 @@ def test_a_policy_must_refuse_an_upgrade_at_the_start_and_never_a_rollback() -> 
     assert story.offences(status="failed", error="the policy team-label refuses") == ["surprises"]
     assert "failed_rollbacks" in story.offences(kind="rollback", status="failed")
     story.history.guards[0] = replace(story.history.guards[0], time=105.0)
-    assert story.offences(status="failed") == []
+    assert story.offences(status="failed", error="the policy team-label refuses") == []
+    assert "needless_stops" in story.offences(status="failed", error="something else")
 
 
 def test_a_stop_or_a_loss_that_does_not_come_is_a_false_alarm() -> None:
@@ -227,6 +228,13 @@ def test_a_wait_for_a_refused_cordon_is_a_surprise_unless_the_plan_named_the_web
     story.history.guards.append(GuardState(50.0, "node-guard", refuses="nodes"))
     assert story.offences(status="paused", error="node-guard is down") == ["surprises"]
     assert story.offences(status="paused", warnings=("the drain will stop: node-guard is down",)) == []
+
+
+def test_a_last_ready_pod_in_a_later_group_does_not_excuse_a_stop_at_the_canary() -> None:
+    story = Story("w1", "w2")
+    story.pod(50.0, "db-0", is_ready=False)
+    story.change(110.0, "w3")
+    assert "needless_stops" in story.offences("--canary=w1", status="paused", **NAMED)
 
 
 def test_the_goals_allow_one_broken_host_and_one_false_alarm_in_ten_plans() -> None:
