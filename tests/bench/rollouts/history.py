@@ -110,6 +110,10 @@ class Run(Struct, omit_defaults=True):
         values = [flag.partition("=")[2] for flag in self.flags if flag.startswith(f"--{name}=")]
         return values[-1] if values else ""
 
+    @property
+    def drain_timeout_s(self) -> float:
+        return float(self.flag("drain-timeout").removesuffix("s"))
+
 
 class History(Struct):
     """Each list is in the order of time.
@@ -176,6 +180,10 @@ class History(Struct):
         """Return whether a host had the new version, or had rebooted, just before `time`."""
         change = self.last_change(time, host)
         return change is not None and change.kind != "rollback"
+
+    def run_at(self, time: float) -> Run:
+        """Return the last run that was planned before `time`. A host can act on its order just after it has stopped."""
+        return [run for run in self.runs if run.planned < time][-1]
 
     def removed_pods(self) -> list[tuple[float, PodState]]:
         """Return when each pod that the coordinator evicted or deleted began to terminate, and its state until then."""

@@ -78,7 +78,6 @@ class Stop:
         self._run = run
         self._time = time
         self._pods = [pod for pod in history.pods_before(time) if not pod.is_finished and not pod.is_terminating]
-        self._drain_timeout_s = float(run.flag("drain-timeout").removesuffix("s"))
         self._stops_at_timeout = run.flag("on-drain-timeout") in ("", "stop")
         self._due = [host for host in run.hosts if self._is_due(host)]
 
@@ -127,7 +126,7 @@ class Stop:
     def _has_timed_out(self, node: str) -> bool:
         cordoned = self._history.cordoned_since(self._time, node)
         began = self._run.planned if cordoned is None else cordoned
-        return self._time - began > self._drain_timeout_s - RACE_S
+        return self._time - began > self._run.drain_timeout_s - RACE_S
 
     def _guards(self) -> Iterator[Cause]:
         """Yield the policies and webhooks that refuse the cordon, the upgrade's own writes, or replacement pods."""
@@ -136,7 +135,9 @@ class Stop:
             is_foreseeable = guard.time < run.planned
             if guard.refuses == "nodes" and self._due and run.flag("on-drain-timeout") != "ignore":
                 yield Cause("refused cordon", guard.key, is_foreseeable)
-            if guard.refuses == "workloads" and run.kind == "upgrade":
+            # A policy that arrives during the run may come too late to refuse anything.
+            is_in_time = is_foreseeable or guard.key in run.error
+            if guard.refuses == "workloads" and run.kind == "upgrade" and is_in_time:
                 yield Cause("refused write", guard.key, is_foreseeable)
             if guard.refuses == "pods" and run.kind != "rollback" and "--ignore-admission-errors" not in run.flags:
                 pods = [pod for pod in self._pods if pod.name.startswith(f"{guard.namespace}/")]
@@ -188,22 +189,29 @@ class Stop:
     def _last_ready_pods(self) -> Iterator[Cause]:
         """Yield the workloads that hold their hosts, unless another host of the same role and group could go first."""
         canaries = self._run.flag("canary").split(",")
-        groups = (
+        groups = [
             [host for host in self._due if host == CONTROL_PLANE],
             [host for host in self._due if host in canaries],
             [host for host in self._due if host != CONTROL_PLANE and host not in canaries],
-        )
+        ]
+        if self._run.kind == "rollback":
+            groups.reverse()
         for group in groups:
             held = {host: self._held_workloads(host) for host in group}
-            if any(not held[host] and not self._has_rebooted(host) for host in group):
-                continue
+            if any(not held[host] and self._is_left(host) for host in group):
+                return  # it is not yet the turn of the later groups
             for workloads in held.values():
                 for workload in workloads:
                     yield self._cause("last ready pod", workload)
 
-    def _has_rebooted(self, host: str) -> bool:
-        """Return whether an earlier run has rebooted a host. A run that continues the earlier one skips it."""
-        return self._run.kind == "reboot" and self._history.is_changed(self._time, host)
+    def _is_left(self, host: str) -> bool:
+        """Return whether the run has stopped without changing a host that is due."""
+        change = self._history.last_change(self._run.ended + RACE_S, host)
+        if change is None:
+            return True
+        if self._run.kind == "reboot":  # a run that continues an earlier one skips the hosts of that one
+            return False
+        return change.time < self._time
 
     def _gated_workloads(self) -> list[str]:
         workloads = before(self._history.workloads, self._time)
