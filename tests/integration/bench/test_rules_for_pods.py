@@ -329,6 +329,19 @@ def test_after_an_abort_only_an_upgrade_remembers_the_stable_workloads(
     assert site.end(*command, *SHORT, *flags).status == status
 
 
+def test_an_upgrade_after_a_stopped_rollback_has_a_trial(site: Site) -> None:
+    key = site.deploy(1, on="w002")
+    put_bare_pod(site, "w003")
+    assert (site.end(*UPGRADE, *SHORT).status, upgraded_workers(site)) == ("paused", ["w001", "w002"])
+    site.cluster.remove("pods", "helper", "ci")
+    site.simulation.command("upgrade", "rollback", *SHORT)
+    site.until(lambda: not upgraded_workers(site) and not site.cordoned())
+    site.simulation.command("operation", "abort", site.state.id)
+    site.cordon(["w003"], True)
+    crash_on(site, key, lambda node: node in upgraded_workers(site))
+    assert (site.end(*UPGRADE, *SHORT).status, len(upgraded_workers(site))) == ("paused", 1)
+
+
 def test_a_second_rollout_has_a_trial_of_its_own(site: Site) -> None:
     key = site.deploy(1, on="w002")
     put_bare_pod(site, "w003")
@@ -477,6 +490,49 @@ def test_a_drain_ends_at_its_timeout_if_the_pods_cannot_be_listed(site: Site, co
     site.simulation.loop.run_for(TIMEOUT_S + 20)
     assert site.state.status in ("paused", "failed")
     assert "the API server" in site.state.error
+
+
+@pytest.mark.parametrize("obstacle", ["budget", "last pod", "cordon"])
+def test_what_pauses_a_rollback_names_the_flag_that_continues(site: Site, obstacle: str) -> None:
+    assert site.end(*UPGRADE).status == "succeeded"
+    flag = "--on-drain-timeout=ignore"
+    if obstacle == "budget":
+        site.deploy_on("w001", "w001", "w002", has_budget=True, is_local=True)
+        flag = "--on-drain-timeout=delete"
+    elif obstacle == "last pod":
+        degraded(site, "w001", "w002")
+        site.change("nodes", ("", "w002"), {"spec": {"taints": [{"key": "broken", "effect": "NoSchedule"}]}})
+        flag = "--ignore-workloads team-0/app1"
+    else:
+        refuse(site, is_cordon)
+    stopped = site.end("upgrade", "rollback", *SHORT)
+    assert (stopped.status, flag in stopped.hint) == ("paused", True)
+    assert (site.end("upgrade", "rollback", *SHORT, *flag.split()).status, site.state.error) == ("succeeded", "")
+
+
+@pytest.mark.parametrize("period_s", [70.0, 131.0])
+def test_restarts_of_the_coordinator_neither_prolong_a_wait_for_ever_nor_end_in_consent(
+    site: Site, period_s: float
+) -> None:
+    degraded(site, "w001", "w002")
+    site.simulation.command(*REBOOT, "w001", "--drain-timeout=5m", "--on-drain-timeout=delete")
+    for _ in range(10):
+        site.simulation.loop.run_for(period_s)
+        site.simulation.crash_coordinator()
+    assert (site.state.status, site.cluster.emptied) == ("paused", set())
+
+
+@pytest.mark.parametrize("period_s", [47.0, 71.0])
+def test_a_rollout_with_consent_ends_despite_restarts_of_the_coordinator(site: Site, period_s: float) -> None:
+    local = site.deploy_on("w002", "w002", is_local=True)
+    site.deploy(4, has_budget=True)
+    site.simulation.command(*REBOOT, *WORKERS)
+    for _ in range(30):
+        if site.state.status == "running":
+            site.simulation.loop.run_for(period_s)
+            site.simulation.crash_coordinator()
+    assert (site.state.status, site.state.error) == ("succeeded", "")
+    assert (site.cluster.emptied, site.cluster.budget_violations, site.cordoned()) == ({local}, 0, [])
 
 
 # Hostile owners
