@@ -149,7 +149,7 @@ async def test_drain_names_the_blocking_budget_and_abort_uncordons(running: Runn
 @pytest.mark.parametrize(
     ("settings", "status", "words"),
     [
-        (DrainSettings(0.0), "failed", "after 0 s waiting for pod default/web"),
+        (DrainSettings(0.0), "paused", "after 0 s waiting for pod default/web"),
         (DrainSettings(0.0, "delete"), "succeeded", "delete web"),
         (DrainSettings(0.0, "ignore"), "succeeded", ""),
     ],
