@@ -133,7 +133,7 @@ ROWS = (
     ),
     Row(
         "rollouts",
-        "[Generated rollouts](measured-method.md#generated-rollouts): emptied workloads; workers that got a bad version",
+        "[Generated rollouts](measured-method.md#generated-rollouts): emptied workloads; broken workers",
         (Figure("emptied", goal=0), Figure("hosts_broken", goal=1)),
     ),
     Row(

@@ -315,6 +315,16 @@ def test_pods_that_crash_after_they_are_ready_stop_a_reboot_and_its_second_run(s
     assert site.end(*again, "--ignore-workloads=team-0").status == "succeeded"
 
 
+def test_a_second_run_also_protects_a_workload_that_is_newer_than_the_first(site: Site) -> None:
+    first = site.deploy(6)
+    crash_on(site, first, lambda node: node in rebooted(site))
+    assert site.end(*REBOOT, *WORKERS, *SHORT).status == "paused"
+    second = site.deploy(1, on="w003")
+    crash_on(site, second, lambda node: True)
+    stopped = site.end(*REBOOT, "w002", "w003", *SHORT, f"--ignore-workloads={'/'.join(first)}")
+    assert (stopped.status, "/".join(second) in stopped.error, "w003" in rebooted(site)) == ("paused", True, False)
+
+
 @pytest.mark.parametrize("flags", [(), ("--ignore-gates=errors",)])
 @pytest.mark.parametrize(("command", "status"), [(UPGRADE, "paused"), ((*REBOOT, *WORKERS), "succeeded")])
 def test_after_an_abort_only_an_upgrade_remembers_the_stable_workloads(

@@ -130,6 +130,8 @@ async def record(
     before = baseline(coordinator)
     if before is None or (last.is_rollback and not is_rollback):  # an upgrade can follow a rollback that has stopped
         before = health.take_baseline(view, last.kind, now, is_repair=is_rollback)
+    elif not last.batch:  # this attempt continues a baseline, and other workloads may have become stable since
+        before = health.with_stable_workloads(view, before, now)
     before = health.without_failing(view, before, now)
     changed = {host: restarts for host, restarts in before.changed.items() if host not in batch}
     with coordinator.records.transaction():

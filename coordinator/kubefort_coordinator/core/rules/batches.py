@@ -8,6 +8,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from kubefort.model.operation import DrainSettings
+from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.owners import Owner
 from kubefort_coordinator.core.rules import drain
@@ -33,6 +34,7 @@ def choose(
     A host with the last ready pod of a workload goes only if no other is left. Unless the operator has fixed the size,
     hosts that budgets would hold up go late too.
     """
+    settings = replace(settings, answered=False)  # despite consent, a workload gets time to recover, as in the plan
     if is_size_fixed:
         candidates = list(islice(unblocked(placement, hosts, settings), size))
     else:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from kubefort.model.cluster import Role
@@ -181,6 +182,12 @@ def take_baseline(view: View, kind: str, now: float, *, is_repair: bool = False)
         spread=tuple(map(digest, _fair_share(spread))),
         newest=max((pod.created for pod in view.pods), default=""),
     )
+
+
+def with_stable_workloads(view: View, baseline: WorkloadBaseline, now: float) -> WorkloadBaseline:
+    """Return an earlier baseline with the controllers that are stable now. The view is as for `take_baseline`."""
+    stable = baseline.stable | take_baseline(view, baseline.kind, now).stable
+    return replace(baseline, stable=dict(islice(stable.items(), MAX_WORKLOADS)))
 
 
 def _fair_share(owners: Iterable[Owner]) -> list[Owner]:
