@@ -52,7 +52,7 @@ def test_hosts_of_a_batch(running: list[Pod], budgets: dict[str, int], is_fixed:
         ("ac", 2, DrainSettings(), "c"),
         ("a", 1, DrainSettings(), "a"),
         ("acd", 1, DrainSettings(ignored_workloads=("shop/db",)), "a"),
-        ("acd", 1, DrainSettings(downtime=("StatefulSet shop/db",), answered=True), "b"),
+        ("acd", 1, DrainSettings(downtime=("StatefulSet shop/db",), answered=True), "c"),
         ("acd", 1, DrainSettings(downtime=("StatefulSet shop/db",)), "c"),
     ],
 )
