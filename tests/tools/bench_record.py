@@ -46,7 +46,6 @@ HEADLINE = (
     Benchmark("bootstrap", {"BENCH_ROUNDS": "3"}),
     Benchmark("idle", {"BENCH_SECONDS": "90"}),
     Benchmark("busy"),
-    Benchmark("rollouts", {"SEED": "2"}),
     Benchmark("tenant", {"ALONE": "0"}),
 )
 

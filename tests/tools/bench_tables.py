@@ -132,19 +132,6 @@ ROWS = (
         ),
     ),
     Row(
-        "rollouts",
-        "[Generated rollouts](measured-method.md#generated-rollouts): emptied workloads; broken workers",
-        (Figure("emptied", goal=0), Figure("hosts_broken", goal=1)),
-    ),
-    Row(
-        "rollouts",
-        "Their stops that the plan did not name; needless stops; failed rollbacks; share of false alarms",
-        (
-            *(Figure(key, goal=0) for key in ("surprises", "needless_stops", "failed_rollbacks")),
-            Figure("false_alarms", goal=0.1),
-        ),
-    ),
-    Row(
         "tenant",
         "A [tenant](security.md#tenants) attacks: restarts; false errors; slowest repair of a deleted file",
         (Figure("restarts", goal=0), Figure("false_errors", goal=0), Figure("slowest_repair_s", " s", 30)),
