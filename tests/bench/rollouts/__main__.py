@@ -36,6 +36,8 @@ def _run_and_judge(seed: int, name: str) -> Verdict | None:
     scenario = _scenario(seed, name)
     directory = Path(os.environ.get("RESULTS") or REPOSITORY / "build/rollouts").resolve() / f"{seed}-{name}"
     theme = "fixed" if name in CASES else generator.theme_of(seed, int(name)).__name__
+    if name not in CASES and (constraint := generator.constraint_of(seed, int(name))):
+        theme += f", {constraint.__name__}"
     title = f"cluster {name} ({theme}, {scenario.workers} workers)"
     replay = f"to replay it: make bench-rollouts SEED={seed} CLUSTER={name}"
     began = time.monotonic()

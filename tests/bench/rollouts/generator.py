@@ -2,6 +2,7 @@
 
 Each cluster gets ordinary workloads and owners, and one theme: something that has defeated a rollout before. A run
 deals the themes like a shuffled deck, so that 20 clusters have all of them. Some clusters get a second theme.
+Every other cluster also gets a constraint on where its pods can run, from a deck of its own.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from tests.bench.rollouts.scenario import (
     Behavior,
     Fault,
     Guard,
+    Placement,
     Scenario,
     Workload,
     worker_names,
@@ -40,6 +42,8 @@ class Draft:
         self.is_upgrade = draw.random() < 0.55
         self.rolls_back = draw.random() < 0.3
         self.parks_kube_proxy = False
+        self.cordoned: tuple[str, ...] = ()
+        self.tainted: tuple[str, ...] = ()
         self.workloads: list[Workload] = []
         self.guards: list[Guard] = []
         self.actions: list[Action] = []
@@ -229,7 +233,76 @@ def busy_owners(draft: Draft) -> None:
         add_ordinary_action(draft)
 
 
+def nearly_full_nodes(draft: Draft) -> None:
+    """Add pods of which two fill a node, and leave room for one more."""
+    draft.add(Workload(draft.name("render"), replicas=2, placement="prefer", nodes=(draft.worker(),), millicores=6000))
+    draft.add(Workload(draft.name("solver"), replicas=2 * len(draft.workers) - 3, millicores=6000))
+
+
+def required_spread(draft: Draft) -> None:
+    replicas = len(draft.workers) + draft.draw.randint(0, 2)
+    draft.add(Workload(draft.name("even"), replicas=replicas, placement="must-spread"))
+
+
+def required_spread_with_budget(draft: Draft) -> None:
+    count = len(draft.workers)
+    replicas = draft.draw.choice((count, count + 1, 2 * count))
+    draft.add(Workload(draft.name("even"), replicas=replicas, placement="must-spread", budget=("maxUnavailable", 1)))
+    draft.remedies.append("--on-drain-timeout=delete")
+
+
+def required_pod_affinity(draft: Draft) -> None:
+    leader = draft.add(Workload(draft.name("leader")))
+    draft.add(Workload(draft.name("follower"), replicas=2, placement="beside", part_of=leader.name))
+
+
+def host_ports(draft: Draft) -> None:
+    replicas = draft.draw.randint(2, len(draft.workers))
+    budget = draft.draw.choice((None, ("maxUnavailable", "25%"), ("minAvailable", "50%")))
+    draft.add(Workload(draft.name("ingress"), replicas=replicas, placement="host-port", budget=budget))
+
+
+def ordered_local_volumes(draft: Draft) -> None:
+    nodes = (*draft.draw.sample(draft.workers, 2), draft.worker())
+    draft.add(Workload(draft.name("ledger"), "StatefulSet", 3, "local-volumes", nodes, is_ordered=True))
+
+
+def shared_budget(draft: Draft) -> None:
+    """Put pods that can move and pods that cannot under one budget."""
+    budget = draft.draw.choice((("maxUnavailable", 1), ("maxUnavailable", "25%"), ("minAvailable", "50%")))
+    cart = draft.add(Workload(draft.name("cart"), replicas=2, placement="spread", budget=budget))
+    nodes = tuple(draft.draw.sample(draft.workers, 2))
+    draft.add(Workload(draft.name("orders"), "StatefulSet", 2, "local-volumes", nodes, part_of=cart.name))
+    draft.remedies.append("--on-drain-timeout=delete")
+
+
+def replicas_tolerate_the_cordon(draft: Draft) -> None:
+    placement: Placement = draft.draw.choice(("any", "prefer", "pin"))
+    nodes = (draft.worker(),)
+    draft.add(Workload(draft.name("mesh"), replicas=2, placement=placement, nodes=nodes, tolerates_everything=True))
+
+
+def cordoned_before(draft: Draft) -> None:
+    draft.cordoned = (draft.worker(),)
+
+
+def tainted_before(draft: Draft) -> None:
+    draft.tainted = (draft.worker(),)
+
+
 Theme = Callable[[Draft], None]
+CONSTRAINTS: tuple[Theme, ...] = (
+    nearly_full_nodes,
+    required_spread,
+    required_spread_with_budget,
+    required_pod_affinity,
+    host_ports,
+    ordered_local_volumes,
+    shared_budget,
+    replicas_tolerate_the_cordon,
+    cordoned_before,
+    tainted_before,
+)
 SECOND_THEMES: tuple[Theme, ...] = (pods_that_cannot_move, broken_before, helper_pod, returns_to_its_node)
 THEMES: tuple[Theme, ...] = (
     *SECOND_THEMES,
@@ -251,10 +324,20 @@ THEMES: tuple[Theme, ...] = (
 )
 
 
-def theme_of(seed: int, number: int) -> Theme:
-    deck = list(THEMES)
-    random.Random(f"{seed}/deck/{number // len(deck)}").shuffle(deck)
+def _deal(themes: tuple[Theme, ...], shuffle: str, number: int) -> Theme:
+    deck = list(themes)
+    random.Random(f"{shuffle}/{number // len(deck)}").shuffle(deck)
     return deck[number % len(deck)]
+
+
+def theme_of(seed: int, number: int) -> Theme:
+    return _deal(THEMES, f"{seed}/deck", number)
+
+
+def constraint_of(seed: int, number: int) -> Theme | None:
+    if number % 2 == 0:
+        return None
+    return _deal(CONSTRAINTS, f"{seed}/constraints", number // 2)
 
 
 def generate(seed: int, number: int) -> Scenario:
@@ -268,6 +351,8 @@ def generate(seed: int, number: int) -> Scenario:
     theme_of(seed, number)(draft)
     if draw.random() < SECOND_THEME_SHARE:
         draw.choice(SECOND_THEMES)(draft)
+    if add_constraint := constraint_of(seed, number):
+        add_constraint(draft)
 
     reboots: tuple[str, ...] = ()
     if not draft.is_upgrade:
@@ -285,6 +370,8 @@ def generate(seed: int, number: int) -> Scenario:
         attempts=_attempts(draft),
         rollbacks=rollbacks,
         parks_kube_proxy=draft.parks_kube_proxy,
+        cordoned=draft.cordoned,
+        tainted=draft.tainted,
     )
 
 
@@ -306,6 +393,8 @@ def _attempts(draft: Draft) -> tuple[Attempt, ...]:
     if draft.fault or not remedies:
         # A flag that has nothing to do with the stop must not get past it.
         attempts.append(Attempt((*pace, "--ignore-gates=errors")))
-    if remedies:
+    if draft.ignored and not draft.remedies and draw.random() < 0.5:
+        attempts.append(Attempt(remedies, resumes=True))
+    elif remedies:
         attempts.append(Attempt((*pace, *remedies), types_answer=draw.random() < 0.3))
     return tuple(attempts)

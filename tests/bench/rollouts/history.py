@@ -92,6 +92,7 @@ class Run(Struct, omit_defaults=True):
         downtime: The messages of the plan's losses of the kind "downtime".
         question: What kfctl printed before the operator typed "y". With --yes, it is None.
         status: The operation's status; "refused" if none started, and "hung" if it outlasted every deadline.
+        is_resumed: It continues the run before it, and has the plan and the answer of that one.
     """
 
     kind: Literal["upgrade", "rollback", "reboot"]
@@ -104,6 +105,7 @@ class Run(Struct, omit_defaults=True):
     question: str | None = None
     status: str = "succeeded"
     error: str = ""
+    is_resumed: bool = False
 
     def flag(self, name: str) -> str:
         """Return the last value of a flag of the form --NAME=VALUE, or ""."""
@@ -120,7 +122,7 @@ class History(Struct):
 
     Attributes:
         bad_version_victims: The workloads whose pods fail on a worker that has the new version or has rebooted.
-        lost_settings: What an owner had set on an object of Kubefort's, and is gone at the end.
+        lost_settings: What an owner had set on a node or an object of Kubefort's, and is gone at the end.
     """
 
     pods: list[PodState] = []

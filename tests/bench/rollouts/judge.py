@@ -53,7 +53,7 @@ class Outage:
 
 
 def judge(history: History) -> Verdict:
-    verdict = Verdict(plans=len(history.runs))
+    verdict = Verdict(plans=sum(not run.is_resumed for run in history.runs))
     outages = _outages(history)
     for run in history.runs:
         own_outages = [outage for outage in outages if history.run_at(outage.time) is run]
@@ -157,7 +157,7 @@ def _mentions(text: str, subject: str) -> bool:
 
 def _false_alarm(run: Run, outages: Sequence[Outage]) -> list[Offence]:
     """Return the first prediction of a plan that did not come true. After a stop, the rest might still have."""
-    if run.status != "succeeded":
+    if run.status != "succeeded" or run.is_resumed:
         return []
     predictions = [warning for warning in run.warnings if PREDICTS_STOP.search(warning)]
     for loss in run.downtime:

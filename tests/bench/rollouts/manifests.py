@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.bench.rollouts.api import Object
-from tests.bench.rollouts.scenario import Guard, Workload
+from tests.bench.rollouts.scenario import CONTROL_PLANE, Guard, Workload
 
 BEHAVIOR = "example.org/behavior"
 FINISHES_AFTER = "example.org/finishes-after"
@@ -14,6 +14,8 @@ REFUSES = "example.org/refuses"
 REFUSES_IN = "example.org/refuses-in"
 """Annotations that tell the judge what a guard refuses."""
 HOSTNAME = "kubernetes.io/hostname"
+PART_OF = "app.kubernetes.io/part-of"
+MAINTENANCE_TAINT = {"key": "example.org/maintenance", "effect": "NoSchedule"}
 PARKED = {"example.org/legacy-proxy": "yes"}
 
 API_VERSIONS = {
@@ -25,6 +27,7 @@ API_VERSIONS = {
     "Pod": "v1",
 }
 
+_REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 _SCALE = {"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas"}
 DATABASE_DEFINITION: Object = {
     "apiVersion": "apiextensions.k8s.io/v1",
@@ -78,8 +81,18 @@ def _placement(workload: Workload) -> Object:
         return {"nodeSelector": {HOSTNAME: workload.nodes[0]}}
     if workload.placement == "spread":
         return {"topologySpreadConstraints": [{**term, "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"}]}
+    if workload.placement == "must-spread":
+        # Without the affinity, the control-plane host would count as a node that has no pod.
+        is_worker = {"key": HOSTNAME, "operator": "NotIn", "values": [CONTROL_PLANE]}
+        return {
+            "topologySpreadConstraints": [{**term, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}],
+            "affinity": {"nodeAffinity": {_REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [is_worker]}]}}},
+        }
+    if workload.placement == "beside":
+        partner = {"topologyKey": HOSTNAME, "labelSelector": {"matchLabels": {"app": workload.application}}}
+        return {"affinity": {"podAffinity": {_REQUIRED: [partner]}}}
     if workload.placement == "one-per-node":
-        return {"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}}
+        return {"affinity": {"podAntiAffinity": {_REQUIRED: [term]}}}
     if workload.placement == "prefer":
         preference = {"weight": 100, "preference": _on_node(workload.nodes[0])}
         return {"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [preference]}}}
@@ -87,11 +100,13 @@ def _placement(workload: Workload) -> Object:
 
 
 def pod_template(workload: Workload, revision: int = 1) -> Object:
-    container = {
+    container: Object = {
         "name": "app",
         "image": f"registry.example.org/{workload.name}:{revision}",
-        "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}},
+        "resources": {"requests": {"cpu": f"{workload.millicores}m", "memory": "128Mi"}},
     }
+    if workload.placement == "host-port":
+        container["ports"] = [{"containerPort": 8080, "hostPort": 8080}]
     spec: Object = {"containers": [container], "terminationGracePeriodSeconds": 5, **_placement(workload)}
     annotations: dict[str, str] = {BEHAVIOR: workload.behavior}
     if workload.tolerates_everything:
@@ -101,7 +116,8 @@ def pod_template(workload: Workload, revision: int = 1) -> Object:
     if workload.finishes_after_s:
         spec["restartPolicy"] = "Never"
         annotations[FINISHES_AFTER] = str(workload.finishes_after_s)
-    return {"metadata": {"labels": {"app": workload.name}, "annotations": annotations}, "spec": spec}
+    labels = {"app": workload.name, PART_OF: workload.application}
+    return {"metadata": {"labels": labels, "annotations": annotations}, "spec": spec}
 
 
 def pod(workload: Workload, name: str) -> Object:
@@ -146,7 +162,7 @@ def _spec(workload: Workload) -> Object:
         spec["replicas"] = workload.replicas
     if workload.kind == "StatefulSet":
         spec["serviceName"] = workload.name
-        spec["podManagementPolicy"] = "Parallel"
+        spec["podManagementPolicy"] = "OrderedReady" if workload.is_ordered else "Parallel"
     if workload.placement == "local-volumes":
         claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
         spec["volumeClaimTemplates"] = [{"metadata": {"name": "data"}, "spec": claim}]
@@ -163,7 +179,7 @@ def workload_objects(workload: Workload) -> list[Object]:
             objects += _local_volume(workload, index)
     if workload.budget:
         field, value = workload.budget
-        budget = {"selector": {"matchLabels": {"app": workload.name}}, field: value}
+        budget = {"selector": {"matchLabels": {PART_OF: workload.application}}, field: value}
         objects.append(_object("policy/v1", "PodDisruptionBudget", workload.name, workload.namespace, spec=budget))
     main = _object(API_VERSIONS[workload.kind], workload.kind, workload.name, workload.namespace, spec=_spec(workload))
     main["metadata"]["labels"] = {"team": workload.name}

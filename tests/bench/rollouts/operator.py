@@ -11,6 +11,8 @@ from asyncio.subprocess import PIPE, Process
 from pathlib import Path
 from typing import Any, Literal
 
+from msgspec.structs import replace
+
 from tests.bench.rollouts.history import History, Run
 from tests.bench.rollouts.owners import Owners
 from tests.bench.rollouts.scenario import (
@@ -44,6 +46,8 @@ class Operator:
         self._owners = owners
         self._history = history
         self._transcript = transcript
+        self._operation = ""
+        """The ID of the operation that the last command has started, if it has."""
         self._timeouts = [
             f"--drain-timeout={DRAIN_TIMEOUT_S:.0f}s",
             f"--gate-timeout={GATE_TIMEOUT_S:.0f}s",
@@ -64,7 +68,10 @@ class Operator:
         for attempt in attempts:
             if self._history.runs:
                 await asyncio.sleep(REST_S)
-            run = await self._attempt(kind, attempt)
+            if attempt.resumes and self._operation:
+                run = await self._resume(attempt)
+            else:
+                run = await self._attempt(kind, attempt)
             if run.status == "succeeded":
                 return
 
@@ -95,6 +102,23 @@ class Operator:
         self._note(said)
         if PROMPT in said:
             run.question = said.partition(PROMPT)[0]
+        if run.status == "refused":
+            run.error = said
+        self._note(f"=> {run.status}")
+        return run
+
+    async def _resume(self, attempt: Attempt) -> Run:
+        stopped = self._history.runs[-1]
+        run = replace(stopped, flags=(*stopped.flags, *attempt.flags), planned=time.time(), is_resumed=True)
+        arguments = ["operation", "resume", self._operation, *attempt.flags, "--output=json"]
+        self._history.runs.append(run)
+        self._note(f"$ kfctl {' '.join(arguments)}")
+        process = await self._start(*arguments)
+        assert process.stdout is not None
+        errors = asyncio.create_task(_answer(process))
+        await self._follow(run, process, await process.stdout.readline())
+        said = await errors
+        self._note(said)
         if run.status == "refused":
             run.error = said
         self._note(f"=> {run.status}")
@@ -131,6 +155,7 @@ class Operator:
             await self._call("operation", "abort", progress.operation["id"], "--yes")
             return
         code = await process.wait()
+        self._operation = progress.operation.get("id", "")
         run.ended = progress.operation.get("ended") or time.time()
         run.status = progress.operation.get("status", "refused") if code else "succeeded"
         run.error = progress.operation.get("error", "")
@@ -184,6 +209,7 @@ class Progress:
             if self._statuses.get(position) != phase["status"]:
                 self._statuses[position] = phase["status"]
                 self.moved = time.time()
+                notes += [f"warning: {line}" for line in phase.get("warnings", "").splitlines()]
             note = phase["title"]
             if phase.get("waitingFor"):
                 note += f": waiting for {phase['waitingFor']}"

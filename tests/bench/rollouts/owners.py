@@ -51,6 +51,10 @@ class Owners:
                 await self._create_namespace(action.workload)
         async with asyncio.timeout(SETTLE_TIMEOUT_S):
             await until(lambda: all(map(self._has_settled, scenario.workloads)))
+        for node in scenario.cordoned:
+            await self._patch_node(node, {"unschedulable": True})
+        for node in scenario.tainted:
+            await self._patch_node(node, {"taints": [manifests.MAINTENANCE_TAINT]})
         for guard in scenario.guards:
             await self._create_guard(guard)
         # A workload has shown whether it is stable only after it has run for some time.
@@ -63,12 +67,23 @@ class Owners:
             self._kubelets.tasks.create_task(self._act_when_due(action))
 
     async def lost_settings(self) -> list[str]:
-        """Return what the owners have set on Kubefort's objects, and is no longer there."""
+        """Return what the owners have set on nodes and on Kubefort's objects, and is no longer there."""
+        lost = []
         proxy = await self._api.request("GET", KUBE_PROXY)
         selector = proxy["spec"]["template"]["spec"].get("nodeSelector", {})
         if self._scenario.parks_kube_proxy and not manifests.PARKED.items() <= selector.items():
-            return ["the node selector of kube-proxy"]
-        return []
+            lost.append("the node selector of kube-proxy")
+        for name in self._scenario.cordoned:
+            if self._history.cordoned_since(time.time(), name) is None:
+                lost.append(f"the cordon of {name}")
+        for name in self._scenario.tainted:
+            node = await self._api.request("GET", path_of("v1", "Node", name=name))
+            if manifests.MAINTENANCE_TAINT not in node["spec"].get("taints", ()):
+                lost.append(f"the taint of {name}")
+        return lost
+
+    async def _patch_node(self, name: str, spec: Object) -> None:
+        await self._api.request("PATCH", path_of("v1", "Node", name=name), {"spec": spec}, MERGE)
 
     def _has_settled(self, workload: Workload) -> bool:
         pods = [pod for pod in self._recorder.pods.values() if pod.workload == workload.key]

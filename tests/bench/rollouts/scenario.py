@@ -19,7 +19,10 @@ CRASH_AFTER_S = 7.0
 
 Behavior = Literal["serve", "never-ready", "crash-at-once", "crash-soon", "crash-at-boot"]
 """What a container does. With "crash-at-boot", it exits twice after a reboot, and then serves."""
-Placement = Literal["any", "spread", "one-per-node", "prefer", "pin", "local-volumes"]
+Placement = Literal[
+    "any", "spread", "must-spread", "one-per-node", "host-port", "beside", "prefer", "pin", "local-volumes"
+]
+"""With "must-spread", the workers' numbers of pods differ by at most one. "beside" needs a pod of `part_of`."""
 Refusal = Literal["pods", "nodes", "workloads", "evictions"]
 
 
@@ -29,6 +32,9 @@ class Workload(Struct, frozen=True, omit_defaults=True):
     Attributes:
         nodes: The node for the placements "prefer" and "pin", or each pod's node for "local-volumes".
         budget: The field of its PodDisruptionBudget and the value, such as ("maxUnavailable", 1).
+        part_of: The name of another workload, whose namespace and budget it shares.
+        is_ordered: A StatefulSet has the podManagementPolicy OrderedReady.
+        millicores: The CPU request of a pod. A node has 16 cores.
         finishes_after_s: If set, its containers exit with 0 after this time, and are not restarted.
     """
 
@@ -37,15 +43,22 @@ class Workload(Struct, frozen=True, omit_defaults=True):
     replicas: int = 1
     placement: Placement = "any"
     nodes: tuple[str, ...] = ()
-    budget: tuple[str, int] | None = None
+    budget: tuple[str, int | str] | None = None
+    part_of: str = ""
+    is_ordered: bool = False
+    millicores: int = 100
     tolerates_everything: bool = False
     has_empty_dir: bool = False
     behavior: Behavior = "serve"
     finishes_after_s: float = 0.0
 
     @property
+    def application(self) -> str:
+        return self.part_of or self.name
+
+    @property
     def namespace(self) -> str:
-        return f"team-{self.name}"
+        return f"team-{self.application}"
 
     @property
     def key(self) -> str:
@@ -89,10 +102,11 @@ class Fault(Struct, frozen=True, omit_defaults=True):
 
 
 class Attempt(Struct, frozen=True, omit_defaults=True):
-    """One run of the command, with --yes or with a typed "y"."""
+    """One run of the command, with --yes or with a typed "y". If it `resumes`, the flags are those of the resume."""
 
     flags: tuple[str, ...] = ()
     types_answer: bool = False
+    resumes: bool = False
 
 
 class Scenario(Struct, frozen=True, omit_defaults=True):
@@ -103,6 +117,7 @@ class Scenario(Struct, frozen=True, omit_defaults=True):
         attempts: Each is run only if the one before it has stopped.
         rollbacks: The attempts to roll back afterwards, if any host was upgraded.
         parks_kube_proxy: kube-proxy has a node selector that no node matches.
+        cordoned, tainted: The nodes that the operator has closed to new pods before the rollout. Their pods still run.
     """
 
     workers: int
@@ -114,6 +129,8 @@ class Scenario(Struct, frozen=True, omit_defaults=True):
     attempts: tuple[Attempt, ...] = (Attempt(),)
     rollbacks: tuple[Attempt, ...] = ()
     parks_kube_proxy: bool = False
+    cordoned: tuple[str, ...] = ()
+    tainted: tuple[str, ...] = ()
 
 
 def worker_names(count: int) -> tuple[str, ...]:

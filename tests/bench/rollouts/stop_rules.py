@@ -223,13 +223,18 @@ class Stop:
         for workload in self._gated_workloads():
             pods = self._pods_of(workload)
             evictions = [(when, pod.node) for when, pod in removed if pod.workload == workload and when < self._time]
-            is_draining = any(self._history.cordoned_since(self._time, node) is not None for _, node in evictions)
+            is_draining = any(self._is_draining(node) for _, node in evictions)
             working = [pod for pod in pods if self._counts_as_working(pod, is_draining=is_draining)]
             uncreated = max(0, self._history.wants(self._time, workload) - len(pods))
             just_evicted = sum(self._time - when < STARTING_S for when, _ in evictions)
             being_replaced = min(uncreated, just_evicted)
             if len(working) + being_replaced < self._expected(workload, [when for when, _ in evictions]):
                 yield self._cause("pods not ready again", workload)
+
+    def _is_draining(self, node: str) -> bool:
+        """Return whether a node is cordoned, and will accept pods again. The operator's own cordon stays."""
+        cordoned = self._history.cordoned_since(self._time, node)
+        return cordoned is not None and cordoned > self._history.runs[0].planned
 
     def _counts_as_working(self, pod: PodState, *, is_draining: bool) -> bool:
         """Return whether a pod is ready, or is no reason for a gate to hold."""

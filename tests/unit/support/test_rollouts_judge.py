@@ -254,6 +254,7 @@ def test_the_judge_imports_nothing_from_the_product() -> None:
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_a_run_has_every_theme_and_mostly_small_clusters_that_a_seed_repeats(seed: int) -> None:
     assert {generator.theme_of(seed, number) for number in range(20)} == set(generator.THEMES)
+    assert {generator.constraint_of(seed, number) for number in range(20)} == {None, *generator.CONSTRAINTS}
     scenarios = [generator.generate(seed, number) for number in range(20)]
     assert scenarios == [generator.generate(seed, number) for number in range(20)]
     assert all(2 <= scenario.workers <= 20 for scenario in scenarios)
