@@ -283,7 +283,7 @@ class HealthGate(Phase):
         """Let the next batch begin, or end the rollout."""
         view = self.watch.view
         if not self.hosts:
-            warnings = self._concentrated_workloads(coordinator, view)
+            warnings = await self._concentrated_workloads(coordinator, view)
             done = Done("\n".join(warnings)) if warnings else DONE
             pods_gate.forget(coordinator)
         elif self.tolerant and view is None:
@@ -304,10 +304,11 @@ class HealthGate(Phase):
             return await self.next_batch.begin(coordinator, hosts, view)
         return DONE
 
-    def _concentrated_workloads(self, coordinator: Coordinator, view: View | None) -> list[str]:
+    async def _concentrated_workloads(self, coordinator: Coordinator, view: View | None) -> list[str]:
         baseline = pods_gate.baseline(coordinator)
         if view is None or baseline is None or not self.reports_spread:
             return []
+        view = await reader.with_owners(coordinator.kubernetes(), view, health.concentrated_workloads(view, baseline))
         return first_lines(health.concentrated(view, baseline))
 
     def _baseline(self, coordinator: Coordinator) -> HealthBaseline:

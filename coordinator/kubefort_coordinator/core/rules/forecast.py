@@ -157,7 +157,8 @@ class _Rollout:
     def _remove(self, pods: Sequence[Pod], refused: dict[str, BudgetName | None], *, delete: bool) -> bool:
         """Evict or delete pods, and add those that stay to `refused`. Return whether anything has changed."""
         has_changed = False
-        for pod in pods:
+        # The evictions are sent at once, so a pod that cannot move may be the one that gets a shared budget.
+        for pod in sorted(pods, key=self._returns_its_budget):
             budget = self._refusing_budget(pod)
             is_refused = budget is not None or pod.uid in self._plan.refused_evictions
             if is_refused and not delete:
@@ -171,6 +172,10 @@ class _Rollout:
             has_changed = True
         self._schedule_waiting_pods()
         return has_changed
+
+    def _returns_its_budget(self, pod: Pod) -> bool:
+        """Return whether a pod has no budget, or a replacement can make up for its eviction."""
+        return not self._placement.budgets_of(pod) or self._placement.find_node(pod) is not None
 
     def _refusing_budget(self, pod: Pod) -> BudgetName | None:
         if not pod.is_ready:  # the plan's dry run of its eviction knows more
@@ -219,14 +224,27 @@ class _Rollout:
         if budget is None or budget in self._exhausted:  # the dry run reports that, in the API server's words
             return
         settings = self._plan.settings
+        outcome = AT_TIMEOUT[settings.on_timeout]
+        why = f"because {self._why_not_replaced(pod)}"
+        if rival := self._rival_for_budget(pod, budget):
+            outcome = outcome.replace("will", "may")
+            why = f"if a pod of {rival} is evicted first, which shares the budget and has no other node"
         message = (
-            f"the drain of {pod.node} {AT_TIMEOUT[settings.on_timeout]} after at most {settings.timeout_s:.0f} s: "
+            f"the drain of {pod.node} {outcome} after at most {settings.timeout_s:.0f} s: "
             f"PodDisruptionBudget {'/'.join(budget)} will refuse the eviction of pod {pod.full_name} "
-            f"of {pod.workload}, because {self._why_not_replaced(pod)}"
+            f"of {pod.workload}, {why}"
         )
         self._predictions.append(
             Prediction("stop" if settings.on_timeout == "stop" else "notice", pod.workload, message)
         )
+
+    def _rival_for_budget(self, pod: Pod, budget: BudgetName) -> Owner | None:
+        """Return another workload that has used up the budget of a pod that could have moved."""
+        for evicted in self._unscheduled:
+            is_rival = evicted.workload != pod.workload and budget in self._placement.budgets_of(evicted)
+            if is_rival and self._placement.find_node(pod) is not None:
+                return evicted.workload
+        return None
 
     def _why_not_replaced(self, pod: Pod) -> str:
         if pod.owner in self._failing:
@@ -256,9 +274,15 @@ class _Rollout:
             pods = after.pods_of(workload)
             why = "its newest pod is not ready now, so a replacement may not become ready either"
             if all(pod.owner not in self._failing for pod in pods):
-                why = "a replacement cannot start on any node"
+                why = self._why_no_node(batch)
             message = f"the health gate after {format_names(batch)} will stop the rollout, waiting for {what}: {why}"
             self._predictions.append(Prediction("stop", workload, message))
+
+    def _why_no_node(self, batch: Sequence[str]) -> str:
+        why = "a replacement cannot start on any node"
+        if cordoned := [host for host in batch if host in self._placement.cordoned]:
+            why += f", and the rollout leaves {format_names(cordoned)} cordoned, as before"
+        return why
 
 
 def _without_stops(settings: DrainSettings) -> DrainSettings:

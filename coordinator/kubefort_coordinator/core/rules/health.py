@@ -326,6 +326,11 @@ def _wanted_pods(view: View, stake: Stake) -> int:
 # Repeated restarts
 
 
+def _restarts_since_boot(baseline: WorkloadBaseline, pod: Pod) -> int:
+    restarts_at_boot = baseline.changed.get(pod.node or "") or {}
+    return pod.restarts - restarts_at_boot.get(pod.uid, 0)
+
+
 def restarted_pods(view: View, baseline: WorkloadBaseline, batch: Collection[str]) -> list[Pod]:
     """Return the pods of stable workloads that have restarted repeatedly on a changed host, since that host booted.
 
@@ -336,7 +341,7 @@ def restarted_pods(view: View, baseline: WorkloadBaseline, batch: Collection[str
         if restarts_at_boot is None or host in batch:
             continue
         for pod in view.pods_on(host):
-            restarts = pod.restarts - restarts_at_boot.get(pod.uid, 0)
+            restarts = _restarts_since_boot(baseline, pod)
             if restarts >= REPEATED and not pod.is_terminating and digest(pod.owner) in baseline.stable:
                 pods.append(pod)
     return pods
@@ -380,12 +385,13 @@ def trial(view: View, baseline: WorkloadBaseline, moved: Iterable[Pod], uptimes:
     evidence = [pod for pod in moved if not _is_changed_by_owner(view, baseline, pod.owner)]
     passed = {pod.owner for pod in evidence if pod.is_ready and uptimes.get(pod.uid, 0.0) >= gate.min_pod_uptime_s}
     waits = {}
-    for pod in sorted(evidence, key=lambda pod: (pod.is_ready, -pod.restarts)):  # the likeliest culprit first
+    restarts = {pod.uid: _restarts_since_boot(baseline, pod) for pod in evidence}
+    for pod in sorted(evidence, key=lambda pod: (pod.is_ready, -restarts[pod.uid])):  # the likeliest culprit first
         if pod.owner in passed or pod.workload in waits:
             continue
         what = f"pod {pod.name} of {pod.workload} to stay ready on {pod.node} for {gate.min_pod_uptime_s:.0f} s"
-        if pod.restarts > 0:
-            what += f" (restarts: {pod.restarts})"
+        if restarts[pod.uid] > 0:
+            what += f" (restarts: {restarts[pod.uid]})"
         waits[pod.workload] = what
     return Trial(waits, has_evidence=bool(evidence))
 
@@ -432,15 +438,24 @@ def _must_leave(pod: Pod, record: BatchStakes, stake: Stake, kept: Collection[st
 # The end
 
 
-def concentrated(view: View, baseline: WorkloadBaseline) -> list[str]:
-    """Return a line for each workload that was on several nodes and is now on one, with a command that spreads it."""
+def concentrated_workloads(view: View, baseline: WorkloadBaseline) -> list[Owner]:
+    """Return the workloads that were on several nodes, and now have several pods on one."""
     spread = set(baseline.spread)
-    lines = []
+    workloads = []
     for workload in dict.fromkeys(pod.workload for pod in view.pods if pod.is_replica):
+        scheduled = sum(pod.node is not None for pod in view.pods_of(workload))
+        if scheduled > 1 and len(_nodes_of(view, workload)) == 1 and digest(workload) in spread:
+            workloads.append(workload)
+    return workloads
+
+
+def concentrated(view: View, baseline: WorkloadBaseline) -> list[str]:
+    """Return a line for each of the `concentrated_workloads`, with a command that spreads it. It needs their owners."""
+    lines = []
+    for workload in concentrated_workloads(view, baseline):
         pods = [pod for pod in view.pods_of(workload) if pod.node is not None]
-        if len(pods) < 2 or len(_nodes_of(view, workload)) > 1 or digest(workload) not in spread:
-            continue
-        if workload.has_replicas and workload.kind in ("Deployment", "StatefulSet"):
+        state = view.owners.get(workload)
+        if state is not None and state.can_roll:
             action = ["rollout", "restart", f"{workload.kind.lower()}/{workload.name}"]
         else:
             action = ["delete", "pod", pods[-1].name]

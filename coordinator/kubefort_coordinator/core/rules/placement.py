@@ -134,11 +134,19 @@ class Placement:
         if owner is not None and owner.node is not None:
             return owner.node
         filters = self._filters(pod)
+
+        def suits(node: Node) -> bool:
+            return self._is_open(node, pod) and self._has_capacity(node, pod) and all(fits(node) for fits in filters)
+
+        # A node that is being drained is the emptiest, so a pod that tolerates the cordon must be expected to return.
+        own_node = self._nodes.get(pod.node or "")
+        if own_node is not None and own_node.is_ready and own_node.name in self.cordoned and suits(own_node):
+            return own_node.name
         candidates: list[str] = []
         for _ in range(len(self._search_order)):
             self._search_order.rotate(-1)
             node = self._search_order[0]
-            if self._is_open(node, pod) and self._has_capacity(node, pod) and all(fits(node) for fits in filters):
+            if suits(node):
                 candidates.append(node.name)
             if len(candidates) == CANDIDATES:
                 break
@@ -154,8 +162,7 @@ class Placement:
         """Rank a node for a pod; the lowest is chosen. The scheduler also prefers to spread a workload."""
         neighbors = self._by_node[node].values()
         siblings = sum(neighbor.workload == pod.workload for neighbor in neighbors)
-        # A node that is being drained is the emptiest, so a pod that tolerates the cordon must be expected to return.
-        is_uncordoned = node not in self.cordoned
+        is_uncordoned = node not in self.cordoned  # a node that is being drained will be the emptiest
         return is_uncordoned, siblings, len(neighbors)
 
     def _is_open(self, node: Node, pod: Pod) -> bool:

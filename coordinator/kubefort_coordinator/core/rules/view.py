@@ -132,6 +132,7 @@ class OwnerState(NamedTuple):
         updated: See `owners.changed_pods`.
         node: The nodeName in its template, with which its pods bypass the scheduler.
         is_ordered: It is a StatefulSet that creates a pod only if all earlier ones are ready.
+        can_roll: `kubectl rollout restart` replaces its pods a few at a time, as opposed to all at once or never.
     """
 
     wanted: int | None
@@ -140,6 +141,7 @@ class OwnerState(NamedTuple):
     updated: int = 0
     node: str | None = None
     is_ordered: bool = False
+    can_roll: bool = False
 
 
 @dataclass(frozen=True)
@@ -352,4 +354,13 @@ def parse_owner(owner: Owner, controller: Object) -> OwnerState:
         updated=owners.changed_pods(owner, controller),
         node=(template.get("spec") or {}).get("nodeName") or None,
         is_ordered=owner.kind == "StatefulSet" and spec.get("podManagementPolicy") == "OrderedReady",
+        can_roll=_can_roll(owner, spec),
     )
+
+
+def _can_roll(owner: Owner, spec: Object) -> bool:
+    if not owner.has_replicas or owner.kind not in ("Deployment", "StatefulSet") or spec.get("paused"):
+        return False
+    strategy = spec.get("strategy") or spec.get("updateStrategy") or {}
+    is_partitioned = bool((strategy.get("rollingUpdate") or {}).get("partition"))
+    return strategy.get("type", "RollingUpdate") == "RollingUpdate" and not is_partitioned
