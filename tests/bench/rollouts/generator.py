@@ -234,9 +234,14 @@ def busy_owners(draft: Draft) -> None:
 
 
 def nearly_full_nodes(draft: Draft) -> None:
-    """Add pods of which two fill a node, and leave room for one more."""
+    """Add pods of which two fill a node. Either there is room for one more, or one more is pending."""
     draft.add(Workload(draft.name("render"), replicas=2, placement="prefer", nodes=(draft.worker(),), millicores=6000))
-    draft.add(Workload(draft.name("solver"), replicas=2 * len(draft.workers) - 3, millicores=6000))
+    places_left = 2 * len(draft.workers) - 2
+    if draft.draw.random() < 0.7:
+        draft.add(Workload(draft.name("solver"), replicas=places_left - 1, millicores=6000))
+        return
+    draft.add(Workload(draft.name("solver"), replicas=places_left, millicores=6000))
+    draft.add(Workload(draft.name("late"), millicores=6000, finds_no_room=True))
 
 
 def required_spread(draft: Draft) -> None:

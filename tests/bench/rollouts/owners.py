@@ -43,14 +43,19 @@ class Owners:
         if scenario.parks_kube_proxy:
             patch = {"spec": {"template": {"spec": {"nodeSelector": manifests.PARKED}}}}
             await self._api.request("PATCH", f"{KUBE_PROXY}?fieldManager=kubectl-patch", patch, MERGE)
-        for workload in scenario.workloads:
+        running = [workload for workload in scenario.workloads if not workload.finds_no_room]
+        for workload in running:
             await self._create_namespace(workload)
             await self._create(workload)
         for action in scenario.actions:
             if action.workload:
                 await self._create_namespace(action.workload)
         async with asyncio.timeout(SETTLE_TIMEOUT_S):
-            await until(lambda: all(map(self._has_settled, scenario.workloads)))
+            await until(lambda: all(map(self._has_settled, running)))
+        for workload in scenario.workloads:
+            if workload.finds_no_room:
+                await self._create_namespace(workload)
+                await self._create(workload)
         for node in scenario.cordoned:
             await self._patch_node(node, {"unschedulable": True})
         for node in scenario.tainted:

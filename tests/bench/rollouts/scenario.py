@@ -35,6 +35,7 @@ class Workload(Struct, frozen=True, omit_defaults=True):
         part_of: The name of another workload, whose namespace and budget it shares.
         is_ordered: A StatefulSet has the podManagementPolicy OrderedReady.
         millicores: The CPU request of a pod. A node has 16 cores.
+        finds_no_room: It is created when the others have filled the nodes, so its pods are pending at the start.
         finishes_after_s: If set, its containers exit with 0 after this time, and are not restarted.
     """
 
@@ -47,6 +48,7 @@ class Workload(Struct, frozen=True, omit_defaults=True):
     part_of: str = ""
     is_ordered: bool = False
     millicores: int = 100
+    finds_no_room: bool = False
     tolerates_everything: bool = False
     has_empty_dir: bool = False
     behavior: Behavior = "serve"

@@ -23,6 +23,8 @@ from kubefort_coordinator.core.rules.view import Pod, View
 
 AT_TIMEOUT = {"stop": "will stop", "delete": "will delete the pods", "ignore": "will leave the pods"}
 """What a drain does at its timeout, by DrainSettings.on_timeout."""
+MAX_PENDING = 20
+"""The most pods without a node that are considered. Each costs a search of all nodes after each batch."""
 
 
 class HostGroup(NamedTuple):
@@ -108,6 +110,8 @@ class _Rollout:
         self._exhausted = {(budget.namespace, budget.name) for budget in view.budgets if budget.spare <= 0}
         self._unscheduled: list[Pod] = []
         """The evicted pods whose replacements have no node yet."""
+        self._pending = _pods_without_room(self._placement)
+        """The pods that had no node before the rollout, and still have none."""
         self._predictions: list[Prediction] = []
 
     def choose(self, hosts: Sequence[str], size: int, *, is_size_fixed: bool) -> list[str]:
@@ -124,8 +128,9 @@ class _Rollout:
         self._note_unavailable(before, batch)
         if self._plan.gate is not None:
             self._placement.cordoned = cordoned
+            rivals = self._schedule_pending_pods()
             self._schedule_waiting_pods()
-            self._check_gate(before, batch, self._plan.gate)
+            self._check_gate(before, batch, self._plan.gate, rivals)
         return self._predictions
 
     def _drain(self, host: str) -> None:
@@ -192,6 +197,23 @@ class _Rollout:
             if len(still_waiting) == len(self._unscheduled):
                 return
             self._unscheduled = still_waiting
+
+    def _schedule_pending_pods(self) -> list[Pod]:
+        """Let the pods that were pending before the rollout take the room that a drain has made. Return those that do.
+
+        They have waited longer than the replacements, so the scheduler usually takes them first.
+        """
+        displaced = {evicted.workload for evicted in self._unscheduled}
+        scheduled = []
+        for pod in self._pending:
+            if pod.workload in displaced:  # its workload gets a pod back either way
+                continue
+            if node := self._placement.find_node(pod):
+                self._placement.remove(pod)
+                self._placement.add(replace(self._placement.copy_of(pod, node), is_ready=True))
+                scheduled.append(pod)
+        self._pending = [pod for pod in self._pending if pod not in scheduled]
+        return scheduled
 
     def _schedule(self, evicted: Pod) -> bool:
         node = self._placement.find_node(evicted)
@@ -264,7 +286,7 @@ class _Rollout:
                 )
                 self._predictions.append(Prediction("notice", workload, message))
 
-    def _check_gate(self, before: View, batch: Sequence[str], gate: GateSettings) -> None:
+    def _check_gate(self, before: View, batch: Sequence[str], gate: GateSettings, rivals: Sequence[Pod]) -> None:
         if "pods" in gate.ignored:
             return
         record = health.BatchStakes("", batch=tuple(batch), visited=tuple(batch))
@@ -272,10 +294,15 @@ class _Rollout:
         after = self._placement.view_of(stake.workload for stake in record.stakes)
         for workload, what in health.missing(after, record, health.short_stakes(after, record, gate)).items():
             pods = after.pods_of(workload)
-            why = "its newest pod is not ready now, so a replacement may not become ready either"
-            if all(pod.owner not in self._failing for pod in pods):
+            outcome = "will stop"
+            if any(pod.owner in self._failing for pod in pods):
+                why = "its newest pod is not ready now, so a replacement may not become ready either"
+            elif rivals:
+                outcome = "may stop"
+                why = f"the pending pod {rivals[0].full_name} can take the room that a replacement needs"
+            else:
                 why = self._why_no_node(batch)
-            message = f"the health gate after {format_names(batch)} will stop the rollout, waiting for {what}: {why}"
+            message = f"the health gate after {format_names(batch)} {outcome} the rollout, waiting for {what}: {why}"
             self._predictions.append(Prediction("stop", workload, message))
 
     def _why_no_node(self, batch: Sequence[str]) -> str:
@@ -295,6 +322,14 @@ def _without_stops(settings: DrainSettings) -> DrainSettings:
         downtime=(),
         answered=True,
     )
+
+
+def _pods_without_room(placement: Placement) -> list[Pod]:
+    """Return pending pods that would keep a node for good. One with a negative priority is preempted again."""
+    pending = [pod for pod in placement.pods_on(None) if pod.is_replica and pod.priority >= 0]
+    refused = [pod for pod in pending if pod.unschedulable is not None][:MAX_PENDING]
+    # If the estimate has a node for a pod, the scheduler's reason is one that a drain does not remove.
+    return [pod for pod in refused if placement.find_node(pod) is None]
 
 
 def _failing_controllers(view: View, started_before: float) -> set[Owner]:

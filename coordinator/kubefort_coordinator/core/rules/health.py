@@ -455,7 +455,7 @@ def concentrated(view: View, baseline: WorkloadBaseline) -> list[str]:
     for workload in concentrated_workloads(view, baseline):
         pods = [pod for pod in view.pods_of(workload) if pod.node is not None]
         state = view.owners.get(workload)
-        if state is not None and state.can_roll:
+        if state is not None and state.can_roll and workload.kind in ("Deployment", "StatefulSet"):
             action = ["rollout", "restart", f"{workload.kind.lower()}/{workload.name}"]
         else:
             action = ["delete", "pod", pods[-1].name]

@@ -91,6 +91,7 @@ class Pod:
     restarts: int = 0
     last_run: LastRun | None = None
     unschedulable: str | None = None
+    priority: int = 0
 
     @property
     def full_name(self) -> str:
@@ -132,7 +133,7 @@ class OwnerState(NamedTuple):
         updated: See `owners.changed_pods`.
         node: The nodeName in its template, with which its pods bypass the scheduler.
         is_ordered: It is a StatefulSet that creates a pod only if all earlier ones are ready.
-        can_roll: `kubectl rollout restart` replaces its pods a few at a time, as opposed to all at once or never.
+        can_roll: Its update strategy replaces pods a few at a time, as opposed to all at once or never.
     """
 
     wanted: int | None
@@ -141,7 +142,7 @@ class OwnerState(NamedTuple):
     updated: int = 0
     node: str | None = None
     is_ordered: bool = False
-    can_roll: bool = False
+    can_roll: bool = True
 
 
 @dataclass(frozen=True)
@@ -226,6 +227,7 @@ def parse_pod(pod: Object) -> Pod:
         restarts=sum(container.get("restartCount", 0) for container in containers),
         last_run=_last_run(containers),
         unschedulable=_unschedulable(status),
+        priority=spec.get("priority") or 0,
     )
 
 
@@ -359,7 +361,7 @@ def parse_owner(owner: Owner, controller: Object) -> OwnerState:
 
 
 def _can_roll(owner: Owner, spec: Object) -> bool:
-    if not owner.has_replicas or owner.kind not in ("Deployment", "StatefulSet") or spec.get("paused"):
+    if not owner.has_replicas or spec.get("paused"):
         return False
     strategy = spec.get("strategy") or spec.get("updateStrategy") or {}
     is_partitioned = bool((strategy.get("rollingUpdate") or {}).get("partition"))

@@ -37,6 +37,14 @@ def test_pods_that_tolerate_the_cordon_return_to_their_node_in_a_large_cluster_t
     assert [prediction.kind for prediction in predictions] == ["downtime"]
 
 
+@pytest.mark.parametrize(("name", "priority", "stops"), [("late", 0, True), ("late", -10, False), ("big", 0, False)])
+def test_a_pending_pod_may_take_the_room_of_an_evicted_one(name: str, priority: int, stops: bool) -> None:
+    pending = pods(name, "-", cpu="3", unschedulable="Insufficient cpu", priority=priority)
+    predictions = predictions_for_reboot(view(pods("big", "ab", cpu="3") + pending, nodes="ab"), "a")
+    assert bool(predictions) == stops
+    assert all("the pending pod shop/late-0" in prediction.message for prediction in predictions)
+
+
 def test_the_plan_names_the_cordon_that_keeps_a_pod_from_returning() -> None:
     cluster = view(on_local_volumes(pods("db", "ab")))
     cluster = replace(cluster, nodes=[node._replace(is_cordoned=node.name == "a") for node in cluster.nodes])
