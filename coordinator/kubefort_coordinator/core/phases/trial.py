@@ -34,16 +34,20 @@ class BatchTrial:
 
     Attributes:
         is_due: False if no host of the role has changed, or one has passed already.
+        can_prove: False if an earlier rollout has changed the hosts on trial, so that they say nothing about this one.
         kept: Host -> the UIDs of its pods that cannot move; None before the first poll. The moved pods may need them,
             and they would be down for the whole trial, so they leave after it.
         under_way, undrained: See `health.pods_under_way` and `health.undrained_hosts`.
+        last_terminating: When one of those workloads last had a terminating pod in the batch, in monotonic seconds.
     """
 
     is_due: bool = False
+    can_prove: bool = False
     kept: dict[str | None, set[str]] | None = None
     verdict: health.Trial = field(default_factory=lambda: health.Trial({}, has_evidence=False))
     under_way: list[Owner] = field(default_factory=list)
     undrained: set[str] = field(default_factory=set)
+    last_terminating: float = -inf
     next_poll: float = -inf
     uptimes: pods_gate.UptimeWatch = field(default_factory=pods_gate.UptimeWatch)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -89,12 +93,13 @@ async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> 
             f"resume with --ignore-workloads {shlex.quote(workload.full_name)}",
         )
     # A controller may never replace a pod. The next gate reports that, so it does not stop the rollout here.
-    if trial.under_way and elapsed_s < gate.min_pod_uptime_s:
+    since_terminating_s = coordinator.monotonic() - trial.last_terminating
+    if trial.under_way and min(elapsed_s, since_terminating_s) < gate.min_pod_uptime_s and elapsed_s < gate.timeout_s:
         return f"a pod of {trial.under_way[0]} to be scheduled"
     other_hosts = sorted(trial.undrained - {name})
     if other_hosts and not trial.verdict.has_evidence and elapsed_s < gate.timeout_s:
         return f"the pods of {format_names(other_hosts)} to move, because none has run on a changed host yet"
-    if trial.verdict.has_evidence:
+    if trial.verdict.has_evidence and trial.can_prove:
         _note_passed(coordinator, coordinator.records.require_host(name).role)
         trial.is_due = False
     return ""
@@ -116,7 +121,10 @@ async def _poll(coordinator: Coordinator, name: str, settings: DrainSettings) ->
         baseline = pods_gate.baseline(coordinator) or WorkloadBaseline("")
         hosts = _hosts_on_trial(coordinator, baseline, coordinator.records.require_host(name).role, gate)
         if hosts:
-            await _judge(coordinator, trial, baseline, hosts, settings)
+            visited = set(pods_gate.stakes(coordinator).visited)
+            own_hosts = [host for host in hosts if host in visited]
+            trial.can_prove = bool(own_hosts)
+            await _judge(coordinator, trial, baseline, own_hosts or hosts, settings)
         trial.is_due = bool(hosts)
         now = coordinator.monotonic()
         trial.next_poll = now + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (now - began))
@@ -155,3 +163,7 @@ async def _judge(
     kept = {uid for uids in trial.kept.values() for uid in uids}
     trial.under_way = health.pods_under_way(view, baseline, stakes, kept)
     trial.undrained = health.undrained_hosts(view, baseline, stakes, kept)
+    # A StatefulSet replaces a pod only when that has terminated, and the other hosts of the batch must wait for it.
+    terminating = {pod.workload for host in stakes.batch for pod in view.pods_on(host) if pod.is_terminating}
+    if not terminating.isdisjoint(trial.under_way):
+        trial.last_terminating = coordinator.monotonic()
