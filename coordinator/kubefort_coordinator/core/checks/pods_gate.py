@@ -183,7 +183,9 @@ async def left_by_stopped_rollout(coordinator: Coordinator, view: View, kind: st
     if before is None or "pods" in gate.ignored or not (continues_upgrade or has_just_stopped(coordinator, kind)):
         return []
     now = coordinator.clock()
-    at_stake = STAKES_TABLE.get(coordinator.records, kind) or BatchStakes(kind)
+    at_stake = BatchStakes(kind)
+    if continues_upgrade:  # any other new attempt counts the ready pods afresh; see `start_again`
+        at_stake = STAKES_TABLE.get(coordinator.records, kind) or at_stake
     before = health.without_failing(view, before, now)
     view = health.without_ignored(view, gate)
 
