@@ -23,6 +23,8 @@ from kubefort_coordinator.core.rules.view import Pod, View
 
 AT_TIMEOUT = {"stop": "will stop", "delete": "will delete the pods", "ignore": "will leave the pods"}
 """What a drain does at its timeout, by DrainSettings.on_timeout."""
+MAX_PENDING = 20
+"""The most pods without a node that are considered. Each costs a search of all nodes after each batch."""
 
 
 class HostGroup(NamedTuple):
@@ -108,6 +110,8 @@ class _Rollout:
         self._exhausted = {(budget.namespace, budget.name) for budget in view.budgets if budget.spare <= 0}
         self._unscheduled: list[Pod] = []
         """The evicted pods whose replacements have no node yet."""
+        self._pending = _pods_without_room(self._placement)
+        """The pods that had no node before the rollout, and still have none."""
         self._predictions: list[Prediction] = []
 
     def choose(self, hosts: Sequence[str], size: int, *, is_size_fixed: bool) -> list[str]:
@@ -124,8 +128,9 @@ class _Rollout:
         self._note_unavailable(before, batch)
         if self._plan.gate is not None:
             self._placement.cordoned = cordoned
+            rivals = self._schedule_pending_pods()
             self._schedule_waiting_pods()
-            self._check_gate(before, batch, self._plan.gate)
+            self._check_gate(before, batch, self._plan.gate, rivals)
         return self._predictions
 
     def _drain(self, host: str) -> None:
@@ -157,7 +162,8 @@ class _Rollout:
     def _remove(self, pods: Sequence[Pod], refused: dict[str, BudgetName | None], *, delete: bool) -> bool:
         """Evict or delete pods, and add those that stay to `refused`. Return whether anything has changed."""
         has_changed = False
-        for pod in pods:
+        # The evictions are sent at once, so a pod that cannot move may be the one that gets a shared budget.
+        for pod in sorted(pods, key=self._returns_its_budget):
             budget = self._refusing_budget(pod)
             is_refused = budget is not None or pod.uid in self._plan.refused_evictions
             if is_refused and not delete:
@@ -171,6 +177,10 @@ class _Rollout:
             has_changed = True
         self._schedule_waiting_pods()
         return has_changed
+
+    def _returns_its_budget(self, pod: Pod) -> bool:
+        """Return whether a pod has no budget, or a replacement can make up for its eviction."""
+        return not self._placement.budgets_of(pod) or self._placement.find_node(pod) is not None
 
     def _refusing_budget(self, pod: Pod) -> BudgetName | None:
         if not pod.is_ready:  # the plan's dry run of its eviction knows more
@@ -187,6 +197,23 @@ class _Rollout:
             if len(still_waiting) == len(self._unscheduled):
                 return
             self._unscheduled = still_waiting
+
+    def _schedule_pending_pods(self) -> list[Pod]:
+        """Let the pods that were pending before the rollout take the room that a drain has made. Return those that do.
+
+        They have waited longer than the replacements, so the scheduler usually takes them first.
+        """
+        displaced = {evicted.workload for evicted in self._unscheduled}
+        scheduled = []
+        for pod in self._pending:
+            if pod.workload in displaced:  # its workload gets a pod back either way
+                continue
+            if node := self._placement.find_node(pod):
+                self._placement.remove(pod)
+                self._placement.add(replace(self._placement.copy_of(pod, node), is_ready=True))
+                scheduled.append(pod)
+        self._pending = [pod for pod in self._pending if pod not in scheduled]
+        return scheduled
 
     def _schedule(self, evicted: Pod) -> bool:
         node = self._placement.find_node(evicted)
@@ -219,14 +246,27 @@ class _Rollout:
         if budget is None or budget in self._exhausted:  # the dry run reports that, in the API server's words
             return
         settings = self._plan.settings
+        outcome = AT_TIMEOUT[settings.on_timeout]
+        why = f"because {self._why_not_replaced(pod)}"
+        if rival := self._rival_for_budget(pod, budget):
+            outcome = outcome.replace("will", "may")
+            why = f"if a pod of {rival} is evicted first, which shares the budget and has no other node"
         message = (
-            f"the drain of {pod.node} {AT_TIMEOUT[settings.on_timeout]} after at most {settings.timeout_s:.0f} s: "
+            f"the drain of {pod.node} {outcome} after at most {settings.timeout_s:.0f} s: "
             f"PodDisruptionBudget {'/'.join(budget)} will refuse the eviction of pod {pod.full_name} "
-            f"of {pod.workload}, because {self._why_not_replaced(pod)}"
+            f"of {pod.workload}, {why}"
         )
         self._predictions.append(
             Prediction("stop" if settings.on_timeout == "stop" else "notice", pod.workload, message)
         )
+
+    def _rival_for_budget(self, pod: Pod, budget: BudgetName) -> Owner | None:
+        """Return another workload that has used up the budget of a pod that could have moved."""
+        for evicted in self._unscheduled:
+            is_rival = evicted.workload != pod.workload and budget in self._placement.budgets_of(evicted)
+            if is_rival and self._placement.find_node(pod) is not None:
+                return evicted.workload
+        return None
 
     def _why_not_replaced(self, pod: Pod) -> str:
         if pod.owner in self._failing:
@@ -246,7 +286,7 @@ class _Rollout:
                 )
                 self._predictions.append(Prediction("notice", workload, message))
 
-    def _check_gate(self, before: View, batch: Sequence[str], gate: GateSettings) -> None:
+    def _check_gate(self, before: View, batch: Sequence[str], gate: GateSettings, rivals: Sequence[Pod]) -> None:
         if "pods" in gate.ignored:
             return
         record = health.BatchStakes("", batch=tuple(batch), visited=tuple(batch))
@@ -254,11 +294,22 @@ class _Rollout:
         after = self._placement.view_of(stake.workload for stake in record.stakes)
         for workload, what in health.missing(after, record, health.short_stakes(after, record, gate)).items():
             pods = after.pods_of(workload)
-            why = "its newest pod is not ready now, so a replacement may not become ready either"
-            if all(pod.owner not in self._failing for pod in pods):
-                why = "a replacement cannot start on any node"
-            message = f"the health gate after {format_names(batch)} will stop the rollout, waiting for {what}: {why}"
+            outcome = "will stop"
+            if any(pod.owner in self._failing for pod in pods):
+                why = "its newest pod is not ready now, so a replacement may not become ready either"
+            elif rivals:
+                outcome = "may stop"
+                why = f"the pending pod {rivals[0].full_name} can take the room that a replacement needs"
+            else:
+                why = self._why_no_node(batch)
+            message = f"the health gate after {format_names(batch)} {outcome} the rollout, waiting for {what}: {why}"
             self._predictions.append(Prediction("stop", workload, message))
+
+    def _why_no_node(self, batch: Sequence[str]) -> str:
+        why = "a replacement cannot start on any node"
+        if cordoned := [host for host in batch if host in self._placement.cordoned]:
+            why += f", and the rollout leaves {format_names(cordoned)} cordoned, as before"
+        return why
 
 
 def _without_stops(settings: DrainSettings) -> DrainSettings:
@@ -271,6 +322,14 @@ def _without_stops(settings: DrainSettings) -> DrainSettings:
         downtime=(),
         answered=True,
     )
+
+
+def _pods_without_room(placement: Placement) -> list[Pod]:
+    """Return pending pods that would keep a node for good. One with a negative priority is preempted again."""
+    pending = [pod for pod in placement.pods_on(None) if pod.is_replica and pod.priority >= 0]
+    refused = [pod for pod in pending if pod.unschedulable is not None][:MAX_PENDING]
+    # If the estimate has a node for a pod, the scheduler's reason is one that a drain does not remove.
+    return [pod for pod in refused if placement.find_node(pod) is None]
 
 
 def _failing_controllers(view: View, started_before: float) -> set[Owner]:
