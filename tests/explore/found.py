@@ -37,7 +37,7 @@ _WITH_A_COORDINATOR_APART = {
     "a rotation waits for pods that have no node": Case(
         1, ("lose w1", "lose w2", "kfctl certs rotate ca", "settle"), "--no-restart-workloads"
     ),
-    "an upgrade waits for pods that have no node": Case(1, (UPGRADE, "lose w2", "lose w1"), "--ignore-gates=pods"),
+    "an upgrade waits for pods that have no node": Case(1, (UPGRADE, "lose w2", "lose w1"), "kfctl upgrade apply"),
     "the only member exits at the new version": Case(1, ("break-new etcd cp1", UPGRADE), "kfctl upgrade rollback"),
     "all members exit because of a flag": Case(
         3, (ETCD_FLAG, "settle", *(f"break-flags etcd cp{n}" for n in (1, 2, 3))), "EtcdQuorumLost: apply"

@@ -89,6 +89,7 @@ class Drain(NamedTuple):
         maintenance: The hosts return to service and need their DaemonSet pods, and the only node is not drained.
         ends_pods: A reboot or a removal follows.
         kind, options: For the plan of a rollout, the kind of its operation and its options.
+        is_rollback: For the plan of a rollout, whether it undoes an upgrade.
     """
 
     hosts: tuple[str, ...]
@@ -97,6 +98,7 @@ class Drain(NamedTuple):
     ends_pods: bool = False
     kind: str | None = None
     options: RolloutOptions = RolloutOptions()
+    is_rollback: bool = False
 
 
 class Evict(NamedTuple):

@@ -37,6 +37,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, W
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import detach, writes
 from kubefort_coordinator.core.phases.drain import POLL_INTERVAL_S
+from kubefort_coordinator.core.phases.cordon import forget_stopped_drains
 from kubefort_coordinator.core.phases.evict import Eviction
 from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
@@ -438,6 +439,7 @@ def begin(arguments: ResetArguments, coordinator: Coordinator) -> None:
 def ended(coordinator: Coordinator) -> None:
     """Give a host its access back if its reset has stopped early, for example because etcd would lose quorum."""
     vip.clear_preferences(coordinator)
+    forget_stopped_drains(coordinator)
     running = coordinator.records.running()
     for host in coordinator.records.hosts():
         if host.leaving and not any(each.state.kind == "reset" and host.name in each.hosts for each in running):

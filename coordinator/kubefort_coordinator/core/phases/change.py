@@ -222,8 +222,7 @@ def ended(coordinator: Coordinator) -> None:
     vip.clear_preferences(coordinator)
     trial.reset(coordinator)
     coordinator.forget(cordon.RefusedUncordons)
+    cordon.forget_stopped_drains(coordinator)
     for host in coordinator.records.hosts():
-        if host.cordon is None:  # a drain may have waited before its cordon
-            cordon.forget_drain(coordinator, host.name)
         if host.attempt is not None and host.attempt.failure:
             coordinator.publisher.update_host(host.name, attempt=None)

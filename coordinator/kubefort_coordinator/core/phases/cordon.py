@@ -72,6 +72,17 @@ def forget_drain(coordinator: Coordinator, name: str) -> None:
         coordinator.timers.reset(purpose, name)
 
 
+def forget_stopped_drains(coordinator: Coordinator) -> None:
+    """Forget the drains of operations that have ended. The next drain of a node lists its pods again."""
+    busy = {name for operation in coordinator.records.running() for name in operation.hosts}
+    for host in coordinator.records.hosts():
+        if host.name in busy:
+            continue
+        forget_drain(coordinator, host.name)
+        if host.cordon is not None and host.cordon.start is not None:
+            coordinator.publisher.update_host(host.name, cordon=replace(host.cordon, start=None))
+
+
 async def set_unschedulable(coordinator: Coordinator, name: str, unschedulable: bool) -> bool:
     """Cordon or uncordon a node. Returns False if it does not exist. Raises the API client's errors."""
     is_cordoned = await _is_cordoned(coordinator, name)

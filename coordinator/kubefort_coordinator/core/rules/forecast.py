@@ -50,6 +50,7 @@ class PlannedDrains:
         ends_pods: As in NodeDrain.
         refused_cordons: The hosts whose cordon the API server has refused in a dry run.
         refused_evictions: Likewise, the UIDs of pods.
+        is_rollback: The hosts may be why pods are not ready, so those can recover on any other host.
     """
 
     groups: Sequence[HostGroup]
@@ -58,6 +59,7 @@ class PlannedDrains:
     ends_pods: bool = False
     refused_cordons: Collection[str] = ()
     refused_evictions: Collection[str] = ()
+    is_rollback: bool = False
 
 
 class Prediction(NamedTuple):
@@ -107,6 +109,7 @@ class _Rollout:
         self._placement = Placement(view)
         self._settings = _without_stops(plan.settings)
         self._failing = _failing_controllers(view, now - (plan.gate or GateSettings()).timeout_s / 2)
+        self._unchanged = {host for group in plan.groups for host in group.hosts}
         self._exhausted = {(budget.namespace, budget.name) for budget in view.budgets if budget.spare <= 0}
         self._unscheduled: list[Pod] = []
         """The evicted pods whose replacements have no node yet."""
@@ -128,6 +131,7 @@ class _Rollout:
         self._note_unavailable(before, batch)
         if self._plan.gate is not None:
             self._placement.cordoned = cordoned
+            self._unchanged.difference_update(batch)
             rivals = self._schedule_pending_pods()
             self._schedule_waiting_pods()
             self._check_gate(before, batch, self._plan.gate, rivals)
@@ -220,9 +224,15 @@ class _Rollout:
         if node is None or self._waits_for_earlier_pod(evicted):
             return False
         self._placement.remove(self._pending_copy(evicted))
-        becomes_ready = evicted.is_ready and evicted.owner not in self._failing
-        self._placement.add(replace(self._placement.copy_of(evicted, node), is_ready=becomes_ready))
+        self._placement.add(
+            replace(self._placement.copy_of(evicted, node), is_ready=self._becomes_ready(evicted, node))
+        )
         return True
+
+    def _becomes_ready(self, evicted: Pod, node: str) -> bool:
+        if self._plan.is_rollback and node not in self._unchanged:
+            return True
+        return evicted.is_ready and evicted.owner not in self._failing
 
     def _waits_for_earlier_pod(self, evicted: Pod) -> bool:
         owner = self._before.owners.get(evicted.workload)
@@ -289,7 +299,7 @@ class _Rollout:
     def _check_gate(self, before: View, batch: Sequence[str], gate: GateSettings, rivals: Sequence[Pod]) -> None:
         if "pods" in gate.ignored:
             return
-        record = health.BatchStakes("", batch=tuple(batch), visited=tuple(batch))
+        record = health.BatchStakes("", batch=tuple(batch), visited=tuple(batch), is_rollback=self._plan.is_rollback)
         record = health.take_stakes(before, record, self._now)
         after = self._placement.view_of(stake.workload for stake in record.stakes)
         for workload, what in health.missing(after, record, health.short_stakes(after, record, gate)).items():

@@ -117,6 +117,7 @@ async def find(coordinator: Coordinator, step: hooks.Drain, total_s: float) -> l
             ends_pods=step.ends_pods,
             refused_cordons=refused_cordons,
             refused_evictions={drain.uid_of(pod) for _, group in refused for pod in group},
+            is_rollback=step.is_rollback,
         )
         # It has time of its own, so that a tenant's webhook that hangs cannot take the question out of the plan.
         predictions = await _forecast(coordinator, plan, step.kind, total_s)

@@ -18,6 +18,7 @@ from kubefort_coordinator.core.engine import concurrency, journal
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.phases.cordon import forget_stopped_drains
 from kubefort_coordinator.core.phases.drain import CordonNode, DrainNode, UncordonNode
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 
@@ -65,6 +66,7 @@ DRAIN = dataclasses.replace(
     _kind("drain", concurrency.DRAIN, lambda arguments: DrainNode(arguments.host, arguments.drain)),
     check=_check_drain,
     live_warnings=_blockers,
+    ended=forget_stopped_drains,
 )
 UNCORDON = _kind("uncordon", concurrency.CORDON, lambda arguments: UncordonNode(arguments.host))
 

@@ -310,7 +310,8 @@ async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -
     resolved = rollout.resolve(arguments, coordinator)
     hosts = _hosts_to_change(resolved, coordinator)
     if arguments.rollback:  # it goes in reverse, and nothing that the upgrade has broken holds it
-        drain = hooks.Drain(hosts[::-1], arguments.drain.for_repair(), maintenance=True, options=resolved)
+        settings = arguments.drain.for_repair()
+        drain = hooks.Drain(hosts[::-1], settings, maintenance=True, options=resolved, is_rollback=True)
     else:
         drain = hooks.Drain(hosts, arguments.drain, maintenance=True, kind=OPERATION_TYPE.name, options=resolved)
     incompatible, refused, blockers = await asyncio.gather(

@@ -124,7 +124,7 @@ async def test_a_worker_that_died_after_its_switch_is_drained_by_the_next_upgrad
     api.pods.append(pod("db", "w-1"))
     api.budgets["db"] = "no"
     state = await upgrade(running, options((), version=LATER, drain=BLOCKED))
-    assert (state.status, worker.specs[-1].running.cluster.kubernetes_version) == ("failed", NEW)
+    assert (state.status, worker.specs[-1].running.cluster.kubernetes_version) == ("paused", NEW)
 
 
 async def test_a_rollback_leaves_alone_a_worker_that_is_further_behind(running: Running) -> None:
@@ -134,7 +134,7 @@ async def test_a_rollback_leaves_alone_a_worker_that_is_further_behind(running: 
     world.coordinator.bundles.add(bundle(world.directory / LATER, LATER))
     api.pods.append(pod("db", "w-1"))
     api.budgets["db"] = "no"
-    assert (await upgrade(running, options((), version=LATER, drain=BLOCKED))).status == "failed"
+    assert (await upgrade(running, options((), version=LATER, drain=BLOCKED))).status == "paused"
     api.pods.clear()
     assert (await upgrade(running, options((), rollback=True))).status == "succeeded"
     assert {spec.running.cluster.kubernetes_version for spec in world.host_named("w-2").specs} == {OLD}

@@ -79,3 +79,12 @@ def test_a_flood_of_pods_that_return_to_their_node_does_not_keep_the_plan_busy()
     flood = pods("flood", "a" * (drain.MAX_LISTED + 1), is_ready=False)
     cluster = replace(view([], nodes="a"), pods=flood, owners={workload("flood"): OwnerState(len(flood), node="a")})
     assert predict(cluster) == []
+
+
+@pytest.mark.parametrize(("is_rollback", "expected"), [(False, ["downtime"]), (True, [])])
+def test_only_a_rollback_expects_an_unready_pod_to_recover_elsewhere(is_rollback: bool, expected: list[str]) -> None:
+    ready, crashing = pods("web", "aa")
+    cluster = view([ready, replace(crashing, is_ready=False)], nodes="ab")
+    plan = PlannedDrains([HostGroup(["a"])], DEFAULT, GateSettings(), is_rollback=is_rollback)
+    (predictions,) = forecast.predict(cluster, plan, NOW)
+    assert [prediction.kind for prediction in predictions] == expected
