@@ -242,7 +242,7 @@ def _rules(data: bytes) -> None:
     baseline = decode(encode(health.take_baseline(view, "reboot", now)), health.WorkloadBaseline, "baseline")
     stakes = health.take_stakes(view, health.BatchStakes("reboot", batch=_HOSTS, visited=_HOSTS), now)
     health.pods_under_way(view, baseline, decode(encode(stakes), health.BatchStakes, "stakes"), ())
-    health.trial(view, baseline, health.moved_pods(view, baseline, _HOSTS), {}, GateSettings())
+    health.judge_uptimes(view, baseline, health.moved_pods(view, baseline, _HOSTS), {}, GateSettings())
     health.concentrated(view, baseline)
 
 

@@ -234,14 +234,14 @@ def busy_owners(draft: Draft) -> None:
 
 
 def nearly_full_nodes(draft: Draft) -> None:
-    """Add pods of which two fill a node. Either there is room for one more, or one more is pending."""
+    """Add pods of which two fill a node. Either one more fits, or one more is pending."""
     draft.add(Workload(draft.name("render"), replicas=2, placement="prefer", nodes=(draft.worker(),), millicores=6000))
     places_left = 2 * len(draft.workers) - 2
     if draft.draw.random() < 0.7:
         draft.add(Workload(draft.name("solver"), replicas=places_left - 1, millicores=6000))
         return
     draft.add(Workload(draft.name("solver"), replicas=places_left, millicores=6000))
-    draft.add(Workload(draft.name("late"), millicores=6000, finds_no_room=True))
+    draft.add(Workload(draft.name("late"), millicores=6000, finds_no_node=True))
 
 
 def required_spread(draft: Draft) -> None:
@@ -258,7 +258,7 @@ def required_spread_with_budget(draft: Draft) -> None:
 
 def required_pod_affinity(draft: Draft) -> None:
     leader = draft.add(Workload(draft.name("leader")))
-    draft.add(Workload(draft.name("follower"), replicas=2, placement="beside", part_of=leader.name))
+    draft.add(Workload(draft.name("follower"), replicas=2, placement="follow", part_of=leader.name))
 
 
 def host_ports(draft: Draft) -> None:

@@ -88,7 +88,7 @@ def _placement(workload: Workload) -> Object:
             "topologySpreadConstraints": [{**term, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}],
             "affinity": {"nodeAffinity": {_REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [is_worker]}]}}},
         }
-    if workload.placement == "beside":
+    if workload.placement == "follow":
         partner = {"topologyKey": HOSTNAME, "labelSelector": {"matchLabels": {"app": workload.application}}}
         return {"affinity": {"podAffinity": {_REQUIRED: [partner]}}}
     if workload.placement == "one-per-node":

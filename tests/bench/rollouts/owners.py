@@ -43,7 +43,7 @@ class Owners:
         if scenario.parks_kube_proxy:
             patch = {"spec": {"template": {"spec": {"nodeSelector": manifests.PARKED}}}}
             await self._api.request("PATCH", f"{KUBE_PROXY}?fieldManager=kubectl-patch", patch, MERGE)
-        running = [workload for workload in scenario.workloads if not workload.finds_no_room]
+        running = [workload for workload in scenario.workloads if not workload.finds_no_node]
         for workload in running:
             await self._create_namespace(workload)
             await self._create(workload)
@@ -53,7 +53,7 @@ class Owners:
         async with asyncio.timeout(SETTLE_TIMEOUT_S):
             await until(lambda: all(map(self._has_settled, running)))
         for workload in scenario.workloads:
-            if workload.finds_no_room:
+            if workload.finds_no_node:
                 await self._create_namespace(workload)
                 await self._create(workload)
         for node in scenario.cordoned:

@@ -20,9 +20,9 @@ CRASH_AFTER_S = 7.0
 Behavior = Literal["serve", "never-ready", "crash-at-once", "crash-soon", "crash-at-boot"]
 """What a container does. With "crash-at-boot", it exits twice after a reboot, and then serves."""
 Placement = Literal[
-    "any", "spread", "must-spread", "one-per-node", "host-port", "beside", "prefer", "pin", "local-volumes"
+    "any", "spread", "must-spread", "one-per-node", "host-port", "follow", "prefer", "pin", "local-volumes"
 ]
-"""With "must-spread", the workers' numbers of pods differ by at most one. "beside" needs a pod of `part_of`."""
+"""With "must-spread", the workers' numbers of pods differ by at most one. "follow" needs a pod of `part_of`."""
 Refusal = Literal["pods", "nodes", "workloads", "evictions"]
 
 
@@ -35,7 +35,7 @@ class Workload(Struct, frozen=True, omit_defaults=True):
         part_of: The name of another workload, whose namespace and budget it shares.
         is_ordered: A StatefulSet has the podManagementPolicy OrderedReady.
         millicores: The CPU request of a pod. A node has 16 cores.
-        finds_no_room: It is created when the others have filled the nodes, so its pods are pending at the start.
+        finds_no_node: It is created when the others have filled the nodes, so its pods are pending at the start.
         finishes_after_s: If set, its containers exit with 0 after this time, and are not restarted.
     """
 
@@ -48,7 +48,7 @@ class Workload(Struct, frozen=True, omit_defaults=True):
     part_of: str = ""
     is_ordered: bool = False
     millicores: int = 100
-    finds_no_room: bool = False
+    finds_no_node: bool = False
     tolerates_everything: bool = False
     has_empty_dir: bool = False
     behavior: Behavior = "serve"

@@ -339,7 +339,7 @@ def test_after_an_abort_only_an_upgrade_remembers_the_stable_workloads(
     assert site.end(*command, *SHORT, *flags).status == status
 
 
-def test_an_upgrade_after_a_stopped_rollback_has_a_trial(site: Site) -> None:
+def test_an_upgrade_after_a_stopped_rollback_checks_uptimes(site: Site) -> None:
     key = site.deploy(1, on="w002")
     put_bare_pod(site, "w003")
     assert (site.end(*UPGRADE, *SHORT).status, upgraded_workers(site)) == ("paused", ["w001", "w002"])
@@ -352,7 +352,7 @@ def test_an_upgrade_after_a_stopped_rollback_has_a_trial(site: Site) -> None:
     assert (site.end(*UPGRADE, *SHORT).status, len(upgraded_workers(site))) == ("paused", 1)
 
 
-def test_a_second_rollout_has_a_trial_of_its_own(site: Site) -> None:
+def test_a_second_rollout_checks_uptimes_itself(site: Site) -> None:
     key = site.deploy(1, on="w002")
     put_bare_pod(site, "w003")
     assert (site.end(*REBOOT, *WORKERS, *SHORT).status, rebooted(site)) == ("paused", ["w001", "w002"])
@@ -502,14 +502,14 @@ def test_a_drain_ends_at_its_timeout_if_the_pods_cannot_be_listed(site: Site, co
     assert "the API server" in site.state.error
 
 
-@pytest.mark.parametrize("obstacle", ["budget", "last pod", "cordon"])
-def test_what_pauses_a_rollback_names_the_flag_that_continues(site: Site, obstacle: str) -> None:
+@pytest.mark.parametrize("blocker", ["budget", "last pod", "cordon"])
+def test_what_pauses_a_rollback_names_the_flag_that_continues(site: Site, blocker: str) -> None:
     assert site.end(*UPGRADE).status == "succeeded"
     flag = "--on-drain-timeout=ignore"
-    if obstacle == "budget":
+    if blocker == "budget":
         site.deploy_on("w001", "w001", "w002", has_budget=True, is_local=True)
         flag = "--on-drain-timeout=delete"
-    elif obstacle == "last pod":
+    elif blocker == "last pod":
         degraded(site, "w001", "w002")
         site.change("nodes", ("", "w002"), {"spec": {"taints": [{"key": "broken", "effect": "NoSchedule"}]}})
         flag = "--ignore-workloads team-0/app1"
@@ -521,7 +521,7 @@ def test_what_pauses_a_rollback_names_the_flag_that_continues(site: Site, obstac
 
 
 @pytest.mark.parametrize("period_s", [70.0, 131.0])
-def test_restarts_of_the_coordinator_neither_prolong_a_wait_for_ever_nor_end_in_consent(
+def test_restarts_of_the_coordinator_neither_prolong_a_wait_forever_nor_end_in_consent(
     site: Site, period_s: float
 ) -> None:
     degraded(site, "w001", "w002")

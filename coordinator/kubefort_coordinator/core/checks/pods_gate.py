@@ -102,7 +102,7 @@ def start_again(coordinator: Coordinator) -> None:
     kind = _kind(coordinator)
     STAKES_TABLE.delete(coordinator.records, kind)
     before = BASELINE_TABLE.get(coordinator.records, kind)
-    # The baseline of a rollback has no stable workloads, so it would turn off the trial and the rule for restarts.
+    # The baseline of a rollback has no stable workloads, so neither uptimes nor restarts would count.
     if before is not None and before.stable and has_just_stopped(coordinator, kind):
         BASELINE_TABLE.put(coordinator.records, replace(before, proven=()))  # this one may bring another change
     else:
@@ -184,7 +184,7 @@ async def left_by_stopped_rollout(coordinator: Coordinator, view: View, kind: st
         return []
     now = coordinator.clock()
     at_stake = BatchStakes(kind)
-    if continues_upgrade:  # any other new attempt counts the ready pods afresh; see `start_again`
+    if continues_upgrade:  # any other new attempt counts the ready pods again; see `start_again`
         at_stake = STAKES_TABLE.get(coordinator.records, kind) or at_stake
     before = health.without_failing(view, before, now)
     view = health.without_ignored(view, gate)
@@ -194,5 +194,5 @@ async def left_by_stopped_rollout(coordinator: Coordinator, view: View, kind: st
     failing = [pod for pod in pods if not pod.is_ready or health.is_crash_looping(pod, now)]
     owners = [*(stake.owner for stake in short), *(pod.owner for pod in failing)]
     view = await reader.with_owners(coordinator.kubernetes(), view, owners)
-    unproven = health.trial(view, before, failing, {}, gate).waits
+    unproven = health.judge_uptimes(view, before, failing, {}, gate).waits
     return list((health.missing(view, at_stake, short) | unproven).values())

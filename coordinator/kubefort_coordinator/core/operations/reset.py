@@ -36,8 +36,8 @@ from kubefort_coordinator.core.engine.operation import OperationType, Risk, chec
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import detach, writes
-from kubefort_coordinator.core.phases.drain import POLL_INTERVAL_S
 from kubefort_coordinator.core.phases.cordon import forget_stopped_drains
+from kubefort_coordinator.core.phases.drain import POLL_INTERVAL_S
 from kubefort_coordinator.core.phases.evict import Eviction
 from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import DrainApiServer, HandOverVirtualIP

@@ -24,7 +24,7 @@ from kubefort_coordinator.core.checks import etcd_members, host_health, vip
 from kubefort_coordinator.core.checks.startup import StartupWatch
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, wait_concurrently
-from kubefort_coordinator.core.phases import cordon, trial
+from kubefort_coordinator.core.phases import cordon, pod_uptime
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import Attempt, HostRecord
 
@@ -220,7 +220,7 @@ def _waits_for_external_ca(coordinator: Coordinator, name: str) -> bool:
 def ended(coordinator: Coordinator) -> None:
     """Clean up after an operation with such phases. Forget the reverts, so that resuming tries the change again."""
     vip.clear_preferences(coordinator)
-    trial.reset(coordinator)
+    pod_uptime.reset(coordinator)
     coordinator.forget(cordon.RefusedUncordons)
     cordon.forget_stopped_drains(coordinator)
     for host in coordinator.records.hosts():

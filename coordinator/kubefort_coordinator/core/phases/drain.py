@@ -14,7 +14,7 @@ from kubefort_coordinator.core.checks import etcd_members, pods_gate
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases import cordon as cordons
-from kubefort_coordinator.core.phases import trial
+from kubefort_coordinator.core.phases import pod_uptime
 from kubefort_coordinator.core.phases.evict import Eviction
 
 POLL_INTERVAL_S = 0.5
@@ -103,11 +103,11 @@ async def _vacate(coordinator: Coordinator, name: str, eviction: Eviction) -> st
         return wait
     if await cordons.is_only_node(coordinator):
         return ""
-    if kept := await trial.kept_pods(coordinator, name, settings):
-        if wait := await eviction.step(kept) or await trial.wait(coordinator, name, settings):
+    if kept := await pod_uptime.kept_pods(coordinator, name, settings):
+        if wait := await eviction.step(kept) or await pod_uptime.wait(coordinator, name, settings):
             return wait
-        trial.let_go(coordinator, name)
-    return await eviction.step() or await trial.wait(coordinator, name, settings)
+        pod_uptime.let_go(coordinator, name)
+    return await eviction.step() or await pod_uptime.wait(coordinator, name, settings)
 
 
 async def drain_host(coordinator: Coordinator, name: str, settings: DrainSettings, *, ends_pods: bool = False) -> str:

@@ -59,7 +59,7 @@ class Eviction:
         raises Paused for a timeout, or Postponed if another host can go first. For Unavailable, see `with_deadline`.
         """
         if self._progress.kept_pods and not kept:
-            self.coordinator.timers.reset("drain", self.name)  # the trial has used up the time
+            self.coordinator.timers.reset("drain", self.name)  # the uptime check has used up the time
         self._progress.kept_pods = bool(kept)
         wait = await self._wait_before_cordon()
         wait = wait or await self._cordon()

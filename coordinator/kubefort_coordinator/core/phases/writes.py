@@ -272,7 +272,7 @@ class TryWrites(Phase):
         )
         if changes.refusals:
             raise self._error(f"cannot write {_describe(changes.refusals)}", _FIX)
-        if cordons.refusals and self.settings.scheduled:  # nobody is there to try again after a webhook's restart
+        if cordons.refusals and self.settings.scheduled:  # no operator is there to try again after a webhook's restart
             return Wait(f"the API server to admit the cordon of {_describe(cordons.refusals)}", 30.0)
         if cordons.refusals:
             raise self._error(f"cannot cordon {_describe(cordons.refusals)}", _cordon_hint(self.settings))

@@ -22,7 +22,7 @@ from kubefort_coordinator.core.checks import health_gates, host_health, pods_gat
 from kubefort_coordinator.core.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Phase, Wait, wait_for_all
-from kubefort_coordinator.core.phases import cordon, trial
+from kubefort_coordinator.core.phases import cordon, pod_uptime
 from kubefort_coordinator.core.rules import batches, health, reader
 from kubefort_coordinator.core.rules.placement import Placement
 from kubefort_coordinator.core.rules.view import View
@@ -73,7 +73,7 @@ class NextBatch(NamedTuple):
 
     async def begin(self, coordinator: Coordinator, hosts: tuple[str, ...], view: View | None) -> Done:
         """Record what is at stake on the chosen hosts, unless the gate `pods` is off and there is no `view`."""
-        trial.reset(coordinator)
+        pod_uptime.reset(coordinator)
         if view is not None:
             await pods_gate.record(coordinator, view, hosts, everywhere=self.everywhere, is_rollback=self.is_rollback)
         if self.drain_title is None or set(hosts) == set(self.hosts):

@@ -113,7 +113,7 @@ class _Rollout:
         self._exhausted = {(budget.namespace, budget.name) for budget in view.budgets if budget.spare <= 0}
         self._unscheduled: list[Pod] = []
         """The evicted pods whose replacements have no node yet."""
-        self._pending = _pods_without_room(self._placement)
+        self._pending = _pods_without_capacity(self._placement)
         """The pods that had no node before the rollout, and still have none."""
         self._predictions: list[Prediction] = []
 
@@ -132,9 +132,9 @@ class _Rollout:
         if self._plan.gate is not None:
             self._placement.cordoned = cordoned
             self._unchanged.difference_update(batch)
-            rivals = self._schedule_pending_pods()
+            competitors = self._schedule_pending_pods()
             self._schedule_waiting_pods()
-            self._check_gate(before, batch, self._plan.gate, rivals)
+            self._check_gate(before, batch, self._plan.gate, competitors)
         return self._predictions
 
     def _drain(self, host: str) -> None:
@@ -195,7 +195,7 @@ class _Rollout:
         return replace(self._placement.copy_of(evicted, None), uid=f"pending-{evicted.uid}")
 
     def _schedule_waiting_pods(self) -> None:
-        """Give each replacement a node if there is one. One pod's node can make room for another by affinity."""
+        """Give each replacement a node if there is one. One pod's node can satisfy the affinity of another."""
         while True:
             still_waiting = [evicted for evicted in self._unscheduled if not self._schedule(evicted)]
             if len(still_waiting) == len(self._unscheduled):
@@ -203,7 +203,7 @@ class _Rollout:
             self._unscheduled = still_waiting
 
     def _schedule_pending_pods(self) -> list[Pod]:
-        """Let the pods that were pending before the rollout take the room that a drain has made. Return those that do.
+        """Let the pods that were pending before the rollout take the capacity that a drain has freed. Return them.
 
         They have waited longer than the replacements, so the scheduler usually takes them first.
         """
@@ -258,9 +258,9 @@ class _Rollout:
         settings = self._plan.settings
         outcome = AT_TIMEOUT[settings.on_timeout]
         why = f"because {self._why_not_replaced(pod)}"
-        if rival := self._rival_for_budget(pod, budget):
+        if competitor := self._competitor_for_budget(pod, budget):
             outcome = outcome.replace("will", "may")
-            why = f"if a pod of {rival} is evicted first, which shares the budget and has no other node"
+            why = f"if a pod of {competitor} is evicted first, which shares the budget and has no other node"
         message = (
             f"the drain of {pod.node} {outcome} after at most {settings.timeout_s:.0f} s: "
             f"PodDisruptionBudget {'/'.join(budget)} will refuse the eviction of pod {pod.full_name} "
@@ -270,11 +270,11 @@ class _Rollout:
             Prediction("stop" if settings.on_timeout == "stop" else "notice", pod.workload, message)
         )
 
-    def _rival_for_budget(self, pod: Pod, budget: BudgetName) -> Owner | None:
+    def _competitor_for_budget(self, pod: Pod, budget: BudgetName) -> Owner | None:
         """Return another workload that has used up the budget of a pod that could have moved."""
         for evicted in self._unscheduled:
-            is_rival = evicted.workload != pod.workload and budget in self._placement.budgets_of(evicted)
-            if is_rival and self._placement.find_node(pod) is not None:
+            competes = evicted.workload != pod.workload and budget in self._placement.budgets_of(evicted)
+            if competes and self._placement.find_node(pod) is not None:
                 return evicted.workload
         return None
 
@@ -296,7 +296,7 @@ class _Rollout:
                 )
                 self._predictions.append(Prediction("notice", workload, message))
 
-    def _check_gate(self, before: View, batch: Sequence[str], gate: GateSettings, rivals: Sequence[Pod]) -> None:
+    def _check_gate(self, before: View, batch: Sequence[str], gate: GateSettings, competitors: Sequence[Pod]) -> None:
         if "pods" in gate.ignored:
             return
         record = health.BatchStakes("", batch=tuple(batch), visited=tuple(batch), is_rollback=self._plan.is_rollback)
@@ -307,9 +307,9 @@ class _Rollout:
             outcome = "will stop"
             if any(pod.owner in self._failing for pod in pods):
                 why = "its newest pod is not ready now, so a replacement may not become ready either"
-            elif rivals:
+            elif competitors:
                 outcome = "may stop"
-                why = f"the pending pod {rivals[0].full_name} can take the room that a replacement needs"
+                why = f"the pending pod {competitors[0].full_name} can take the capacity that a replacement needs"
             else:
                 why = self._why_no_node(batch)
             message = f"the health gate after {format_names(batch)} {outcome} the rollout, waiting for {what}: {why}"
@@ -334,7 +334,7 @@ def _without_stops(settings: DrainSettings) -> DrainSettings:
     )
 
 
-def _pods_without_room(placement: Placement) -> list[Pod]:
+def _pods_without_capacity(placement: Placement) -> list[Pod]:
     """Return pending pods that would keep a node for good. One with a negative priority is preempted again."""
     pending = [pod for pod in placement.pods_on(None) if pod.is_replica and pod.priority >= 0]
     refused = [pod for pod in pending if pod.unschedulable is not None][:MAX_PENDING]

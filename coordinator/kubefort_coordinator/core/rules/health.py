@@ -2,7 +2,7 @@
 
     missing      Controllers have as many ready pods again as before the batch.
     restarting   No pod of a stable workload keeps restarting on a changed host.
-    trial        The pods that moved to the first changed host have run for a while.
+    uptime       The pods that moved to the first changed host have run for a while.
 
 Each check has a function that names the owners whose state it needs, because reading all of them takes too long.
 Each returns texts that complete "waiting for ...".
@@ -91,7 +91,7 @@ class WorkloadBaseline(Document, frozen=True):
         spread: The workloads that had pods on several nodes.
         newest: When the newest pod was created.
         changed: Changed host -> pod UID -> its restarts when the host had booted; None while it still boots.
-        proven: The roles of which a changed host has passed the trial.
+        proven: The roles of which a changed host has passed the uptime check.
     """
 
     kind: str
@@ -169,7 +169,7 @@ def _is_stable(pods: Sequence[Pod], now: float) -> bool:
 def take_baseline(view: View, kind: str, now: float, *, is_repair: bool = False) -> WorkloadBaseline:
     """Return the baseline. The view needs the owners that `can_change`.
 
-    For a repair no workload counts as stable, so that neither restarts nor the trial can hold it.
+    For a repair no workload counts as stable, so that neither restarts nor the uptime check can hold it.
     """
     stable = []
     if not is_repair:
@@ -370,11 +370,11 @@ def restarting(
     return waits
 
 
-# The trial of the first changed host
+# The uptime check of the first changed host
 
 
-class Trial(NamedTuple):
-    """`waits` maps workloads to what they have yet to show. `has_evidence` is False if no pod has been on trial."""
+class UptimeVerdict(NamedTuple):
+    """`waits` maps workloads to what they have yet to show. `has_evidence` is False if no pod has moved."""
 
     waits: dict[Owner, str]
     has_evidence: bool
@@ -387,10 +387,12 @@ def moved_pods(view: View, baseline: WorkloadBaseline, hosts: Iterable[str]) -> 
     return [pod for pod in new_pods if pod.workload not in OWN and digest(pod.owner) in baseline.stable]
 
 
-def trial(view: View, baseline: WorkloadBaseline, moved: Iterable[Pod], uptimes: Uptimes, gate: GateSettings) -> Trial:
+def judge_uptimes(
+    view: View, baseline: WorkloadBaseline, moved: Iterable[Pod], uptimes: Uptimes, gate: GateSettings
+) -> UptimeVerdict:
     """Return whether the `moved_pods` have run for long enough. It needs their owners.
 
-    One pod of each controller is enough, so that a workload that keeps scaling up cannot prolong the trial.
+    One pod of each controller is enough, so that a workload that keeps scaling up cannot prolong the uptime check.
     """
     evidence = [pod for pod in moved if not _is_changed_by_owner(view, baseline, pod.owner)]
     passed = {pod.owner for pod in evidence if pod.is_ready and uptimes.get(pod.uid, 0.0) >= gate.min_pod_uptime_s}
@@ -403,13 +405,13 @@ def trial(view: View, baseline: WorkloadBaseline, moved: Iterable[Pod], uptimes:
         if restarts[pod.uid] > 0:
             what += f" (restarts: {restarts[pod.uid]})"
         waits[pod.workload] = what
-    return Trial(waits, has_evidence=bool(evidence))
+    return UptimeVerdict(waits, has_evidence=bool(evidence))
 
 
 def pods_under_way(view: View, baseline: WorkloadBaseline, record: BatchStakes, kept: Collection[str]) -> list[Owner]:
     """Return the stable workloads with a pod that has yet to get from the batch to the scheduler.
 
-    Such a pod may land on a changed host, so the trial cannot end without it. `kept` has the UIDs of pods that stay.
+    Such a pod may land on a changed host, so the check must wait for it. `kept` has the UIDs of pods that stay.
     """
     workloads = []
     for stake in _moving_stakes(baseline, record):

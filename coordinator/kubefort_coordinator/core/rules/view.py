@@ -240,7 +240,7 @@ def _empty_dir(pod: Object) -> Literal["scratch", "protected"] | None:
 
 
 def _unschedulable(status: Object) -> str | None:
-    if status.get("nominatedNodeName"):  # the scheduler is making room for it
+    if status.get("nominatedNodeName"):  # the scheduler is preempting other pods for it
         return None
     for condition in status.get("conditions") or ():
         if condition.get("reason") == "Unschedulable":

@@ -45,7 +45,7 @@ def with_owners_fields(wanted: Object, live: Object) -> Object:
     """Return a workload or a Service with the owner's edits of the `live` one. Other kinds follow cluster.yaml.
 
     managedFields show the edits, but not a field that was deleted, and a copy of an object may lack them. A workload
-    therefore keeps its replicas, placement and resources whoever has set them, and a Deployment also its volumes.
+    therefore keeps its replicas, placement and resources under any manager, and a Deployment also its volumes.
     """
     if wanted["kind"] not in ("DaemonSet", "Deployment", "Service"):
         return wanted

@@ -42,7 +42,7 @@ def wanted(kind: str, version: str, **settings: Any) -> Object:
 
 
 async def edited(api: KubernetesClient, kind: str, patch: Object, installer: str = "kubefort") -> Object:
-    """Install the oldest version afresh, and return the object after `kubectl patch`."""
+    """Install the oldest version again, and return the object after `kubectl patch`."""
     original = wanted(kind, OLDEST)
     await api.delete(kind, original["metadata"]["name"], "kube-system", original["apiVersion"])
     await eventually(lambda: api.apply(original, installer), but=Unavailable)

@@ -38,7 +38,7 @@ def test_pods_that_tolerate_the_cordon_return_to_their_node_in_a_large_cluster_t
 
 
 @pytest.mark.parametrize(("name", "priority", "stops"), [("late", 0, True), ("late", -10, False), ("big", 0, False)])
-def test_a_pending_pod_may_take_the_room_of_an_evicted_one(name: str, priority: int, stops: bool) -> None:
+def test_a_pending_pod_may_take_the_capacity_of_an_evicted_one(name: str, priority: int, stops: bool) -> None:
     pending = pods(name, "-", cpu="3", unschedulable="Insufficient cpu", priority=priority)
     predictions = predictions_for_reboot(view(pods("big", "ab", cpu="3") + pending, nodes="ab"), "a")
     assert bool(predictions) == stops

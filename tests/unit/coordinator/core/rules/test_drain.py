@@ -20,7 +20,7 @@ TYPED = DrainSettings(downtime=DB, answered=True)
 DELETE = DrainSettings(on_timeout="delete")
 IGNORE = DrainSettings(on_timeout="ignore")
 UNMANAGED = DrainSettings(delete_unmanaged_pods=True)
-PATIENCE_S = drain.REPLACEMENT_S
+WAITED_S = drain.REPLACEMENT_S
 TIMEOUT_S = DEFAULT.timeout_s
 DEGRADED = pods("db", "a") + pods("db", "b", is_ready=False)
 HELPER = pods("helper", "a", kind="", keeps_running=False)
@@ -81,7 +81,7 @@ def test_a_degraded_workload_needs_a_typed_answer_or_its_name(settings: DrainSet
 
 @pytest.mark.parametrize(
     ("unschedulable", "elapsed_s", "expected"),
-    [(None, 0.0, "replacement db-0"), (None, PATIENCE_S, "remove db-0"), ("no node", 0.0, "remove db-0")],
+    [(None, 0.0, "replacement db-0"), (None, WAITED_S, "remove db-0"), ("no node", 0.0, "remove db-0")],
 )
 def test_a_pod_that_may_go_waits_while_a_replacement_can_spare_the_downtime(
     unschedulable: str | None, elapsed_s: float, expected: str
@@ -118,7 +118,7 @@ def test_a_pod_that_was_refused_is_the_one_that_stays() -> None:
 )
 def test_a_workload_that_cannot_be_read_may_want_more_pods(nodes: str, settings: DrainSettings, expected: str) -> None:
     unread = View(pods("db", nodes), unread={workload("db"): "no answer"})
-    assert decide(unread, settings, elapsed_s=PATIENCE_S) == expected
+    assert decide(unread, settings, elapsed_s=WAITED_S) == expected
 
 
 @pytest.mark.parametrize(("elapsed_s", "other"), [(0.0, "head_start web-0"), (drain.HEAD_START_S, "remove web-0")])

@@ -1,4 +1,4 @@
-"""What the gate `pods` and the trial wait for, after the node "a" has been changed."""
+"""What the gate `pods` and the uptime check wait for, after the node "a" has been changed."""
 
 from __future__ import annotations
 
@@ -139,13 +139,13 @@ def test_a_workload_that_crashes_by_itself_is_no_longer_stable(after: list[Pod],
         (pods("other", "a", created=LATER), 2, [0.0], "no evidence"),
     ],
 )
-def test_the_trial(after: list[Pod], state: int | OwnerState, uptimes_s: list[float], expected: str) -> None:
+def test_the_uptime_check(after: list[Pod], state: int | OwnerState, uptimes_s: list[float], expected: str) -> None:
     baseline = baseline_of(pods("web", "bc"))
     now = view(after, wanted={"web": state})
     uptimes = {pod.uid: seconds for pod, seconds in zip(after, uptimes_s, strict=True)}
-    trial = health.trial(now, baseline, health.moved_pods(now, baseline, ["a"]), uptimes, GATE)
+    verdict = health.judge_uptimes(now, baseline, health.moved_pods(now, baseline, ["a"]), uptimes, GATE)
     verdicts = {(True, True): "waits", (False, True): "passed", (False, False): "no evidence"}
-    assert verdicts[bool(trial.waits), trial.has_evidence] == expected
+    assert verdicts[bool(verdict.waits), verdict.has_evidence] == expected
 
 
 @pytest.mark.parametrize(

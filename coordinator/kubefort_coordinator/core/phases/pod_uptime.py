@@ -25,18 +25,18 @@ from kubefort_coordinator.core.rules.placement import Placement
 
 POLL_INTERVAL_S = 1.0
 POLL_REST_FACTOR = 2
-"""In a large cluster, the trial rests this multiple of the time that its last poll took."""
+"""In a large cluster, the check rests this multiple of the time that its last poll took."""
 
 
 @dataclass
-class BatchTrial:
+class UptimeCheck:
     """What the last poll found. All hosts of a batch share it, because a poll reads every pod.
 
     Attributes:
         is_due: False if no host of the role has changed, or one has passed already.
-        can_prove: False if an earlier rollout has changed the hosts on trial, so that they say nothing about this one.
+        can_prove: False if an earlier rollout has changed the hosts, so that they say nothing about this one.
         kept: Host -> the UIDs of its pods that cannot move; None before the first poll. The moved pods may need them,
-            and they would be down for the whole trial, so they leave after it.
+            and they would be down for the whole check, so they leave after it.
         under_way, undrained: See `health.pods_under_way` and `health.undrained_hosts`.
         last_terminating: When one of those workloads last had a terminating pod in the batch, in monotonic seconds.
     """
@@ -44,7 +44,7 @@ class BatchTrial:
     is_due: bool = False
     can_prove: bool = False
     kept: dict[str | None, set[str]] | None = None
-    verdict: health.Trial = field(default_factory=lambda: health.Trial({}, has_evidence=False))
+    verdict: health.UptimeVerdict = field(default_factory=lambda: health.UptimeVerdict({}, has_evidence=False))
     under_way: list[Owner] = field(default_factory=list)
     undrained: set[str] = field(default_factory=set)
     last_terminating: float = -inf
@@ -54,36 +54,36 @@ class BatchTrial:
 
 
 def reset(coordinator: Coordinator) -> None:
-    """Forget the trial of the last batch, or of a rollout that has stopped."""
-    coordinator.forget(BatchTrial)
+    """Forget the check of the last batch, or of a rollout that has stopped."""
+    coordinator.forget(UptimeCheck)
 
 
 async def kept_pods(coordinator: Coordinator, name: str, settings: DrainSettings) -> set[str]:
     """Return the UIDs of the pods that the drain of a host must leave, until `let_go`."""
-    trial = await _poll(coordinator, name, settings)
-    if not trial.is_due or trial.kept is None:
+    check = await _poll(coordinator, name, settings)
+    if not check.is_due or check.kept is None:
         return set()
-    return trial.kept.get(name, set())
+    return check.kept.get(name, set())
 
 
 def let_go(coordinator: Coordinator, name: str) -> None:
-    """Let the drain of a host evict the pods that cannot move. If one moves after all, it is on trial too."""
-    trial = coordinator.memory(BatchTrial)
-    if trial.kept is not None:
-        trial.kept.pop(name, None)
-    trial.next_poll = -inf
+    """Let the drain of a host evict the pods that cannot move. If one moves after all, it is checked too."""
+    check = coordinator.memory(UptimeCheck)
+    if check.kept is not None:
+        check.kept.pop(name, None)
+    check.next_poll = -inf
     coordinator.timers.reset("moved-pods", name)
 
 
 async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
     """Return what a drained host waits for, or "". Raises Paused after the gate's timeout."""
-    trial = await _poll(coordinator, name, settings)
-    if not trial.is_due:
+    check = await _poll(coordinator, name, settings)
+    if not check.is_due:
         return ""
     gate = pods_gate.settings(coordinator)
     elapsed_s = coordinator.timers.elapsed("moved-pods", name)
-    if trial.verdict.waits:
-        workload, what = next(iter(trial.verdict.waits.items()))
+    if check.verdict.waits:
+        workload, what = next(iter(check.verdict.waits.items()))
         if elapsed_s < gate.timeout_s + gate.min_pod_uptime_s:
             return what
         coordinator.timers.reset("moved-pods", name)
@@ -92,16 +92,25 @@ async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> 
             "run `kubectl describe pod` to see whether the change to its host is the cause; if it is not, "
             f"resume with --ignore-workloads {shlex.quote(workload.full_name)}",
         )
-    # A controller may never replace a pod. The next gate reports that, so it does not stop the rollout here.
-    since_terminating_s = coordinator.monotonic() - trial.last_terminating
-    if trial.under_way and min(elapsed_s, since_terminating_s) < gate.min_pod_uptime_s and elapsed_s < gate.timeout_s:
-        return f"a pod of {trial.under_way[0]} to be scheduled"
-    other_hosts = sorted(trial.undrained - {name})
-    if other_hosts and not trial.verdict.has_evidence and elapsed_s < gate.timeout_s:
-        return f"the pods of {format_names(other_hosts)} to move, because none has run on a changed host yet"
-    if trial.verdict.has_evidence and trial.can_prove:
+    if elapsed_s < gate.timeout_s and (what := _awaited_pods(coordinator, check, name, gate)):
+        return what
+    if check.verdict.has_evidence and check.can_prove:
         _note_passed(coordinator, coordinator.records.require_host(name).role)
-        trial.is_due = False
+        check.is_due = False
+    return ""
+
+
+def _awaited_pods(coordinator: Coordinator, check: UptimeCheck, name: str, gate: GateSettings) -> str:
+    """Return which pods may still move to a changed host, or ""."""
+    drained_s = coordinator.timers.elapsed("moved-pods", name)
+    since_terminating_s = coordinator.monotonic() - check.last_terminating
+    # A controller may never replace a pod. The next gate reports that, so the wait here is short.
+    is_patient = min(drained_s, since_terminating_s) < gate.min_pod_uptime_s
+    if check.under_way and is_patient:
+        return f"a pod of {check.under_way[0]} to be scheduled"
+    other_hosts = sorted(check.undrained - {name})
+    if other_hosts and not check.verdict.has_evidence:
+        return f"the pods of {format_names(other_hosts)} to move, because none has run on a changed host yet"
     return ""
 
 
@@ -111,27 +120,27 @@ def _note_passed(coordinator: Coordinator, role: Role) -> None:
         pods_gate.BASELINE_TABLE.put(coordinator.records, replace(baseline, proven=(*baseline.proven, role)))
 
 
-async def _poll(coordinator: Coordinator, name: str, settings: DrainSettings) -> BatchTrial:
-    trial = coordinator.memory(BatchTrial)
-    async with trial.lock:
+async def _poll(coordinator: Coordinator, name: str, settings: DrainSettings) -> UptimeCheck:
+    check = coordinator.memory(UptimeCheck)
+    async with check.lock:
         began = coordinator.monotonic()
-        if began < trial.next_poll:
-            return trial
+        if began < check.next_poll:
+            return check
         gate = pods_gate.settings(coordinator)
         baseline = pods_gate.baseline(coordinator) or WorkloadBaseline("")
-        hosts = _hosts_on_trial(coordinator, baseline, coordinator.records.require_host(name).role, gate)
+        hosts = _hosts_to_check(coordinator, baseline, coordinator.records.require_host(name).role, gate)
         if hosts:
             visited = set(pods_gate.stakes(coordinator).visited)
             own_hosts = [host for host in hosts if host in visited]
-            trial.can_prove = bool(own_hosts)
-            await _judge(coordinator, trial, baseline, own_hosts or hosts, settings)
-        trial.is_due = bool(hosts)
+            check.can_prove = bool(own_hosts)
+            await _judge(coordinator, check, baseline, own_hosts or hosts, settings)
+        check.is_due = bool(hosts)
         now = coordinator.monotonic()
-        trial.next_poll = now + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (now - began))
-    return trial
+        check.next_poll = now + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (now - began))
+    return check
 
 
-def _hosts_on_trial(coordinator: Coordinator, baseline: WorkloadBaseline, role: Role, gate: GateSettings) -> list[str]:
+def _hosts_to_check(coordinator: Coordinator, baseline: WorkloadBaseline, role: Role, gate: GateSettings) -> list[str]:
     is_turned_off = gate.min_pod_uptime_s == 0 or "pods" in gate.ignored
     if is_turned_off or role in baseline.proven or not baseline.stable:
         return []
@@ -140,30 +149,30 @@ def _hosts_on_trial(coordinator: Coordinator, baseline: WorkloadBaseline, role: 
 
 
 async def _judge(
-    coordinator: Coordinator, trial: BatchTrial, baseline: WorkloadBaseline, hosts: list[str], settings: DrainSettings
+    coordinator: Coordinator, check: UptimeCheck, baseline: WorkloadBaseline, hosts: list[str], settings: DrainSettings
 ) -> None:
     api = coordinator.kubernetes()
     gate = pods_gate.settings(coordinator)
     stakes = pods_gate.stakes(coordinator)
     view = await reader.read_pods(api)
-    if trial.kept is None:
+    if check.kept is None:
         whole = await reader.with_placement(api, view)
         unmovable = await asyncio.to_thread(lambda: batches.unmovable(Placement(whole), stakes.batch))
-        trial.kept = {}
+        check.kept = {}
         for pod in unmovable:
-            trial.kept.setdefault(pod.node, set()).add(pod.uid)
+            check.kept.setdefault(pod.node, set()).add(pod.uid)
 
     baseline = health.without_failing(view, baseline, coordinator.clock())
     moved = health.moved_pods(health.without_ignored(view, gate), baseline, hosts)
     if settings.answered:  # the operator has seen the state of these workloads, and accepts that they are down
         moved = [pod for pod in moved if str(pod.workload) not in settings.downtime]
     view = await reader.with_owners(api, view, [pod.owner for pod in moved if health.can_change(pod.owner)])
-    uptimes = trial.uptimes.observe(moved, coordinator.monotonic())
-    trial.verdict = health.trial(view, baseline, moved, uptimes, gate)
-    kept = {uid for uids in trial.kept.values() for uid in uids}
-    trial.under_way = health.pods_under_way(view, baseline, stakes, kept)
-    trial.undrained = health.undrained_hosts(view, baseline, stakes, kept)
+    uptimes = check.uptimes.observe(moved, coordinator.monotonic())
+    check.verdict = health.judge_uptimes(view, baseline, moved, uptimes, gate)
+    kept = {uid for uids in check.kept.values() for uid in uids}
+    check.under_way = health.pods_under_way(view, baseline, stakes, kept)
+    check.undrained = health.undrained_hosts(view, baseline, stakes, kept)
     # A StatefulSet replaces a pod only when that has terminated, and the other hosts of the batch must wait for it.
     terminating = {pod.workload for host in stakes.batch for pod in view.pods_on(host) if pod.is_terminating}
-    if not terminating.isdisjoint(trial.under_way):
-        trial.last_terminating = coordinator.monotonic()
+    if not terminating.isdisjoint(check.under_way):
+        check.last_terminating = coordinator.monotonic()
