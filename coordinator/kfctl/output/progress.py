@@ -170,10 +170,8 @@ def raise_unless_succeeded(operation: OperationState) -> None:
         return
     where = next((phase.title for phase in operation.phases if phase.status == "failed"), "")
     what = operation.error or f"the operation was {operation.status}"
-    hint = operation.hint.replace("`kfctl operation resume`", f"`kfctl operation resume {operation.id}`")
-    hints = [hint] if hint else []
-    has_next_step = operation.id in hint or hint.endswith("and re-run the command")
-    if operation.status == "failed" and not has_next_step:
+    hints = [operation.hint] if operation.hint else []
+    if operation.status == "failed" and operation.id not in operation.hint:
         hints.append(f"then run `kfctl operation resume {operation.id}` to continue")
     if operation.next:
         hints.append(f"{operation.next} does not start until {operation.id} succeeds")
