@@ -1,4 +1,4 @@
-"""Generate the cluster.yaml reference and its JSON Schema from the declarations in kubefort.model.cluster.
+"""Generate the cluster.yaml reference and its JSON Schema from the declarations in kubefort.model.settings.cluster.
 
 With `--check`, write nothing and exit with code 1 if a file is out of date.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 from kubefort.config import fields, loader
-from kubefort.model.cluster import SETTINGS
+from kubefort.model.settings.cluster import SETTINGS
 from msgspec import inspect
 
 REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference"

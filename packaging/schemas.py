@@ -15,27 +15,28 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from kfctl.actions.operators import Grant
+from kfctl.actions.access.operators import Grant
 from kfctl.api.credentials import Operator
 from kubefort import disks
 from kubefort.config.loader import ClusterFile
-from kubefort.model import connectivity, vip, vip_services
 from kubefort.model.access import AuditEntry
-from kubefort.model.bundle import Manifest
-from kubefort.model.cluster_shutdown import Countdown
-from kubefort.model.coordinators import Coordinators, ReplicaStatus
-from kubefort.model.etcd_status import EtcdStatus
-from kubefort.model.fleet import HostQuery
-from kubefort.model.health import HostHealth
-from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.operation import OperationState, PhaseState, Plan
-from kubefort.model.overview import Overview
-from kubefort.model.power import PowerReading
-from kubefort.model.restore import RestorePlan, StoredState
-from kubefort.model.routes import RouteTable, RouteUpdate
-from kubefort.model.spec import Artifact, NodeSpec, Upgrade
-from kubefort.model.status import Check, Event, Facts, NodeStatus
-from kubefort.model.support import SupportPart
+from kubefort.model.hosts import connectivity
+from kubefort.model.hosts.cluster_shutdown import Countdown
+from kubefort.model.hosts.coordinators import Coordinators, ReplicaStatus
+from kubefort.model.hosts.log import LogLine, LogQuery
+from kubefort.model.hosts.spec import Artifact, NodeSpec, Upgrade
+from kubefort.model.hosts.status import Check, Event, Facts, NodeStatus
+from kubefort.model.hosts.support import SupportPart
+from kubefort.model.network import vip, vip_services
+from kubefort.model.network.routes import RouteTable, RouteUpdate
+from kubefort.model.operations.operation import OperationState, PhaseState, Plan
+from kubefort.model.operations.restore import RestorePlan, StoredState
+from kubefort.model.releases.bundle import Manifest
+from kubefort.model.reports.etcd_status import EtcdStatus
+from kubefort.model.reports.fleet import HostQuery
+from kubefort.model.reports.health import HostHealth
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.power import PowerReading
 from kubefort_agent.core.link.coordinator_address import AgentConfig
 from kubefort_agent.core.link.pace import SavedPace
 from kubefort_agent.core.reconcile.ledger import Entry

@@ -32,7 +32,7 @@ settings.load_profile("busy")
 def every_release_is_supported() -> Iterator[None]:
     """Fix the date of the support warnings, so that results do not change as releases reach their end of life."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("kubefort.model.outdated.today", lambda: "2021-01-01")
+        patch.setattr("kubefort.model.releases.outdated.today", lambda: "2021-01-01")
         yield
 
 

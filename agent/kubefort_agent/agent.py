@@ -9,8 +9,8 @@ from pathlib import Path
 
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model.reasons import RESTORED_AT_START
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.reasons import RESTORED_AT_START
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.pki import enrolment_state
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify, watchdog

@@ -15,8 +15,8 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.kubeadm.proxy import proxy_address, proxy_mode, proxy_modules
 from kubefort.kubeadm.run_modes import run_modes, runs_proxy
 from kubefort.model.document import encode
-from kubefort.model.keys import SIGNING
-from kubefort.model.spec import NodeSpec, Stage, minor_of
+from kubefort.model.hosts.spec import NodeSpec, Stage, minor_of
+from kubefort.model.settings.keys import SIGNING
 from kubefort.system.etcdutl import TOOLS
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 

@@ -137,7 +137,7 @@ async def _support(root: Path, since: float, tail: int) -> int:
 
 async def _preflight(root: Path) -> int:
     from kubefort.model.document import decode, encode
-    from kubefort.model.spec import NodeSpec
+    from kubefort.model.hosts.spec import NodeSpec
 
     from kubefort_agent.features.preflight.registry import EARLY_CHECKS, preflight
     from kubefort_agent.system import Host

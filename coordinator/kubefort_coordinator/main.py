@@ -18,9 +18,9 @@ os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
-from kubefort.model.etcd_status import EtcdStatus
-from kubefort.model.overview import SnapshotOverview
-from kubefort.model.restore import RestorePlan, RestoreRequest, StoredState
+from kubefort.model.operations.restore import RestorePlan, RestoreRequest, StoredState
+from kubefort.model.reports.etcd_status import EtcdStatus
+from kubefort.model.reports.overview import SnapshotOverview
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
 from kubefort.system import files, log, paths

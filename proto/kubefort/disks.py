@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.errors import InvalidInput
-from kubefort.model.disks import MissingData
 from kubefort.model.document import Document, decode, encode
+from kubefort.model.hosts.disks import MissingData
 from kubefort.system import files
 from kubefort.system.mounts import Mounts, table
 from kubefort.system.paths import DISK_RECORDS, ETCD_DATA, MANIFESTS, SCRATCH_DISKS, STATE

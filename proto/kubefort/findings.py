@@ -9,10 +9,11 @@ import re
 
 from msgspec.structs import replace
 
-from kubefort.model import fixes, tunnel
-from kubefort.model.fixes import Fix, Fixes, by_hand, shell
-from kubefort.model.health import Reason
-from kubefort.model.status import Check, Severity
+from kubefort.model.hosts.status import Check, Severity
+from kubefort.model.network import tunnel
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fix, Fixes, by_hand, shell
+from kubefort.model.reports.health import Reason
 from kubefort.system.paths import ETCD_DATA
 
 CATALOGUE: dict[str, Finding] = {}

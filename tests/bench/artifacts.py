@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort.pki import identity
 from kubefort.system import log
 from kubefort.system.paths import FLEET_PORT

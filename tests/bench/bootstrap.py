@@ -33,7 +33,7 @@ import sys
 import time
 from typing import Any
 
-from kubefort.model.connectivity import NAMESPACE
+from kubefort.model.hosts.connectivity import NAMESPACE
 from kubefort_coordinator.core.clients.kubernetes.client import FIELD_MANAGER
 from kubefort_coordinator.features.health.phases import WaitForPods
 

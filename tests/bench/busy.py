@@ -35,10 +35,10 @@ from typing import Any
 from unittest.mock import patch
 
 import msgspec
-from kubefort.model.cluster import Cluster, HostEntry, VirtualIP
-from kubefort.model.operation import BootstrapArguments, OperationState
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Facts
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import BootstrapArguments, OperationState
+from kubefort.model.settings.cluster import Cluster, HostEntry, VirtualIP
 from kubefort_coordinator.core.clients.kubernetes import http
 
 from tests.bench.busy_api import Key, key_of

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from kubefort.model.operation import OperationState
+from kubefort.model.operations.operation import OperationState
 
 from tests.bench import busy
 from tests.bench.busy_api import Key, key_of

@@ -38,7 +38,7 @@ from collections.abc import Callable, Iterator
 from concurrent import futures
 from typing import Any, cast
 
-from kubefort.model.cluster import StoreKind
+from kubefort.model.settings.cluster import StoreKind
 from kubefort.system import log
 
 from tests.bench import grpc_memory

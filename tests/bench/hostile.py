@@ -28,7 +28,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from kubefort.model.health import Reason
+from kubefort.model.reports.health import Reason
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 

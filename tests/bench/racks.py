@@ -37,7 +37,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from kubefort.model import tunnel
+from kubefort.model.network import tunnel
 from kubefort_agent.vip.rerouted import GRACE_S
 
 from tests.lab import Host, Lab, LabError, bundle, network, say

@@ -13,12 +13,13 @@ import grpc.aio
 import msgspec
 from kubefort import __version__
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
-from kubefort.model import connectivity, document, reasons
-from kubefort.model.health import HostHealth
-from kubefort.model.routes import RouteTable, decode_update, updated
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import CertificateState, Condition, Facts, NodeStatus, Pending
-from kubefort.model.vip import HealthStatus
+from kubefort.model import document
+from kubefort.model.hosts import connectivity, reasons
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import CertificateState, Condition, Facts, NodeStatus, Pending
+from kubefort.model.network.routes import RouteTable, decode_update, updated
+from kubefort.model.network.vip import HealthStatus
+from kubefort.model.reports.health import HostHealth
 from kubefort.pki.ca import key_id
 from kubefort.system import paths
 from kubefort.v1 import fleet_pb2 as wire

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import msgspec
-from kubefort.model.fixes import Fix
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports.fixes import Fix
+from kubefort.model.reports.health import Problem, Reason
 
 from tests.explore import steps
 from tests.explore.host import COMPONENTS, Host

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kubefort.errors import KubefortError
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import paths
 from kubefort_agent.core.components.coordinator import coordinator as resources_of
 from kubefort_agent.core.resources.coordinator import BundleCopy

@@ -6,7 +6,7 @@ import traceback
 from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.features.backups import snapshots
 

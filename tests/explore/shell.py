@@ -13,7 +13,7 @@ from kfctl.local.probes import Answer
 from kfctl.main import cli
 from kubefort.errors import KubefortError, Refused
 from kubefort.model import document
-from kubefort.model.coordinators import STATUS_PATH
+from kubefort.model.hosts.coordinators import STATUS_PATH
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 from kubefort.system.process import Output
@@ -45,8 +45,8 @@ class Shell(HostProcess):
 
         member = Member(Identity("", self.host.certificate, "simulated"), "", True) if self.host.certificate else None
         return {
-            "kfctl.actions.doctor.examine_host": nothing,
-            "kfctl.actions.doctor.run": self._inspect,
+            "kfctl.actions.diagnostics.doctor.examine_host": nothing,
+            "kfctl.actions.diagnostics.doctor.run": self._inspect,
             "kfctl.api.credentials._through_loopback": lambda who: who,
             "kfctl.local.coordinator_setup.call": self._call_coordinator,
             "kfctl.local.disks.missing_data": lambda: (self.host.name, {}),

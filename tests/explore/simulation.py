@@ -37,9 +37,9 @@ from kubefort.config import flag_probe, kubectl_yaml
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model import document
-from kubefort.model.cluster import Cluster, HostEntry, StoreSetting, VirtualIP
-from kubefort.model.operation import BootstrapArguments, OperationState
-from kubefort.model.spec import EtcdMembership
+from kubefort.model.hosts.spec import EtcdMembership
+from kubefort.model.operations.operation import BootstrapArguments, OperationState
+from kubefort.model.settings.cluster import Cluster, HostEntry, StoreSetting, VirtualIP
 from kubefort.pki import identity
 from kubefort.system import files, paths
 from kubefort.system.etcdutl import Content

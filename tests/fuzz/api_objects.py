@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from kubefort.model.document import Object, decode, encode
-from kubefort.model.operation import DrainSettings, GateSettings
-from kubefort.model.service_addresses import (
+from kubefort.model.network.service_addresses import (
     ADDRESSES_ANNOTATION,
     POOL_ANNOTATION,
     SHARING_ANNOTATION,
     ServiceLoadBalancer,
 )
+from kubefort.model.operations.operation import DrainSettings, GateSettings
 from kubefort_coordinator.core.clients.kubernetes import client, drain, http, large, out_of_service, workloads
 from kubefort_coordinator.core.rules import drain as rules
 from kubefort_coordinator.core.rules import forecast, health

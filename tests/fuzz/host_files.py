@@ -12,7 +12,7 @@ from pathlib import Path
 
 import zstandard
 from kubefort.cri import api_pb2
-from kubefort.model import crash_signatures
+from kubefort.model.reports import crash_signatures
 from kubefort.system.mounts import Mounts
 from kubefort_agent.core.resources import resolv_conf
 from kubefort_agent.features.healing import image_repair, layers

@@ -10,12 +10,12 @@ from typing import Any
 from google.protobuf import message_factory
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError
-from kubefort.model.connectivity import Answer
-from kubefort.model.health import HostHealth
-from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, Event, Facts, NodeStatus
-from kubefort.model.vip import VipStatus
+from kubefort.model.hosts.connectivity import Answer
+from kubefort.model.hosts.log import LogLine, LogQuery
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check, Event, Facts, NodeStatus
+from kubefort.model.network.vip import VipStatus
+from kubefort.model.reports.health import HostHealth
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.features.backups.backup_coverage import Receipt
 from msgspec import inspect

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from kubefort.config import loader, manifests
 from kubefort.errors import KubefortError
-from kubefort.model.bundle import MANIFEST, read_manifest
+from kubefort.model.releases.bundle import MANIFEST, read_manifest
 from kubefort_agent.vip import auth, codec
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups import backup, backup_file

@@ -26,8 +26,8 @@ from kfctl.output import certificates, status, vip
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import KubefortError
 from kubefort.model import document
-from kubefort.model.cluster import ComponentSettings, HostEntry
-from kubefort.model.overview import Overview
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import ComponentSettings, HostEntry
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity

@@ -6,7 +6,7 @@ import os
 
 import pytest
 from kubefort.config.loader import ClusterFile
-from kubefort.model.spec import EtcdMembership, Node, NodeSpec
+from kubefort.model.hosts.spec import EtcdMembership, Node, NodeSpec
 from kubefort_agent.system.facts import HostFacts
 
 from tests.lab.artifacts import CURRENT, prefetch

@@ -14,8 +14,8 @@ import msgspec
 import pytest
 import yaml
 from kubefort.errors import Unavailable
-from kubefort.model.cluster import Taint
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.settings.cluster import Taint
 from kubefort.system.process import run
 from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, ApiError

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from kubefort.errors import KubefortError
 from kubefort.kubeadm import hardening
-from kubefort.model.cluster import Cluster
+from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 
 from tests.lab.artifacts import OLDEST

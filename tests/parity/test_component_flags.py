@@ -8,8 +8,8 @@ import subprocess
 import msgspec
 import pytest
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.removed_flags import REMOVED_FLAGS
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.settings.removed_flags import REMOVED_FLAGS
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import flags

@@ -6,7 +6,7 @@ import json
 
 import pytest
 from kubefort.config import flag_probe
-from kubefort.model.cluster import Cluster, ComponentSettings, HostFile, Volume
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, HostFile, Volume
 
 from tests.lab.artifacts import CURRENT, OLDEST, fetch_binaries
 

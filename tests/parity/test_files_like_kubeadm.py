@@ -13,7 +13,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES, certificates
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.pki.ca import CA_LIFETIME, CERTIFICATE_LIFETIME
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 from kubefort_agent import desired

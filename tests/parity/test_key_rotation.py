@@ -16,11 +16,11 @@ import msgspec
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.certificates import certificates
-from kubefort.model.cluster import Cluster
-from kubefort.model.keys import SECRETS, STEPS, KeyStep
-from kubefort.model.operation import RotateArguments
-from kubefort.model.spec import EtcdMembership, NodeSpec
-from kubefort.model.status import Facts
+from kubefort.model.hosts.spec import EtcdMembership, NodeSpec
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import RotateArguments
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.keys import SECRETS, STEPS, KeyStep
 from kubefort_agent import desired
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Context

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.kubeadm.certificates import certificate, certificates
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort_agent import desired
 from kubefort_agent.core.resources.certificate import CertificateFiles
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig

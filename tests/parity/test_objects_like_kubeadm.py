@@ -7,11 +7,11 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import yaml
-from kfctl.actions.adopt_config import ADDONS, KubeadmState, node_settings
+from kfctl.actions.adoption.adopt_config import ADDONS, KubeadmState, node_settings
 from kubefort.config import config_fields
 from kubefort.kubeadm.certificates import CA_FILES
-from kubefort.model.operation import AdoptArguments
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.operations.operation import AdoptArguments
 from kubefort.model.versions import NO_BALANCERS, ROLE_KEY, parse
 from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, cluster_objects
 from kubefort_coordinator.features.adopt.addons import require_kept

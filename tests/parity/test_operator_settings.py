@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 import yaml
-from kfctl.actions.adopt_config import KubeadmState, cluster_file, losses
+from kfctl.actions.adoption.adopt_config import KubeadmState, cluster_file, losses
 from kubefort.config import loader
 from kubefort.config.flag_check import name_problems
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import Cluster, ComponentSettings
-from kubefort.model.spec import EtcdMembership, Node, NodeSpec
+from kubefort.model.hosts.spec import EtcdMembership, Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.system.paths import MANIFESTS
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Context

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from kubefort.config.cis import CHECKS
-from kubefort.model.cluster import FlagValue
+from kubefort.model.settings.cluster import FlagValue
 
 from tests.support.paths import REPOSITORY
 

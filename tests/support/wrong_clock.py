@@ -12,7 +12,7 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import files
 from kubefort_agent.agent import Agent
 from kubefort_agent.core.reconcile import reconciler

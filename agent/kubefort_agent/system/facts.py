@@ -16,7 +16,7 @@ from pathlib import Path
 
 import psutil
 from kubefort.kubeadm.addresses import network_of
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
 from kubefort.system.files import text_or_empty
 
 from kubefort_agent.system import processes

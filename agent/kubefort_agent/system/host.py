@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from kubefort.errors import Unavailable
-from kubefort.model.spec import Artifact, NodeSpec
+from kubefort.model.hosts.spec import Artifact, NodeSpec
 from kubefort.system.paths import ROUTED_NEIGHBORS, ROUTES
 
 from kubefort_agent.system.network.neighbors import Neighbors

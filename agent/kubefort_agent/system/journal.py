@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 
 import msgspec
-from kubefort.model.log import MAX_LINE_LENGTH, LogLine, LogQuery
+from kubefort.model.hosts.log import MAX_LINE_LENGTH, LogLine, LogQuery
 from kubefort.system.process import run, stream
 
 from kubefort_agent.system.log_lines import Log

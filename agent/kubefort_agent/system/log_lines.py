@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from datetime import datetime
 
-from kubefort.model.log import LogLine
+from kubefort.model.hosts.log import LogLine
 
 Lines = tuple[LogLine, ...]
 Log = AsyncGenerator[Lines, None]

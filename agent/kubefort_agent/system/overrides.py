@@ -12,7 +12,7 @@ import yaml
 from kubefort.kubeadm.adopted import flags_in
 from kubefort.kubeadm.documents import equivalent
 from kubefort.kubeadm.kubelet import FIXED_PATHS, FLAG_FIELDS
-from kubefort.model.cluster import FlagValue, flag_values
+from kubefort.model.settings.cluster import FlagValue, flag_values
 
 from kubefort_agent.system import processes, unit_files
 

@@ -13,7 +13,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
 
-from kubefort.model.bgp import ANNOUNCE_TABLE, YIELDING, Preference
+from kubefort.model.network.bgp import ANNOUNCE_TABLE, YIELDING, Preference
 
 from kubefort_agent import raw_netlink
 from kubefort_agent.raw_netlink import attribute

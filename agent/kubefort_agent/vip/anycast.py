@@ -23,9 +23,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Unavailable
-from kubefort.model import vip
-from kubefort.model.bgp import Preference
-from kubefort.model.vip import AnycastFile, VipHealth, VipReply, VipRequest, VipStatus
+from kubefort.model.network import vip
+from kubefort.model.network.bgp import Preference
+from kubefort.model.network.vip import AnycastFile, VipHealth, VipReply, VipRequest, VipStatus
 
 from kubefort_agent.vip import rerouted, tcp_table
 from kubefort_agent.vip.announce import Announcements, Owner

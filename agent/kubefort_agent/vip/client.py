@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import Unavailable, describe
 from kubefort.model.document import encode
-from kubefort.model.vip import SOCKET_PATH, VipReply, VipRequest
+from kubefort.model.network.vip import SOCKET_PATH, VipReply, VipRequest
 from kubefort.system.retry import within
 
 STATUS_TIMEOUT_S = 4.0

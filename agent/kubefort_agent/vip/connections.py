@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Collection, Generator
 
 import msgspec
-from kubefort.model.vip import CONNECTIONS_PORT, ConnectionStatus, VipFile
+from kubefort.model.network.vip import CONNECTIONS_PORT, ConnectionStatus, VipFile
 
 from kubefort_agent.vip import tcp_table, tickle
 from kubefort_agent.vip.codec import pack, text

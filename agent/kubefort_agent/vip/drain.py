@@ -23,7 +23,7 @@ import time
 from pathlib import Path
 
 from kubefort.errors import Unavailable
-from kubefort.model.vip import VipFile
+from kubefort.model.network.vip import VipFile
 from kubefort.system import syscalls
 
 from kubefort_agent.vip.codec import pack, text

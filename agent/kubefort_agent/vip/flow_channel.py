@@ -7,7 +7,7 @@ import socket
 import sys
 from collections.abc import Callable, Iterator
 
-from kubefort.model.vip import CONNECTIONS_PORT, VipFile
+from kubefort.model.network.vip import CONNECTIONS_PORT, VipFile
 
 from kubefort_agent.vip.auth import AuthError
 from kubefort_agent.vip.codec import pack, text

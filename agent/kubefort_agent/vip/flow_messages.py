@@ -18,7 +18,7 @@ import struct
 from collections.abc import Iterator
 
 import msgspec
-from kubefort.model.vip import VipFile
+from kubefort.model.network.vip import VipFile
 
 from kubefort_agent.vip.auth import AuthError, newer
 from kubefort_agent.vip.tickle import FLOW_SIZES

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 
 import msgspec
-from kubefort.model.vip import ForeignRouter, PeerStatus, VipFile
+from kubefort.model.network.vip import ForeignRouter, PeerStatus, VipFile
 
 from kubefort_agent.vip import auth, codec
 from kubefort_agent.vip.codec import Advertisement, CodecError

@@ -13,8 +13,8 @@ import socket
 import ssl
 
 import msgspec
+from kubefort.model.network.vip import HealthStatus, VipHealth
 from kubefort.model.text import is_number
-from kubefort.model.vip import HealthStatus, VipHealth
 
 from kubefort_agent.vip.realtime import log
 

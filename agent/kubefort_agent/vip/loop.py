@@ -6,8 +6,8 @@ import contextlib
 from pathlib import Path
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model import vip
-from kubefort.model.vip import VipFile, VipReply, VipRequest, VipStatus
+from kubefort.model.network import vip
+from kubefort.model.network.vip import VipFile, VipReply, VipRequest, VipStatus
 
 from kubefort_agent.vip import codec, realtime
 from kubefort_agent.vip.arp import ConflictDetector

@@ -21,7 +21,7 @@ import math
 from enum import Enum
 
 import msgspec
-from kubefort.model.vip import VipFile
+from kubefort.model.network.vip import VipFile
 
 from kubefort_agent.vip.codec import pack
 

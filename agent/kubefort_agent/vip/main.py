@@ -1,6 +1,6 @@
 """The command line of kubefort-vip, which holds the cluster's virtual IP using VRRP.
 
-kubefort.model.vip defines its configuration file and its status socket.
+kubefort.model.network.vip defines its configuration file and its status socket.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model import vip, vip_services
+from kubefort.model.network import vip, vip_services
 
 from kubefort_agent.vip import client, metrics
 from kubefort_agent.vip.drain import Drain

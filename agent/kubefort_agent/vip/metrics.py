@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kubefort.model.vip import VipStatus
+from kubefort.model.network.vip import VipStatus
 
 _STATES = ("initialize", "backup", "active")
 

@@ -8,7 +8,7 @@ import socket
 from functools import partial
 
 from kubefort.errors import Unavailable
-from kubefort.model.vip import VipFile
+from kubefort.model.network.vip import VipFile
 
 from kubefort_agent import raw_netlink
 from kubefort_agent.vip.arp import Announcer

@@ -6,7 +6,7 @@ import select
 import time
 
 from kubefort.errors import InvalidInput, Unavailable
-from kubefort.model.vip import ObservedRouter, VipFile, VipProbe
+from kubefort.model.network.vip import ObservedRouter, VipFile, VipProbe
 
 from kubefort_agent.vip import codec
 from kubefort_agent.vip.arp import ConflictDetector

@@ -7,7 +7,7 @@ import signal
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, KubefortError, describe
-from kubefort.model import vip, vip_services
+from kubefort.model.network import vip, vip_services
 
 from kubefort_agent.vip import realtime
 from kubefort_agent.vip.anycast import Anycast

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable
 
 import msgspec
-from kubefort.model.vip import VipEvent, VipEventReason, VipFile, VipStatus
+from kubefort.model.network.vip import VipEvent, VipEventReason, VipFile, VipStatus
 
 from kubefort_agent.vip import codec
 from kubefort_agent.vip.connections import Connections

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 
-from kubefort.model.vip import AnycastFile
+from kubefort.model.network.vip import AnycastFile
 
 from kubefort_agent.vip.drain import FORWARDED_DSCP
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
-from kubefort.model.vip import VipReply, VipRequest
+from kubefort.model.network.vip import VipReply, VipRequest
 
 _MAX_CLIENTS = 16
 _MAX_BYTES = 4096

@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.document import Document
-from kubefort.model.fleet import NO_HOSTS
-from kubefort.model.operation import D, Loss, OperationState, Plan, with_confirmation
+from kubefort.model.operations.operation import D, Loss, OperationState, Plan, with_confirmation
+from kubefort.model.reports.fleet import NO_HOSTS
 
 from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output, confirm

@@ -13,16 +13,18 @@ import grpc
 import grpc.aio
 import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model import bounds, coordinators, document, fleet, support
+from kubefort.model import bounds, document
 from kubefort.model.access import AuditEntry
 from kubefort.model.document import Document
-from kubefort.model.etcd_status import EtcdStatus
-from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.operation import OperationState, PhaseState, Plan
-from kubefort.model.overview import Overview
-from kubefort.model.phases import with_phases
-from kubefort.model.power import PowerReading
-from kubefort.model.status import Event
+from kubefort.model.hosts import coordinators, support
+from kubefort.model.hosts.log import LogLine, LogQuery
+from kubefort.model.hosts.status import Event
+from kubefort.model.operations.operation import OperationState, PhaseState, Plan
+from kubefort.model.operations.phases import with_phases
+from kubefort.model.reports import fleet
+from kubefort.model.reports.etcd_status import EtcdStatus
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.power import PowerReading
 from kubefort.pki import identity
 from kubefort.pki.enrolment_state import unless_clock_is_wrong
 from kubefort.v1 import control_pb2 as wire
@@ -295,7 +297,7 @@ class Client:
         return document.decode_response(answer.file, document.Object, "the coordinator's cluster.yaml")
 
     async def store_files(self, contents: Mapping[str, bytes], dry_run: bool = False) -> dict[str, str]:
-        """Store the files that cluster.yaml names. Return name → reference (see kubefort.model.host_files)."""
+        """Store the files that cluster.yaml names. Return name → reference (see kubefort.model.settings.host_files)."""
         stored = {}
         for name, content in contents.items():
             request = wire.StoreFileRequest(content=content, dry_run=dry_run)

@@ -12,8 +12,9 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model import coordinators, document
+from kubefort.model import document
 from kubefort.model.document import Document
+from kubefort.model.hosts import coordinators
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths

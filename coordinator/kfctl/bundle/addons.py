@@ -13,9 +13,9 @@ from pathlib import Path
 from kubefort.config import charts, loader, manifests
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model import document
-from kubefort.model.addons import API_HOST, API_PORT, POD_SUBNET, Addon, Chart, api_versions_of, substitute
-from kubefort.model.cluster import Cluster
-from kubefort.model.named_addons import Named
+from kubefort.model.settings.addons import API_HOST, API_PORT, POD_SUBNET, Addon, Chart, api_versions_of, substitute
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.named_addons import Named
 from kubefort.model.versions import Version
 from kubefort.system.process import CommandFailed, run
 

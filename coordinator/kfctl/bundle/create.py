@@ -17,8 +17,7 @@ import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import BALANCER_IMAGES
 from kubefort.model import document
-from kubefort.model.addons import HELM
-from kubefort.model.bundle import (
+from kubefort.model.releases.bundle import (
     ARCHITECTURES,
     MANIFEST,
     SIGNATURE,
@@ -27,7 +26,8 @@ from kubefort.model.bundle import (
     Manifest,
     read_manifest,
 )
-from kubefort.model.cluster import Cluster
+from kubefort.model.settings.addons import HELM
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import Version, parse, rules
 from kubefort.system import files, untrusted_files
 from kubefort.system.process import run

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Literal
 
 from kubefort.errors import InvalidInput
-from kubefort.model.bundle import MANIFEST, Bundle, Manifest, read_bundle
-from kubefort.model.release import SUMS, read_release
+from kubefort.model.releases.bundle import MANIFEST, Bundle, Manifest, read_bundle
+from kubefort.model.releases.release import SUMS, read_release
 from kubefort.system import untrusted_files
 from kubefort.system.signatures import SignedFile
 

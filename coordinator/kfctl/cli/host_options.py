@@ -10,8 +10,8 @@ from kubefort.errors import Refused
 from kfctl.cli.options import F
 
 if TYPE_CHECKING:
-    from kubefort.model.fleet import HostQuery
-    from kubefort.model.overview import Overview
+    from kubefort.model.reports.fleet import HostQuery
+    from kubefort.model.reports.overview import Overview
 
 STATES = (
     "NotReady",
@@ -51,8 +51,8 @@ state_option = click.option(
 
 def query_of(role: Any, **fields: Any) -> HostQuery:
     """Return the query for these parameters. Raises InvalidInput for a bad label selector."""
-    from kubefort.model import selector
-    from kubefort.model.fleet import HostQuery
+    from kubefort.model.reports import selector
+    from kubefort.model.reports.fleet import HostQuery
 
     query = HostQuery(role=role or "", **fields)
     selector.parse(query.selector)

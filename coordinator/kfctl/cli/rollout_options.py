@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, get_args
 
 import click
-from kubefort.model import rollout_defaults as defaults
+from kubefort.model.settings import rollout_defaults as defaults
 
 from kfctl.cli.options import DURATION, Duration, Names
 
@@ -119,7 +119,7 @@ def rollout_options(function: Command) -> Command:
     )
     @functools.wraps(function)
     def wrapper(*args: Any, **values: Any) -> Any:
-        from kubefort.model.operation import GateSettings, RolloutOptions
+        from kubefort.model.operations.operation import GateSettings, RolloutOptions
 
         take = values.pop
         command = tuple(take("gate_command"))
@@ -204,7 +204,7 @@ def drain_options(function: Command) -> Command:
     )
     @functools.wraps(function)
     def wrapper(*args: Any, **values: Any) -> Any:
-        from kubefort.model.operation import DrainSettings
+        from kubefort.model.operations.operation import DrainSettings
 
         drain = DrainSettings(
             timeout_s=values.pop("drain_timeout"),

@@ -47,9 +47,9 @@ def command(
     """
     if etcd == bool(host):
         raise click.UsageError("specify either HOST or --etcd")
-    from kubefort.model.etcd_operation import AcceptEtcdDataArguments
+    from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
 
-    from kfctl.actions.accept_data import accept_disks
+    from kfctl.actions.hosts.accept_data import accept_disks
     from kfctl.actions.operation import perform
 
     ask = None if yes or dry_run else confirm

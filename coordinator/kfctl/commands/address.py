@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kubefort.model.operation import RelocateArguments, RolloutOptions, SetAddressArguments
+from kubefort.model.operations.operation import RelocateArguments, RolloutOptions, SetAddressArguments
 
 from kfctl.cli.options import (
     DURATION,
@@ -135,7 +135,7 @@ def relocate(
       # Also move the addresses of Services, and do not wait for w3
       kfctl address relocate --vip 10.1.0.100 --service-addresses 10.1.0.200-10.1.0.220 --skip w3
     """
-    from kfctl.actions.relocate import relocate
+    from kfctl.actions.hosts.relocate import relocate
 
     arguments = RelocateArguments(advertise_address, vip, endpoint, service_addresses, host_address, skip)
     run(relocate(config, arguments, timeout, dry_run, output, None if yes else confirm))
@@ -167,6 +167,6 @@ def reconnect(config: Path, address: str, wait: float | None, dry_run: bool, out
       # Wait for a coordinator that is not running yet
       kfctl address reconnect 10.1.0.1 --wait 10m
     """
-    from kfctl.actions.reconnect import reconnect
+    from kfctl.actions.hosts.reconnect import reconnect
 
     run(reconnect(config, address, wait or 0.0, dry_run, output))

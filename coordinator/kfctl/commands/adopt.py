@@ -68,6 +68,6 @@ def command(
       # Take over the cluster
       kfctl adopt --bundle /root/bundle --yes
     """
-    from kfctl.actions.adopt import AdoptOptions, adopt
+    from kfctl.actions.adoption.adopt import AdoptOptions, adopt
 
     run(adopt(AdoptOptions(context.obj, config, bundle, ignored, yes), timeout, dry_run, output))

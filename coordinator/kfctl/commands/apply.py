@@ -14,7 +14,7 @@ from kfctl.cli.source_options import Sources, source_options
 from kfctl.commands.upgrade import bundle_option, upgrade_options
 
 if TYPE_CHECKING:
-    from kubefort.model.operation import UpgradeArguments
+    from kubefort.model.operations.operation import UpgradeArguments
 
 
 def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -51,9 +51,9 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
         yes: bool,
         **values: Any,
     ) -> Any:
-        from kubefort.model.operation import ApplyArguments
+        from kubefort.model.operations.operation import ApplyArguments
 
-        from kfctl.actions.apply import apply, show
+        from kfctl.actions.settings.apply import apply, show
 
         config: Path = click.get_current_context().obj
         upgrade = options.drain, options.bandwidth, options.ignored_checks

@@ -40,6 +40,6 @@ def command(config: Path, file: Path, recipient: tuple[str, ...], dry_run: bool,
       # Encrypt the backup to a key from age-keygen
       kfctl backup /root/backup.tar --recipient age1...
     """
-    from kfctl.actions.backup import save
+    from kfctl.actions.recovery.backup import save
 
     run(save(config, file, recipient, dry_run, output))

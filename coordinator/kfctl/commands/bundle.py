@@ -12,7 +12,7 @@ from kfctl.cli.options import Output, mutating, output_option
 from kfctl.cli.source_options import Sources, source_options
 
 if TYPE_CHECKING:
-    from kubefort.model.bundle import Architecture
+    from kubefort.model.releases.bundle import Architecture
 
 
 @click.group()
@@ -43,7 +43,7 @@ def add(config: Path, directory: Path, dry_run: bool, output: Output) -> None:
       # Add a bundle before an upgrade
       kfctl bundle add /root/bundle
     """
-    from kfctl.actions import bundles
+    from kfctl.actions.upgrades import bundles
     from kfctl.api.client import call
     from kfctl.bundle.verify import verify
     from kfctl.output.formatting import print_result
@@ -170,8 +170,8 @@ def create(
       kfctl bundle create v1.36.7 --architecture arm64 --containerd none
     """
     from kubefort.kubeadm.upgrades import untested_version_warning
-    from kubefort.model import outdated
-    from kubefort.model.bundle import read_manifest
+    from kubefort.model.releases import outdated
+    from kubefort.model.releases.bundle import read_manifest
     from kubefort.model.versions import parse
 
     from kfctl.bundle.addons import Config

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 from click.core import ParameterSource
-from kubefort.model.keys import STEPS, Key
-from kubefort.model.rollout_defaults import TOKEN_REFRESH_S
+from kubefort.model.settings.keys import STEPS, Key
+from kubefort.model.settings.rollout_defaults import TOKEN_REFRESH_S
 
 from kfctl.cli.options import (
     SKIP_PROMPT,
@@ -23,7 +23,7 @@ from kfctl.cli.options import (
 from kfctl.cli.rollout_options import duration_option, rollout_options
 
 if TYPE_CHECKING:
-    from kubefort.model.operation import RolloutOptions
+    from kubefort.model.operations.operation import RolloutOptions
 
 CA_NAMES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
 KEYS = ("ca", "sa-key", "encryption-key", "snapshot-key", "fleet-ca", "vip-key")
@@ -62,7 +62,7 @@ def list_(config: Path, hosts: tuple[str, ...], output: Output) -> None:
       # List the certificates on one host
       kfctl certs list --host cp1
     """
-    from kubefort.model.fleet import HostQuery
+    from kubefort.model.reports.fleet import HostQuery
 
     from kfctl.api.client import call
     from kfctl.output.certificates import page, rows
@@ -109,7 +109,7 @@ def renew(
       # Renew the certificates on one host
       kfctl certs renew --host cp1
     """
-    from kubefort.model.operation import RenewArguments
+    from kubefort.model.operations.operation import RenewArguments
 
     from kfctl.actions.operation import perform
 
@@ -139,7 +139,7 @@ def csr(config: Path, output_dir: Path | None, output: Output) -> None:
       # Export the pending CSRs
       kfctl certs csr --output-dir /root/csrs
     """
-    from kubefort.model.fleet import NO_HOSTS
+    from kubefort.model.reports.fleet import NO_HOSTS
     from kubefort.system import files
 
     from kfctl.api.client import call
@@ -174,7 +174,7 @@ def import_(config: Path, paths: tuple[Path, ...], dry_run: bool, output: Output
       # Import a signed certificate
       kfctl certs import /root/signed/cp1.apiserver.crt
     """
-    from kubefort.model.operation import ImportArguments
+    from kubefort.model.operations.operation import ImportArguments
 
     from kfctl.actions.operation import perform
     from kfctl.output.certificates import read
@@ -264,7 +264,7 @@ def rotate(
       kfctl certs rotate fleet-ca --until use
     """
     import msgspec
-    from kubefort.model import operation
+    from kubefort.model.operations import operation
 
     from kfctl.actions.operation import perform
 

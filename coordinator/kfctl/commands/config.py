@@ -71,7 +71,7 @@ def edit(config: Path, output: Output, apply_file: Callable[[Path, Output], bool
       # Preview a change
       kfctl config edit --dry-run
     """
-    from kfctl.actions.edit import edit
+    from kfctl.actions.settings.edit import edit
 
     edit(config, output, apply_file)
 
@@ -112,7 +112,7 @@ def validate(file: Path, bundle: Path | None, output: Output) -> None:
       # Also accept flags that are newer than this version of Kubefort
       kfctl config validate cluster.yaml --bundle /root/bundle
     """
-    from kfctl.actions.validate import validate as check
+    from kfctl.actions.settings.validate import validate as check
     from kfctl.output.formatting import print_result
 
     warnings = run(check(file, bundle))

@@ -43,6 +43,6 @@ def take_over(config: Path, without: tuple[tuple[str, ...], ...], yes: bool, dry
       # Take over while cp3 is powered off
       kfctl coordinator take-over --without cp3
     """
-    from kfctl.actions.leaderless import ask_and_take_over
+    from kfctl.actions.recovery.leaderless import ask_and_take_over
 
     run(ask_and_take_over(config, [name for each in without for name in each], yes, dry_run, output))

@@ -29,7 +29,7 @@ def command(config: Path, port: int | None, output: Output) -> None:
       # Serve it on a remote host, after `ssh -L 8440:127.0.0.1:8440 HOST`
       kfctl dashboard --port 8440
     """
-    from kfctl.actions.dashboard import serve
+    from kfctl.actions.diagnostics.dashboard import serve
 
     with contextlib.suppress(KeyboardInterrupt):
         run(serve(config, port or 0, output))

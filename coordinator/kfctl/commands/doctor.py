@@ -39,7 +39,7 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
     from kubefort.diagnosis.cluster import healthy
     from kubefort.model.text import printable, printable_lines
 
-    from kfctl.actions.doctor import examine
+    from kfctl.actions.diagnostics.doctor import examine
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
 

@@ -44,7 +44,7 @@ def rebuild(config: Path, host: str, force: bool, timeout: float, dry_run: bool,
       # Rebuild the member on cp2
       kfctl etcd rebuild cp2
     """
-    from kubefort.model.etcd_operation import RebuildEtcdArguments
+    from kubefort.model.operations.etcd_operation import RebuildEtcdArguments
 
     from kfctl.actions.operation import perform
 
@@ -68,7 +68,7 @@ def defrag(config: Path, timeout: float, dry_run: bool, output: Output) -> None:
       # Defragment all members
       kfctl etcd defrag
     """
-    from kfctl.actions.leaderless import defragment
+    from kfctl.actions.recovery.leaderless import defragment
 
     run(defragment(config, timeout, dry_run, output))
 
@@ -103,7 +103,7 @@ def save(config: Path, name: str, timeout: float, dry_run: bool, output: Output)
       # Save a snapshot and keep it
       kfctl etcd snapshot save before-migration
     """
-    from kubefort.model.etcd_operation import SnapshotArguments
+    from kubefort.model.operations.etcd_operation import SnapshotArguments
 
     from kfctl.actions.operation import perform
 
@@ -136,7 +136,7 @@ def add(config: Path, source: str, name: str, from_s3: bool, timeout: float, dry
       # Download one of them
       kfctl etcd snapshot add --from-s3 etcd-20261222T060000Z
     """
-    from kubefort.model.etcd_operation import FetchSnapshotArguments, SnapshotArguments
+    from kubefort.model.operations.etcd_operation import FetchSnapshotArguments, SnapshotArguments
 
     from kfctl.actions.operation import perform
     from kfctl.api.client import connect
@@ -175,7 +175,7 @@ def list_snapshots(config: Path, output: Output) -> None:
       # List all snapshots
       kfctl etcd snapshot list
     """
-    from kfctl.actions.leaderless import snapshots
+    from kfctl.actions.recovery.leaderless import snapshots
     from kfctl.output.formatting import clock, columns, echo_json, size
 
     found = run(snapshots(config))
@@ -214,7 +214,7 @@ def verify(config: Path, name: str, timeout: float, dry_run: bool, output: Outpu
       # Verify a snapshot
       kfctl etcd snapshot verify before-migration
     """
-    from kubefort.model.etcd_operation import VerifySnapshotArguments
+    from kubefort.model.operations.etcd_operation import VerifySnapshotArguments
 
     from kfctl.actions.operation import perform
 
@@ -235,7 +235,7 @@ def delete(config: Path, name: str, yes: bool, timeout: float, dry_run: bool, ou
       # Delete a snapshot
       kfctl etcd snapshot delete before-migration
     """
-    from kubefort.model.etcd_operation import DeleteSnapshotArguments
+    from kubefort.model.operations.etcd_operation import DeleteSnapshotArguments
 
     from kfctl.actions.operation import perform
 

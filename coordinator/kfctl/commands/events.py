@@ -28,6 +28,6 @@ def command(config: Path, follow: bool, host: str, output: Output) -> None:
       # Stream the events of one host
       kfctl events -f --host cp1
     """
-    from kfctl.actions.events import show_events
+    from kfctl.actions.diagnostics.events import show_events
 
     run(show_events(config, host, follow, output))

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import get_args
 
 import click
-from kubefort.model.cluster import LoadBalancer
+from kubefort.model.settings.cluster import LoadBalancer
 from kubefort.model.versions import DEFAULT
 
 from kfctl.cli.options import (
@@ -132,8 +132,8 @@ def command(
       # Create a cluster from a configuration file, without internet access
       kfctl init --bundle /root/bundle --config cluster.yaml
     """
-    from kfctl.actions.init import dry_init, init, with_bundle
-    from kfctl.actions.init_config import InitOptions
+    from kfctl.actions.setup.init import dry_init, init, with_bundle
+    from kfctl.actions.setup.init_config import InitOptions
 
     options = InitOptions(
         operator_config=context.obj,

@@ -88,7 +88,7 @@ def command(
       # Wait up to an hour for a coordinator that is not running yet
       kfctl join 10.0.0.1 --token-file - --ca-cert-hash sha256:1f2e... --wait 1h
     """
-    from kfctl.actions.join import JoinOptions, dry_join, join
+    from kfctl.actions.setup.join import JoinOptions, dry_join, join
     from kfctl.local.enrolment import JoinTarget
 
     token = read_token(token, token_file)

@@ -49,7 +49,7 @@ def command(config: Path, user: str | None, groups: tuple[str, ...], ttl: float 
     from kubefort.errors import Refused
     from kubefort.system import files
 
-    from kfctl.actions.kubeconfig import access, issue
+    from kfctl.actions.access.kubeconfig import access, issue
 
     if groups and user is None:
         raise click.UsageError("--group requires --user")

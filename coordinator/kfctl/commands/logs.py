@@ -58,9 +58,9 @@ def command(
     """
     if follow and previous:
         raise click.UsageError("--follow and --previous cannot be used together")
-    from kubefort.model.log import LogQuery
+    from kubefort.model.hosts.log import LogQuery
 
-    from kfctl.actions.logs import show_logs
+    from kfctl.actions.diagnostics.logs import show_logs
     from kfctl.cli.exit_codes import FAILED
 
     query = LogQuery(component, follow, tail, previous=previous)

@@ -39,7 +39,7 @@ def setup(config: Path, directory: Path, name: str, group: str, dry_run: bool, o
       # Create the credentials, and a file for scrape_config_files in prometheus.yml
       kfctl metrics setup /etc/prometheus/kubefort --group prometheus > /etc/prometheus/kubefort.yml
     """
-    from kfctl.actions import metrics
+    from kfctl.actions.access import metrics
     from kfctl.output.formatting import print_result
 
     done = run(metrics.setup(config, directory.absolute(), name, group, dry_run=dry_run))

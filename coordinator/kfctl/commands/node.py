@@ -6,14 +6,14 @@ from pathlib import Path
 
 import click
 from kubefort.model.document import Document
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     DrainSettings,
     LabelArguments,
     NodeArguments,
     NodeChange,
     ResetArguments,
 )
-from kubefort.model.power_record import FenceArguments, PowerArguments
+from kubefort.model.operations.power_record import FenceArguments, PowerArguments
 
 from kfctl.cli.options import (
     DURATION,
@@ -96,7 +96,7 @@ def drain(
       # Delete the pods that could not be evicted within 5 minutes
       kfctl node drain w1 --drain-timeout 5m --on-drain-timeout delete
     """
-    from kfctl.actions import membership
+    from kfctl.actions.hosts import membership
 
     if dry_run:
         _perform(config, "drain", NodeArguments(host, drain), timeout, dry_run, output)
@@ -120,7 +120,7 @@ def label(config: Path, host: str, labels: tuple[str, ...], timeout: float, dry_
       # Set the label disk and remove the label zone
       kfctl node label w1 disk=ssd zone-
     """
-    from kfctl.actions.labels import labels_of
+    from kfctl.actions.setup.labels import labels_of
 
     _perform(config, "label", LabelArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
 
@@ -143,7 +143,7 @@ def taint(config: Path, host: str, taints: tuple[str, ...], timeout: float, dry_
       # Remove the taint
       kfctl node taint w1 dedicated-
     """
-    from kfctl.actions.labels import taints_of
+    from kfctl.actions.setup.labels import taints_of
 
     added, removed = taints_of(taints)
     _perform(config, "label", LabelArguments(host, NodeChange({}, added, removed)), timeout, dry_run, output)
@@ -211,7 +211,7 @@ def remove(
       # Remove the failed cp2, and print the join command for cp4
       kfctl node remove cp2 --replace-with cp4
     """
-    from kfctl.actions import membership
+    from kfctl.actions.hosts import membership
 
     if successor and force:
         raise click.UsageError("--replace-with cannot be used with --force")
@@ -243,7 +243,7 @@ def revoke(config: Path, host: str, yes: bool, dry_run: bool, output: Output) ->
       kfctl node revoke w1
     """
     from kubefort.errors import Refused
-    from kubefort.model.fleet import HostQuery
+    from kubefort.model.reports.fleet import HostQuery
 
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
@@ -275,7 +275,7 @@ def readmit(config: Path, host: str, dry_run: bool, output: Output) -> None:
       # Print the command that readmits w1
       kfctl node readmit w1
     """
-    from kfctl.actions.membership import readmit
+    from kfctl.actions.hosts.membership import readmit
 
     run(readmit(config, host, dry_run, output))
 
@@ -348,7 +348,7 @@ def status(config: Path, host: str, output: Output) -> None:
       # Show the power state of w1
       kfctl node power status w1
     """
-    from kfctl.actions.power import show
+    from kfctl.actions.hosts.power import show
 
     run(show(config, host, output))
 
@@ -369,7 +369,7 @@ def on(config: Path, host: str, force: bool, timeout: float, dry_run: bool, outp
       # Power on w1
       kfctl node power on w1
     """
-    from kfctl.actions.power import power_on
+    from kfctl.actions.hosts.power import power_on
 
     run(power_on(config, PowerArguments(host, "on", force), timeout, dry_run, output))
 
@@ -463,7 +463,7 @@ def _cut_power(
 
 def _pause(config: Path, host: str, seconds: float, dry_run: bool, output: Output) -> None:
     from kubefort.errors import Refused
-    from kubefort.model.fleet import HostQuery
+    from kubefort.model.reports.fleet import HostQuery
 
     from kfctl.api.client import call
     from kfctl.output.formatting import duration, print_result

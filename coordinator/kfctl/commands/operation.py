@@ -45,8 +45,8 @@ def list_operations(config: Path, output: Output) -> None:
       # Find the ID of a failed operation
       kfctl operation list
     """
-    from kubefort.model.fleet import NO_HOSTS
-    from kubefort.model.operation import OperationState
+    from kubefort.model.operations.operation import OperationState
+    from kubefort.model.reports.fleet import NO_HOSTS
 
     from kfctl.api.client import call
     from kfctl.output.formatting import clock, columns, duration, echo_json
@@ -186,7 +186,7 @@ def resume(
 
 
 def _only(config: Path, verb: str) -> str:
-    from kubefort.model.fleet import NO_HOSTS
+    from kubefort.model.reports.fleet import NO_HOSTS
 
     from kfctl.actions.operation import only_candidate
     from kfctl.api.client import call
@@ -197,7 +197,7 @@ def _only(config: Path, verb: str) -> str:
 def _print_dry_run(config: Path, verb: str, id: str, output: Output) -> None:
     """Print the dry-run result of `verb` for operation `id`, with its remaining phases."""
     from kubefort.errors import Refused
-    from kubefort.model.fleet import NO_HOSTS
+    from kubefort.model.reports.fleet import NO_HOSTS
 
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result

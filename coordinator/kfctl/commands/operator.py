@@ -67,7 +67,7 @@ def request(config: Path, dry_run: bool, output: Output) -> None:
       # Ask for access
       kfctl operator request > alice.csr
     """
-    from kfctl.actions import operators
+    from kfctl.actions.access import operators
     from kfctl.output.formatting import print_result
 
     csr, key = operators.request(config, dry_run=dry_run), str(operators.key_file(config))
@@ -94,7 +94,7 @@ def create(config: Path, name: str, role: str, csr: Path, dry_run: bool, output:
       # Create an operator who can manage workers
       kfctl operator create alice --role operator --csr alice.csr > alice.json
     """
-    from kfctl.actions import operators
+    from kfctl.actions.access import operators
     from kfctl.api.client import call
     from kfctl.output.formatting import echo_json, print_result
 
@@ -120,7 +120,7 @@ def accept(config: Path, file: Path, dry_run: bool, output: Output) -> None:
       # Start using the certificate
       kfctl operator accept alice.json
     """
-    from kfctl.actions import operators
+    from kfctl.actions.access import operators
     from kfctl.output.formatting import print_result
 
     name = operators.accept(config, file, dry_run=dry_run)

@@ -39,14 +39,14 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
       # Preview a configuration change
       kfctl plan -f cluster.yaml
     """
-    from kubefort.model.fleet import STATES, HostQuery
+    from kubefort.model.reports.fleet import STATES, HostQuery
 
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import CHANGES, FAILED
     from kfctl.output.formatting import echo_json
 
     if file is not None:
-        from kfctl.actions.apply import show
+        from kfctl.actions.settings.apply import show
 
         if show(context.obj, file, sources, output):
             context.exit(CHANGES)

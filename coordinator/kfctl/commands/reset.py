@@ -31,7 +31,7 @@ def command(yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
       # Clean up this host after its cluster is gone
       kfctl reset
     """
-    from kfctl.actions.reset_local import clean
+    from kfctl.actions.hosts.reset_local import clean
     from kfctl.output.formatting import print_result
 
     if dry_run:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
-from kubefort.model.rollout_defaults import REBOOT_TIMEOUT_S
+from kubefort.model.settings.rollout_defaults import REBOOT_TIMEOUT_S
 
 from kfctl.cli.options import (
     SKIP_PROMPT,
@@ -17,7 +17,7 @@ from kfctl.cli.options import (
 from kfctl.cli.rollout_options import drain_options, duration_option, rollout_options
 
 if TYPE_CHECKING:
-    from kubefort.model.operation import DrainSettings, RolloutOptions
+    from kubefort.model.operations.operation import DrainSettings, RolloutOptions
 
 
 @click.command()
@@ -61,7 +61,7 @@ def command(
       # Restart all kubelets, a tenth of the workers at a time
       kfctl restart kubelet --max-unavailable 10%
     """
-    from kubefort.model.operation import RestartArguments
+    from kubefort.model.operations.operation import RestartArguments
 
     from kfctl.actions.operation import perform
 
@@ -115,9 +115,9 @@ def reboot(
       # Patch all hosts, two workers at a time
       kfctl node reboot --all --update --if-required --max-unavailable 2
     """
-    from kubefort.model.reboot import RebootArguments
+    from kubefort.model.operations.reboot import RebootArguments
 
-    from kfctl.actions.reboot import reboot as perform
+    from kfctl.actions.hosts.reboot import reboot as perform
 
     if all_hosts == bool(hosts):
         raise click.UsageError("pass either host names or --all")

@@ -160,9 +160,9 @@ def command(
       # Undo an accidental deletion
       kfctl restore --snapshot etcd-20261222T060000Z --discard-current-data
     """
-    from kfctl.actions.restore import Restore
-    from kfctl.actions.restore_cluster import RestoreOptions
-    from kfctl.actions.restore_decision import Request
+    from kfctl.actions.recovery.restore import Restore
+    from kfctl.actions.recovery.restore_cluster import RestoreOptions
+    from kfctl.actions.recovery.restore_decision import Request
 
     if discard and not (snapshot or from_host):
         raise click.UsageError("--discard-current-data needs --snapshot or --from-host")

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
-from kubefort.model.rollout_defaults import SELF_UPGRADE_ROLLBACK_S
+from kubefort.model.settings.rollout_defaults import SELF_UPGRADE_ROLLBACK_S
 
 from kfctl.cli.options import Output, operation_options, run
 from kfctl.cli.rollout_options import duration_option, rollout_options
 
 if TYPE_CHECKING:
-    from kubefort.model.operation import RolloutOptions
+    from kubefort.model.operations.operation import RolloutOptions
 
 
 @click.command()
@@ -68,7 +68,7 @@ def command(
       # Upgrade from 0.1.0 to 0.2.0
       kfctl self-upgrade 0.2.0 --packages /root/0.2.0 --packages /root/0.1.0
     """
-    from kubefort.model.operation import SelfUpgradeArguments
+    from kubefort.model.operations.operation import SelfUpgradeArguments
 
     from kfctl.actions.operation import perform
     from kfctl.api.client import connect

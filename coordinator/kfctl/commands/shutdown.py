@@ -47,9 +47,9 @@ def command(config: Path, deadline: float, yes: bool, dry_run: bool, output: Out
       # Shut down from the software of a UPS
       kfctl shutdown --deadline 4m --yes
     """
-    from kubefort.model.cluster_shutdown import countdown
+    from kubefort.model.hosts.cluster_shutdown import countdown
 
-    from kfctl.actions import shutdown
+    from kfctl.actions.hosts import shutdown
 
     countdown(deadline, deadline)
     if dry_run:

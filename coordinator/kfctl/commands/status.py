@@ -37,7 +37,7 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
     from kubefort.diagnosis.cluster import findings, healthy
     from kubefort.errors import KubefortError, Unavailable
 
-    from kfctl.actions.missing_data import local_missing_data, with_local_missing_data
+    from kfctl.actions.hosts.missing_data import local_missing_data, with_local_missing_data
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
@@ -51,7 +51,7 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
             raise Unavailable(f"{error.message}; on this host, {missing}", "run `kfctl doctor`") from error
         if not isinstance(error, Unavailable):
             raise
-        from kfctl.actions import cluster_view, leaderless
+        from kfctl.actions.recovery import cluster_view, leaderless
         from kfctl.local import probes
 
         causes = leaderless.findings(run(cluster_view.gather(run(probes.own_state()))), error)

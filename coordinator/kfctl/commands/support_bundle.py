@@ -73,7 +73,7 @@ def command(
     """
     from kubefort.model.text import printable
 
-    from kfctl.actions import support_archive, support_bundle
+    from kfctl.actions.diagnostics import support_archive, support_bundle
     from kfctl.output.formatting import print_result, size
 
     if local and (hosts or selector):

@@ -109,7 +109,7 @@ def create(
       # Print user data for 20 workers
       kfctl token create -o cloud-init --uses 20 --packages dist --package-url https://files.example.com/kubefort
     """
-    from kfctl.actions import tokens
+    from kfctl.actions.setup import tokens
 
     token = tokens.TokenOptions(role, ttl, uses, host, labels, taints)
     data = tokens.UserDataOptions(packages, package_url, preinstalled, hostname_prefix, ignored)

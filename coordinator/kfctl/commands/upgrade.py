@@ -22,7 +22,7 @@ from kfctl.cli.rollout_options import drain_options, rollout_options
 from kfctl.cli.source_options import Sources, source_options
 
 if TYPE_CHECKING:
-    from kubefort.model.operation import DrainSettings, RolloutOptions, UpgradableComponent, UpgradeArguments
+    from kubefort.model.operations.operation import DrainSettings, RolloutOptions, UpgradableComponent, UpgradeArguments
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -44,7 +44,7 @@ def upgrade_options(function: Callable[..., Any]) -> Callable[..., Any]:
     )
     @functools.wraps(function)
     def wrapper(*args: Any, rollout: RolloutOptions, drain: DrainSettings, bandwidth: int, **values: Any) -> Any:
-        from kubefort.model.operation import UpgradeArguments
+        from kubefort.model.operations.operation import UpgradeArguments
 
         options = UpgradeArguments("", drain, bandwidth=bandwidth * 1_000_000, ignored_checks=values.pop("ignored", ()))
         return function(*args, options=rollout.applied_to(options), **values)
@@ -113,7 +113,7 @@ def plan(
       # Show the steps of an upgrade
       kfctl upgrade plan v1.36
     """
-    from kfctl.actions.upgrade import show_choices, show_plan
+    from kfctl.actions.upgrades.upgrade import show_choices, show_plan
     from kfctl.cli.exit_codes import CHANGES
 
     config = context.obj
@@ -191,8 +191,8 @@ def apply(
       # Upgrade only the containerd package
       kfctl upgrade apply --component containerd 1.7.27-1
     """
-    from kfctl.actions.upgrade import apply, apply_component, of_component, show_plan
-    from kfctl.actions.upgrade_target import choose, download
+    from kfctl.actions.upgrades.upgrade import apply, apply_component, of_component, show_plan
+    from kfctl.actions.upgrades.upgrade_target import choose, download
     from kfctl.api.client import call
     from kfctl.output.progress import reporter
 
@@ -234,7 +234,7 @@ def rollback(config: Path, options: UpgradeArguments, timeout: float, dry_run: b
       # Roll back
       kfctl upgrade rollback
     """
-    from kfctl.actions.upgrade import rollback
+    from kfctl.actions.upgrades.upgrade import rollback
 
     run(rollback(config, options, timeout, dry_run, output, yes=yes))
 
@@ -257,10 +257,10 @@ def status(config: Path, watch: bool, timeout: float, output: Output) -> None:
       # Watch the upgrade from another terminal
       kfctl upgrade status --watch
     """
-    from kubefort.model.fleet import NO_HOSTS
+    from kubefort.model.reports.fleet import NO_HOSTS
 
     from kfctl.actions.operation import watch_operation
-    from kfctl.actions.upgrade import newest, show_status
+    from kfctl.actions.upgrades.upgrade import newest, show_status
     from kfctl.api.client import call
 
     if watch:

@@ -32,7 +32,7 @@ def command(config: Path, only_client: bool, output: Output) -> None:
     rows = {"kfctl": __version__}
     if not only_client:
         from kubefort.errors import KubefortError
-        from kubefort.model.fleet import NO_HOSTS
+        from kubefort.model.reports.fleet import NO_HOSTS
 
         from kfctl.api.client import call
 

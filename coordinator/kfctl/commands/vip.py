@@ -39,8 +39,8 @@ def status(context: click.Context, output: Output) -> None:
     """
     from kubefort.diagnosis.cluster import healthy
     from kubefort.diagnosis.vip import holder_fault, members
-    from kubefort.model.fleet import CONTROL_PLANES, HostQuery
-    from kubefort.model.health import Reason
+    from kubefort.model.reports.fleet import CONTROL_PLANES, HostQuery
+    from kubefort.model.reports.health import Reason
 
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
@@ -80,7 +80,7 @@ def move(config: Path, host: str, timeout: float, dry_run: bool, output: Output)
       # Move the virtual IP to cp2
       kfctl vip move cp2
     """
-    from kubefort.model.operation import VipMoveArguments
+    from kubefort.model.operations.operation import VipMoveArguments
 
     from kfctl.actions.operation import perform
 

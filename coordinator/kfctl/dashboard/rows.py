@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 
 from kubefort.diagnosis import vip
 from kubefort.diagnosis.cluster import FLEET_CA_WARNING_S
-from kubefort.model.concerns import EXPIRES_SOON_S
-from kubefort.model.health import Problem
-from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.status import BgpStatus, Event
+from kubefort.model.hosts.status import BgpStatus, Event
+from kubefort.model.reports.concerns import EXPIRES_SOON_S
+from kubefort.model.reports.health import Problem
+from kubefort.model.reports.overview import HostOverview, Overview
 from msgspec.structs import asdict
 
 from kfctl.dashboard.paging import Data

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model.etcd_status import EtcdStatus
-from kubefort.model.fleet import HostQuery
-from kubefort.model.health import Reason
-from kubefort.model.operation import OperationState
-from kubefort.model.overview import Overview
-from kubefort.model.status import Event
+from kubefort.model.hosts.status import Event
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.reports.etcd_status import EtcdStatus
+from kubefort.model.reports.fleet import HostQuery
+from kubefort.model.reports.health import Reason
+from kubefort.model.reports.overview import Overview
 from kubefort.system.retry import within
 
 from kfctl.api.client import Client, connect

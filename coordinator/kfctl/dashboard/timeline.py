@@ -10,7 +10,7 @@ import statistics
 from collections import defaultdict
 from collections.abc import Sequence
 
-from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.operations.operation import OperationState, PhaseState
 
 from kfctl.dashboard import paging
 from kfctl.dashboard.paging import Data, Params

@@ -11,12 +11,12 @@ from typing import Any
 import msgspec
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.model import fleet, selector
-from kubefort.model.fleet import HostQuery
-from kubefort.model.health import Problem, Reason
-from kubefort.model.operation import OperationState
-from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.status import Event
+from kubefort.model.hosts.status import Event
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.reports import fleet, selector
+from kubefort.model.reports.fleet import HostQuery
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import HostOverview, Overview
 from msgspec.structs import replace
 
 from kfctl.api.client import UnknownCA

@@ -9,8 +9,8 @@ from pathlib import Path
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.firewall import firewalls, rules
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model import coordinators
-from kubefort.model.fleet import NO_HOSTS
+from kubefort.model.hosts import coordinators
+from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths

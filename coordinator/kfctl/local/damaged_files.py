@@ -9,10 +9,10 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from kubefort.model import fixes
-from kubefort.model.fixes import Fix
-from kubefort.model.health import Problem, Reason
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fix
+from kubefort.model.reports.health import Problem, Reason
 from kubefort.system import files, paths
 
 _STOP = "systemctl stop kubefort-coordinator"

@@ -6,7 +6,7 @@ import os
 
 from kubefort.disks import Disks
 from kubefort.errors import Refused
-from kubefort.model.disks import MissingData
+from kubefort.model.hosts.disks import MissingData
 
 
 def missing_data() -> tuple[str, dict[str, MissingData]]:

@@ -23,8 +23,8 @@ from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import API_PORT, host_port, split_endpoint
 from kubefort.kubeadm.names import COORDINATORS_KEY
 from kubefort.model import document
-from kubefort.model.operation import OperationState
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.operations.operation import OperationState
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.enrolment_state import readmission_hint, unless_clock_is_wrong
 from kubefort.pki.identity import Identity

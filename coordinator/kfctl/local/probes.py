@@ -1,4 +1,5 @@
-"""Read this host's files and ask other hosts, without a leader. This is all the I/O of kfctl.actions.cluster_view.
+"""Read this host's files and ask other hosts, without a leader. This is all the I/O of
+kfctl.actions.recovery.cluster_view.
 
 Every answer has a time limit. None stands for a fact that could not be read.
 """
@@ -16,11 +17,12 @@ from typing import Literal
 
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.addresses import API_PORT, host_port
-from kubefort.model import bounds, coordinators, document
-from kubefort.model.coordinators import ReplicaStatus
-from kubefort.model.etcd_status import EtcdMember, EtcdStatus
-from kubefort.model.restore import StoredState
-from kubefort.model.spec import NodeSpec
+from kubefort.model import bounds, document
+from kubefort.model.hosts import coordinators
+from kubefort.model.hosts.coordinators import ReplicaStatus
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.operations.restore import StoredState
+from kubefort.model.reports.etcd_status import EtcdMember, EtcdStatus
 from kubefort.pki.identity import SERVER_NAME
 from kubefort.system import files, paths, tls
 from kubefort.system.reachability import is_reachable

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 from kubefort.errors import KubefortError, describe
-from kubefort.model.fleet import NO_HOSTS
+from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.system import paths, untrusted_files
 
 from kfctl.api.client import Client

@@ -16,7 +16,7 @@ from pathlib import Path
 from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import network_of, parse_address
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
 from kubefort.system import own_addresses, paths
 from kubefort.system.files import text_or_empty
 from kubefort.system.process import CommandFailed, run
@@ -89,7 +89,7 @@ def _hostname_override(proc: Path = Path("/proc")) -> str:
         with contextlib.suppress(OSError):
             if _read(f"{process}/comm") == "kubelet" and (process / "ns/net").samefile(proc / "self/ns/net"):
                 from kubefort.kubeadm.adopted import flags_in  # most commands need neither import
-                from kubefort.model.cluster import flag_values
+                from kubefort.model.settings.cluster import flag_values
 
                 flags = flags_in(_read(f"{process}/cmdline").split("\0"))
                 return ("", *flag_values(flags.get("hostname-override")))[-1]

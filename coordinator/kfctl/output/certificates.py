@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.overview import Overview
-from kubefort.model.status import CertificateState
+from kubefort.model.hosts.status import CertificateState
+from kubefort.model.reports.overview import Overview
 
 from kfctl.output.formatting import clock, columns, duration
 

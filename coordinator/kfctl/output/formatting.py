@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import click
 import msgspec
-from kubefort.model.operation import PhaseState
+from kubefort.model.operations.operation import PhaseState
 from kubefort.model.text import duration as duration
 from kubefort.model.text import printable
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 import rich.live
-from kubefort.model.operation import OperationState
-from kubefort.model.phases import MANY, summarized
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.operations.phases import MANY, summarized
 from kubefort.model.text import printable_lines
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table

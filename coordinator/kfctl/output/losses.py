@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from kubefort.model.operation import Loss, OperationState, degraded_workloads
+from kubefort.model.operations.operation import Loss, OperationState, degraded_workloads
 
 _HEADINGS = {
     "emptydir": "These pods lose the data in their emptyDir volumes when they are evicted:",

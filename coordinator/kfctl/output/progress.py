@@ -11,8 +11,8 @@ from typing import Protocol
 
 import click
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.phases import MANY, changed_positions
+from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.operations.phases import MANY, changed_positions
 from kubefort.model.text import printable_lines
 from kubefort.system.retry import backoff
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from kubefort.diagnosis.cluster import findings, healthy, newest_snapshot
 from kubefort.diagnosis.vip import holder_fault, holders, members
-from kubefort.model.fleet import STATES
-from kubefort.model.health import ClusterHealth, Problem, Reason
-from kubefort.model.operation import OperationState
-from kubefort.model.overview import FleetSummary, HostOverview, Overview
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.reports.fleet import STATES
+from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.overview import FleetSummary, HostOverview, Overview
 from kubefort.model.text import printable, printable_lines
 
 from kfctl.output.formatting import columns, duration

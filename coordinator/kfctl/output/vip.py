@@ -6,16 +6,16 @@ from collections.abc import Iterator
 
 from kubefort.diagnosis import bgp
 from kubefort.diagnosis.vip import Member, conflicting_routers, holder_fault, holders, members, why_not_announced
-from kubefort.model.health import Reason
-from kubefort.model.overview import HostOverview, Overview, ServiceAddressOverview
-from kubefort.model.status import BgpSession, BgpStatus, host_route
-from kubefort.model.vip import VipStatus
+from kubefort.model.hosts.status import BgpSession, BgpStatus, host_route
+from kubefort.model.network.vip import VipStatus
+from kubefort.model.reports.health import Reason
+from kubefort.model.reports.overview import HostOverview, Overview, ServiceAddressOverview
 
 from kfctl.output.formatting import columns, duration
 
 
 def document(overview: Overview) -> dict[str, object]:
-    """Return the JSON output. `status` is the kubefort.model.vip.VipStatus that kubefort-vip reports."""
+    """Return the JSON output. `status` is the kubefort.model.network.vip.VipStatus that kubefort-vip reports."""
     vip, held = overview.cluster.vip if overview.cluster else None, holders(overview)
     return {
         "address": vip.address if vip else "",

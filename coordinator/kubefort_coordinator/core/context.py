@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model.cluster import StoreKind
+from kubefort.model.settings.cluster import StoreKind
 from kubefort.system import files
 from kubefort.system.paths import BEFORE_MIGRATION, DATABASE, ENROLMENT_PORT, FLEET_PORT
 

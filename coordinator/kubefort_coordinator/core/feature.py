@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from kubefort.model.document import Document
-from kubefort.model.health import Problem
-from kubefort.model.operation import Loss
-from kubefort.model.overview import Overview
+from kubefort.model.operations.operation import Loss
+from kubefort.model.reports.health import Problem
+from kubefort.model.reports.overview import Overview
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller

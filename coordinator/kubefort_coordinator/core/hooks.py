@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
-from kubefort.model.operation import (
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.operation import (
     BootstrapArguments,
     DrainSettings,
     GateSettings,
@@ -15,8 +16,7 @@ from kubefort.model.operation import (
     RolloutOptions,
     UpgradeArguments,
 )
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import NodeStatus
+from kubefort.model.settings.cluster import Cluster
 
 # Feature.check
 

@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from kubefort.config import kubectl_yaml, manifests
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.addons import MAX_BYTES, POD_NETWORK, Addon
-from kubefort.model.cluster import Cluster
-from kubefort.model.host_files import is_stored
-from kubefort.model.named_addons import pinned
+from kubefort.model.settings.addons import MAX_BYTES, POD_NETWORK, Addon
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.host_files import is_stored
+from kubefort.model.settings.named_addons import pinned
 
 C = TypeVar("C", bound=Cluster)
 

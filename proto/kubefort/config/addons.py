@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterator
 
 from kubefort.config.problem import Problem
-from kubefort.model.addons import Addon, Chart
-from kubefort.model.cluster import Cluster
-from kubefort.model.named_addons import KNOWN, Named, known
+from kubefort.model.settings.addons import Addon, Chart
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.named_addons import KNOWN, Named, known
 
 MAX_ADDONS = 100
 _LABEL = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 
 from kubefort.config.problem import Problem
 from kubefort.kubeadm.addresses import parse_address
-from kubefort.model.bgp import Bgp, BgpPeer, peers_of
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry
+from kubefort.model.network.bgp import Bgp, BgpPeer, peers_of
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, HostEntry
 
 MAX_PEERS = 1024
 MAX_PEERS_OF_HOST = 16

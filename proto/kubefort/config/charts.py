@@ -12,7 +12,7 @@ import msgspec
 import yaml
 
 from kubefort.errors import InvalidInput, Unavailable
-from kubefort.model.addons import Chart
+from kubefort.model.settings.addons import Chart
 from kubefort.system.process import CommandFailed, run
 
 TIMEOUT_S = 300

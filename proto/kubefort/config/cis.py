@@ -15,7 +15,7 @@ from kubefort.kubeadm import flags, hardening, kubelet
 from kubefort.kubeadm.documents import seconds
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model.cluster import Cluster, FlagValue, HostEntry, flag_values
+from kubefort.model.settings.cluster import Cluster, FlagValue, HostEntry, flag_values
 from kubefort.model.text import is_number
 
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from kubefort.model.cluster import KEEPS_KEYS, SETTINGS, Cluster, ComponentSettings, HostEntry, flag_values
 from kubefort.model.document import Object
+from kubefort.model.settings.cluster import KEEPS_KEYS, SETTINGS, Cluster, ComponentSettings, HostEntry, flag_values
 from kubefort.system.paths import ETCD_DATA
 
 Kept = Iterator[tuple[str, str]]

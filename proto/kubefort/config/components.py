@@ -14,7 +14,7 @@ from kubefort.kubeadm import flags, hardening
 from kubefort.kubeadm.flags import ANY_ADDRESS, HOST_ADDRESS, LOOPBACKS, items
 from kubefort.kubeadm.names import PORTS
 from kubefort.model.bounds import is_address
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, FlagValue, HostEntry, NodeCidrMaskSize, flag_values
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, FlagValue, HostEntry, NodeCidrMaskSize, flag_values
 from kubefort.model.text import is_number
 
 Flags = Mapping[str, FlagValue]

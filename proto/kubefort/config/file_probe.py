@@ -15,8 +15,8 @@ from pathlib import Path, PurePosixPath
 
 from kubefort.config import kubectl_yaml
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object, encode
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import abridged, quoted
 from kubefort.system.process import Output, run
 

@@ -21,8 +21,8 @@ from kubefort.config.unlisted_flags import HIDDEN, NEWER
 from kubefort.kubeadm.addresses import parse_address
 from kubefort.kubeadm.flags import LOOPBACKS, items, on_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import Cluster, ComponentSettings, arguments, flag_values
-from kubefort.model.removed_flags import REMOVED_FLAGS, REMOVED_VALUES
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, arguments, flag_values
+from kubefort.model.settings.removed_flags import REMOVED_FLAGS, REMOVED_VALUES
 from kubefort.model.versions import OLDEST, parse
 from kubefort.system.process import CommandFailed, run
 

@@ -19,7 +19,7 @@ from kubefort.config.file_probe import SCHEDULER, TIMEOUT_S
 from kubefort.kubeadm import proxy
 from kubefort.kubeadm.flags import LOOPBACKS, items, on_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
-from kubefort.model.cluster import Cluster, HostKubelet, arguments
+from kubefort.model.settings.cluster import Cluster, HostKubelet, arguments
 from kubefort.system.process import CommandFailed, run
 
 _GATES = "feature-gates"

@@ -15,8 +15,8 @@ from kubefort.config.components import authentication_findings
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model import host_files, http_proxy
-from kubefort.model.cluster import Cluster, HostFile, Proxy, Registry
+from kubefort.model.settings import host_files, http_proxy
+from kubefort.model.settings.cluster import Cluster, HostFile, Proxy, Registry
 
 MAX_FILES = 64
 DEFAULT_REGISTRY = "_default"

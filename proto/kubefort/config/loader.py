@@ -16,9 +16,9 @@ from kubefort.config import bgp, complete, fields, kubeadm_forms, schema_check, 
 from kubefort.config.validation import Problem, validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
-from kubefort.model.host_files import is_stored
-from kubefort.model.named_addons import KNOWN
+from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
+from kubefort.model.settings.host_files import is_stored
+from kubefort.model.settings.named_addons import KNOWN
 from kubefort.model.versions import minor_only, pinned
 
 Named = Mapping[str, Any]

@@ -18,8 +18,8 @@ from kubefort.kubeadm.documents import merged, seconds
 from kubefort.kubeadm.flags import items
 from kubefort.kubeadm.names import PORTS, PROXY
 from kubefort.kubeadm.proxy import MODES, proxy_mode, proxy_ports
-from kubefort.model.cluster import WORKER, Cluster, FlagValue, HostEntry, HostKubelet, arguments, flag_values
-from kubefort.model.removed_flags import REMOVED_VALUES, in_version
+from kubefort.model.settings.cluster import WORKER, Cluster, FlagValue, HostEntry, HostKubelet, arguments, flag_values
+from kubefort.model.settings.removed_flags import REMOVED_VALUES, in_version
 from kubefort.model.text import is_number
 from kubefort.model.versions import parse
 from kubefort.system.paths import KUBELET, MANIFESTS

@@ -9,7 +9,7 @@ from kubefort.config.problem import Problem
 from kubefort.config.strict_yaml import child
 from kubefort.kubeadm.documents import quantity
 from kubefort.kubeadm.names import REQUESTS
-from kubefort.model.cluster import Volume
+from kubefort.model.settings.cluster import Volume
 
 Fields = Mapping[type, str]
 """Type → the names of the fields of that type."""

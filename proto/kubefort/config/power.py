@@ -8,9 +8,9 @@ from pathlib import Path
 
 from kubefort.config.host_files import read_file, require_certificates
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import HostEntry
-from kubefort.model.host_files import is_stored
-from kubefort.model.power import Bmc, BmcAddress, Fencing, parse_address, uuid_forms
+from kubefort.model.settings.cluster import HostEntry
+from kubefort.model.settings.host_files import is_stored
+from kubefort.model.settings.power import Bmc, BmcAddress, Fencing, parse_address, uuid_forms
 
 _MAX_USERNAME_BYTES = {"ipmi": 16, "redfish": 256}
 _MAX_PASSWORD_BYTES = {"ipmi": 20, "redfish": 256}

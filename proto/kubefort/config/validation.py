@@ -24,8 +24,18 @@ from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, components_of
 from kubefort.kubeadm.ports import RESERVED_PORTS
 from kubefort.kubeadm.proxy import needs_strict_arp
 from kubefort.kubeadm.upgrades import max_unavailable_count, require_workload_patterns, untested_version_warning
-from kubefort.model import windows
-from kubefort.model.cluster import (
+from kubefort.model.network.service_addresses import (
+    DEFAULT_POOL,
+    MAX_POOL,
+    MAX_POOLS,
+    Address,
+    AddressRange,
+    ServiceLoadBalancer,
+    parse_range,
+    usable_addresses,
+)
+from kubefort.model.settings import windows
+from kubefort.model.settings.cluster import (
     CONTROL_PLANE,
     Cluster,
     ComponentSettings,
@@ -36,17 +46,7 @@ from kubefort.model.cluster import (
     Taint,
     VirtualIP,
 )
-from kubefort.model.named_addons import Named
-from kubefort.model.service_addresses import (
-    DEFAULT_POOL,
-    MAX_POOL,
-    MAX_POOLS,
-    Address,
-    AddressRange,
-    ServiceLoadBalancer,
-    parse_range,
-    usable_addresses,
-)
+from kubefort.model.settings.named_addons import Named
 from kubefort.model.text import is_number
 from kubefort.model.versions import minor_only, parse
 from kubefort.system import signatures

@@ -11,7 +11,7 @@ from kubefort.config.problem import Problem
 from kubefort.config.strict_yaml import child
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.flags import KUBECONFIGS
-from kubefort.model.cluster import Cluster, FlagValue, Volume, arguments
+from kubefort.model.settings.cluster import Cluster, FlagValue, Volume, arguments
 from kubefort.system.paths import ETCD_DATA, PKI
 
 _NAME = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from kubefort.model import bgp, fixes
-from kubefort.model.fixes import Fixes
-from kubefort.model.status import BgpFailure, BgpSession
+from kubefort.model.hosts.status import BgpFailure, BgpSession
+from kubefort.model.network import bgp
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fixes
 
 _PING = fixes.inspect("ping", "-c", "3", "{peer}", host="{host}")
 _APPLY = "in cluster.yaml, and run `kfctl apply`"

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from kubefort import findings
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports.health import Problem, Reason
 
 DOWN = (Reason.HOST_UNREACHABLE, Reason.HOST_OFF, Reason.HOST_FENCED, Reason.HOST_HELD_OFF)
 

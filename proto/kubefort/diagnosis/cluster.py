@@ -7,15 +7,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from kubefort.diagnosis import hosts, operations, power, releases, vip
 from kubefort.diagnosis.causes import DOWN, without_symptoms
 from kubefort.kubeadm.addresses import split_endpoint
-from kubefort.model import fixes
-from kubefort.model.cluster import CONTROL_PLANE, Cluster
-from kubefort.model.concerns import MAX_CLOCK_SKEW_S
-from kubefort.model.crash_signatures import explain
-from kubefort.model.etcd_operation import JOIN_PHASE
-from kubefort.model.fixes import Fix, Fixes
-from kubefort.model.health import Problem, Reason
-from kubefort.model.overview import Overview, SnapshotOverview
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.etcd_operation import JOIN_PHASE
+from kubefort.model.reports import fixes
+from kubefort.model.reports.concerns import MAX_CLOCK_SKEW_S
+from kubefort.model.reports.crash_signatures import explain
+from kubefort.model.reports.fixes import Fix, Fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import Overview, SnapshotOverview
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.text import duration
 
 FIRST_SNAPSHOT_S = 1200.0

@@ -10,16 +10,16 @@ from kubefort.diagnosis import bgp, power
 from kubefort.diagnosis.causes import DOWN
 from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.kubeadm.names import unit_name
-from kubefort.model import concerns, fixes, fleet
-from kubefort.model.bgp import UNIT as BGP_UNIT
-from kubefort.model.cluster import Cluster
-from kubefort.model.concerns import Concern, Evidence
-from kubefort.model.crash_signatures import explain
-from kubefort.model.disks import MissingData
-from kubefort.model.fixes import Fixes
-from kubefort.model.health import Problem, Reason
-from kubefort.model.overview import HostGroup, HostOverview, Overview
-from kubefort.model.status import BgpSession, CertificateState, Check, Condition, Facts
+from kubefort.model.hosts.disks import MissingData
+from kubefort.model.hosts.status import BgpSession, CertificateState, Check, Condition, Facts
+from kubefort.model.network.bgp import UNIT as BGP_UNIT
+from kubefort.model.reports import concerns, fixes, fleet
+from kubefort.model.reports.concerns import Concern, Evidence
+from kubefort.model.reports.crash_signatures import explain
+from kubefort.model.reports.fixes import Fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import HostGroup, HostOverview, Overview
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import duration
 
 _Words = tuple[str, str, Fixes]

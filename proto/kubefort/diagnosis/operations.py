@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kubefort.diagnosis import hosts
-from kubefort.model import fixes
-from kubefort.model.fixes import Fix
-from kubefort.model.health import Problem, Reason
-from kubefort.model.operation import OperationState
-from kubefort.model.overview import Overview
-from kubefort.model.phases import GATE
-from kubefort.model.reboot import suspends_schedule
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.operations.phases import GATE
+from kubefort.model.operations.reboot import suspends_schedule
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fix
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import Overview
 from kubefort.model.text import duration
 
 MAX_FAILED = 5

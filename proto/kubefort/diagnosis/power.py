@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kubefort.model import fixes
-from kubefort.model.fixes import Fix, Fixes
-from kubefort.model.health import Problem, Reason
-from kubefort.model.overview import HostOverview, HostPower, Overview
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fix, Fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import HostOverview, HostPower, Overview
 from kubefort.model.text import duration
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kubefort.model import fixes, outdated
-from kubefort.model.health import Problem, Reason
-from kubefort.model.overview import Overview
+from kubefort.model.releases import outdated
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import Overview
 
 
 def problems(overview: Overview) -> Iterator[Problem]:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from kubefort.model import fixes
-from kubefort.model.health import Problem, Reason
-from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.status import BgpStatus, Severity
-from kubefort.model.vip import VipStatus, status_of
+from kubefort.model.hosts.status import BgpStatus, Severity
+from kubefort.model.network.vip import VipStatus, status_of
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import HostOverview, Overview
 
 _LOGS = "journalctl -u kubefort-vip -n 50"
 _UNIT = f"systemctl status kubefort-vip; {_LOGS}"

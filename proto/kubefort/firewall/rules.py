@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kubefort.kubeadm import ports
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 
 HOST, COORDINATOR = "kubefort", "kubefort-coord"
 """The names of the rule sets. firewalld allows 18 characters in a policy's name."""

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS, PORTS
-from kubefort.model.cluster import CONTROL_PLANE, Cluster
-from kubefort.model.service_addresses import Address, in_pool
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.network.service_addresses import Address, in_pool
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster
 
 (API_PORT,) = PORTS["kube-apiserver"]
 LOOPBACK = "127.0.0.1"

@@ -15,8 +15,8 @@ import yaml
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.documents import combined, merged, patch_between
-from kubefort.model.cluster import FlagValue, HostKubelet, flag_values
-from kubefort.model.status import KubeletFiles
+from kubefort.model.hosts.status import KubeletFiles
+from kubefort.model.settings.cluster import FlagValue, HostKubelet, flag_values
 
 HOST_CHECKS = ("DuplicateManifest", "KubeletUnit", "NotInForce", "KubeletServer", "ServedCertificate", "HostSetting")
 """The preflight checks that find what an adoption would lose on a host."""

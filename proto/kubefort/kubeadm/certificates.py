@@ -15,8 +15,8 @@ from kubefort.kubeadm.addresses import LOOPBACK, canonical, endpoint, parse_addr
 from kubefort.kubeadm.kubelet import gets_serving_certificate
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model.cluster import CONTROL_PLANE, CAName, Cluster
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.settings.cluster import CONTROL_PLANE, CAName, Cluster
 from kubefort.model.versions import CLUSTER_ADMINS, Rules, parse, rules
 from kubefort.system.paths import KUBELET, KUBERNETES, PKI
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from kubefort.kubeadm.addresses import API_PORT, host_port
 from kubefort.kubeadm.names import PORTS
-from kubefort.model.cluster import Cluster, ComponentSettings, FlagValue, flag_values
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, FlagValue, flag_values
 from kubefort.model.text import is_number
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 

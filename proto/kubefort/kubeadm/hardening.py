@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort.model.cluster import Cluster, Volume
 from kubefort.model.document import Object
+from kubefort.model.settings.cluster import Cluster, Volume
 from kubefort.system.paths import KUBERNETES
 
 ENCRYPTION_CONFIG = KUBERNETES / "encryption/config.yaml"

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.addresses import canonical, dns_address, host_port, parse_address, pod_addresses
 from kubefort.kubeadm.documents import combined, merged, seconds
-from kubefort.model.cluster import Cluster, FlagValue, HostKubelet, NodeCidrMaskSize, flag_values
+from kubefort.model.settings.cluster import Cluster, FlagValue, HostKubelet, NodeCidrMaskSize, flag_values
 from kubefort.model.text import is_number
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 

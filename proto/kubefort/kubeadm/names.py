@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import get_args
 
-from kubefort.model.cluster import RunMode
-from kubefort.model.spec import BalancerKind
+from kubefort.model.hosts.spec import BalancerKind
+from kubefort.model.settings.cluster import RunMode
 
 PORTS: dict[str, tuple[int, ...]] = {
     "etcd": (2379, 2380, 2381),

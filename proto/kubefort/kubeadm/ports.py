@@ -9,10 +9,10 @@ from typing import Literal
 from kubefort.kubeadm import flags, kubelet
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY_PORTS
 from kubefort.kubeadm.proxy import proxy_ports
-from kubefort.model import bgp, tunnel
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import NodeSpec
-from kubefort.model.vip import CONNECTIONS_PORT
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.network import bgp, tunnel
+from kubefort.model.network.vip import CONNECTIONS_PORT
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system.paths import ENROLMENT_PORT, FLEET_PORT, METRICS_PORT
 
 Protocol = Literal["tcp", "udp", "vrrp"]

@@ -8,7 +8,7 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.documents import merged
 from kubefort.kubeadm.kubelet import local_address
 from kubefort.kubeadm.names import PROXY_PORTS
-from kubefort.model.cluster import Cluster
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import is_number
 from kubefort.model.versions import parse, rules
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model import bgp
-from kubefort.model.cluster import Cluster, RunMode
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.network import bgp
+from kubefort.model.settings.cluster import Cluster, RunMode
 
 SERVICES = ("containerd", "kubelet", "kubefort-agent")
 """The systemd units on every host. They have no other run mode."""

@@ -7,7 +7,7 @@ import re
 from msgspec.structs import replace
 
 from kubefort.kubeadm.names import PORTS
-from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, ProvidedCA
+from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, ProvidedCA
 from kubefort.redaction import patterns
 
 HIDDEN = "(hidden)"

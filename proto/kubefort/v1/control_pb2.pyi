@@ -390,7 +390,7 @@ class GetOverviewRequest(_message.Message):
     check_health: _builtins.bool
     """Check hosts, nodes and add-ons first. This takes up to 25 s if some do not respond."""
     query: _builtins.bytes
-    """HostQuery (kubefort.model.fleet), JSON. Empty selects all hosts."""
+    """HostQuery (kubefort.model.reports.fleet), JSON. Empty selects all hosts."""
     thorough: _builtins.bool
     """With check_health: ask every host that the query matches, and wait for those that are still checking.
     Unless the caller is a viewer, also run a connectivity check, which starts pods.

@@ -33,7 +33,7 @@ class EnrolRequest(_message.Message):
     csr: _builtins.str
     """PEM. Only the public key is used; the private key stays with the caller."""
     facts: _builtins.bytes
-    """Facts (kubefort.model.status.Facts), JSON."""
+    """Facts (kubefort.model.hosts.status.Facts), JSON."""
     version: _builtins.str
     """The caller's Kubefort version."""
     time: _builtins.float
@@ -187,7 +187,7 @@ Global___Hello: _TypeAlias = Hello  # noqa: Y015
 
 @_typing.final
 class HeldRoutes(_message.Message):
-    """The host's route table (kubefort.model.routes.RouteTable). Both fields are empty if it has none."""
+    """The host's route table (kubefort.model.network.routes.RouteTable). Both fields are empty if it has none."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -273,7 +273,7 @@ Global___ConnectResponse: _TypeAlias = ConnectResponse  # noqa: Y015
 
 @_typing.final
 class ShutDown(_message.Message):
-    """Take part in a shutdown of the cluster, which cannot be withdrawn. See kubefort.model.cluster_shutdown."""
+    """Take part in a shutdown of the cluster, which cannot be withdrawn. See kubefort.model.hosts.cluster_shutdown."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -408,13 +408,13 @@ class RunChecks(_message.Message):
     id: _builtins.str
     """Identifies the answer."""
     upgrade: _builtins.bytes
-    """Upgrade (kubefort.model.spec), JSON."""
+    """Upgrade (kubefort.model.hosts.spec), JSON."""
     vip: _builtins.bytes
-    """VirtualIP (kubefort.model.cluster), JSON, instead of upgrade."""
+    """VirtualIP (kubefort.model.settings.cluster), JSON, instead of upgrade."""
     bgp: _builtins.bytes
-    """Bgp (kubefort.model.bgp) with only this host's peers, JSON, instead of upgrade."""
+    """Bgp (kubefort.model.network.bgp) with only this host's peers, JSON, instead of upgrade."""
     pools: _builtins.bytes
-    """ServiceLoadBalancer (kubefort.model.service_addresses) with only the pools to check, JSON, instead of upgrade."""
+    """ServiceLoadBalancer (kubefort.model.network.service_addresses) with only the pools to check, JSON, instead of upgrade."""
     modules: _builtins.bytes
     """The names of kernel modules, JSON, instead of upgrade."""
     def __init__(
@@ -484,7 +484,7 @@ class CheckHealth(_message.Message):
     id: _builtins.str
     """Identifies the answer."""
     connectivity: _builtins.bytes
-    """If set, take part in a connectivity check instead: Request (kubefort.model.connectivity), JSON."""
+    """If set, take part in a connectivity check instead: Request (kubefort.model.hosts.connectivity), JSON."""
     def __init__(
         self,
         *,
@@ -509,11 +509,11 @@ class ReportHealthRequest(_message.Message):
     CONNECTIVITY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     health: _builtins.bytes
-    """HostHealth (kubefort.model.health), JSON."""
+    """HostHealth (kubefort.model.reports.health), JSON."""
     started: _builtins.bool
     """Instead of `health`: the agent has received the request, and is checking."""
     connectivity: _builtins.bytes
-    """Instead of `health`: Answer (kubefort.model.connectivity), JSON."""
+    """Instead of `health`: Answer (kubefort.model.hosts.connectivity), JSON."""
     def __init__(
         self,
         *,

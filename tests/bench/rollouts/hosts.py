@@ -7,10 +7,10 @@ import time
 from pathlib import Path
 
 from kfctl.api import credentials
-from kubefort.model.cluster import Cluster, HostEntry
-from kubefort.model.operation import BootstrapArguments
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.operation import BootstrapArguments
+from kubefort.model.settings.cluster import Cluster, HostEntry
 from msgspec.structs import replace
 
 from tests.bench.rollouts.history import History, HostChange

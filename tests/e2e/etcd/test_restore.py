@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 import pytest
-from kubefort.model.health import Reason
+from kubefort.model.reports.health import Reason
 
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from kubefort.model.health import Reason
+from kubefort.model.reports.health import Reason
 
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT

@@ -6,8 +6,8 @@ eth0 is in rack 1, and eth1 in rack 2. The control-plane host runs BIRD 2, and t
 from __future__ import annotations
 
 import pytest
-from kubefort.model.health import Reason
-from kubefort.model.status import BgpFailure
+from kubefort.model.hosts.status import BgpFailure
+from kubefort.model.reports.health import Reason
 
 from tests.lab import Host, Lab, LabError, bundle, debian, network
 from tests.lab.artifacts import CURRENT

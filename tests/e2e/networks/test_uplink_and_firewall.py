@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from kubefort.model.health import Reason
+from kubefort.model.reports.health import Reason
 
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT

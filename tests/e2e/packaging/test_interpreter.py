@@ -14,7 +14,7 @@ from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 from kubefort import __version__
 from kubefort.config.template import defaults
-from kubefort.model.power import Bmc
+from kubefort.model.settings.power import Bmc
 from kubefort_coordinator.features.power.bmc.call import Request
 
 import build
@@ -41,7 +41,7 @@ FETCH_FROM_A_COMPANY_SERVER = """
 import asyncio, http.server, pathlib, ssl, threading
 from kfctl.bundle import download
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import S3
+from kubefort.model.settings.cluster import S3
 from kubefort_coordinator.features.backups.s3 import Bucket
 
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -126,7 +126,7 @@ def test_the_bmc_client_switches_an_emulator(root: Path, tmp_path: Path, protoco
         request = Request(Bmc(emulator.address, emulator.username, ""), emulator.password.encode(), ca, UUID, "off")
         code = f"""
 import asyncio
-from kubefort.model.power import Bmc
+from kubefort.model.settings.power import Bmc
 from kubefort_coordinator.features.power.bmc.call import Request, call
 reading = asyncio.run(call({request!r}))
 print(reading.host_state, reading.message)

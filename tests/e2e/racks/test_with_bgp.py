@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from kubefort.model import tunnel
-from kubefort.model.health import Reason
-from kubefort.model.status import BgpFailure
+from kubefort.model.hosts.status import BgpFailure
+from kubefort.model.network import tunnel
+from kubefort.model.reports.health import Reason
 
 from tests.lab import Lab, each
 from tests.lab.artifacts import CURRENT

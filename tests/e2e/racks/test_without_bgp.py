@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import yaml
-from kubefort.model import tunnel
-from kubefort.model.health import Reason
+from kubefort.model.network import tunnel
+from kubefort.model.reports.health import Reason
 
 from tests.lab import CommandError, Lab
 from tests.lab.artifacts import CURRENT

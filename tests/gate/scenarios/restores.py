@@ -6,7 +6,7 @@ import json
 import tempfile
 from pathlib import Path
 
-from kubefort.model.health import Reason
+from kubefort.model.reports.health import Reason
 
 from tests.support.cluster import checks, restores
 from tests.support.cluster.operator import Operator

@@ -9,8 +9,8 @@ from unittest.mock import patch
 import msgspec
 import pytest
 import yaml
-from kubefort.model.cluster import RebootSchedule
-from kubefort.model.reboot import gate_settings
+from kubefort.model.operations.reboot import gate_settings
+from kubefort.model.settings.cluster import RebootSchedule
 from kubefort_coordinator.features.reboot import operation, schedule
 
 from tests.bench import busy

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 import pytest
-from kubefort.model.cluster import RebootSchedule
+from kubefort.model.settings.cluster import RebootSchedule
 from kubefort_coordinator.features.reboot import schedule
 
 from tests.bench import busy

@@ -15,15 +15,15 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from kfctl.actions import leaderless
+from kfctl.actions.recovery import leaderless
 from kfctl.api import credentials
 from kfctl.api.credentials import Operator
 from kfctl.local import coordinator_setup, disks, enrolment, probes, this_host
 from kfctl.main import cli
 from kubefort.errors import Refused, Unavailable
-from kubefort.model.etcd_operation import SnapshotArguments
-from kubefort.model.operation import Loss, OperationState
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.etcd_operation import SnapshotArguments
+from kubefort.model.operations.operation import Loss, OperationState
 from kubefort.system import files, paths
 from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
@@ -154,7 +154,7 @@ async def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(probes, "is_reachable", is_reachable)
     monkeypatch.setattr(etcd_restore, "UNREACHABLE_S", 0.0)
     monkeypatch.setattr(leaderless, "ELECTION_S", 0.0)
-    monkeypatch.setattr("kfctl.actions.restore.AGENTS_S", LONG)
+    monkeypatch.setattr("kfctl.actions.recovery.restore.AGENTS_S", LONG)
     monkeypatch.setattr("kubefort_coordinator.features.restore.etcd.POLL_INTERVAL_S", 0.05)
     async with serving(tmp_path) as running:
         await running.bootstrap()
@@ -291,7 +291,7 @@ async def test_a_surviving_host_verifies_the_backup_with_its_own_ca(
     _, actions, errors = await attempt("file")
     assert (actions, own in errors) == (["coordinator"], True), "with nothing to check against, it says so and asks"
     assert (await attempt("forged", "--yes", f"--ca-cert-hash={own}"))[:2] == (1, [])
-    monkeypatch.setattr("kfctl.actions.backup.enrolled", lambda: enrolment.Member(world.operator, "", True))
+    monkeypatch.setattr("kfctl.actions.recovery.backup.enrolled", lambda: enrolment.Member(world.operator, "", True))
     assert (await attempt("forged", "--yes"))[:2] == (1, [])
     _, actions, errors = await attempt("file")
     assert (actions, own in errors, paths.COORDINATOR.exists()) == (["coordinator"], False, False)

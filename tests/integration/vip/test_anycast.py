@@ -14,10 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from kubefort.model import vip
-from kubefort.model.bgp import Bgp
-from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.network import vip
+from kubefort.model.network.bgp import Bgp
+from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort.system import files
 from kubefort.system.supervisor import Supervisor
 from kubefort_agent import system

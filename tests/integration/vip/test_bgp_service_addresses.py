@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.model.bgp import ANNOUNCE_TABLE, Bgp, Preference
-from kubefort.model.vip_services import SOCKET_PATH
+from kubefort.model.network.bgp import ANNOUNCE_TABLE, Bgp, Preference
+from kubefort.model.network.vip_services import SOCKET_PATH
 from kubefort_agent.core.resources.undo import WithdrawServiceAddresses
 from kubefort_agent.system import Host
 from kubefort_agent.vip.client import leave_services

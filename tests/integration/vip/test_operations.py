@@ -10,11 +10,11 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.model import vip
-from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.operation import OperationState, VipMoveArguments, VipRotateKeyArguments
-from kubefort.model.spec import NodeSpec, VipKey
-from kubefort.model.status import Facts, NodeStatus
+from kubefort.model.hosts.spec import NodeSpec, VipKey
+from kubefort.model.hosts.status import Facts, NodeStatus
+from kubefort.model.network import vip
+from kubefort.model.operations.operation import OperationState, VipMoveArguments, VipRotateKeyArguments
+from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort.system.retry import within
 from kubefort_agent import system
 from kubefort_agent.core.reconcile.report import Report

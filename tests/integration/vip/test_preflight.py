@@ -7,18 +7,18 @@ import sys
 from typing import Any
 
 import pytest
-from kubefort.model.bgp import AddressMode
-from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, Role, VirtualIP
 from kubefort.model.document import encode
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.network.bgp import AddressMode
+from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, Cluster, Role, VirtualIP
 
 from tests.support.netns.hosts import VIP, VIP6, Host, Lab
 
 CHECK = """
 import asyncio, json, sys
-from kubefort.model.cluster import VirtualIP
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort.model.document import decode
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort_agent.system import Host
 from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, virtual_ip
 

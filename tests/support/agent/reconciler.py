@@ -9,9 +9,9 @@ from pathlib import Path
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.settings.cluster import Cluster
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.reconciler import Desired, Reconciler
 from kubefort_agent.core.reconcile.report import Report

@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.spec import Artifact, EtcdMembership, Node, NodeSpec, VipKey
+from kubefort.model.hosts.spec import Artifact, EtcdMembership, Node, NodeSpec, VipKey
+from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.system.facts import HostFacts
 

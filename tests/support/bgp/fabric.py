@@ -21,8 +21,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from kubefort.model.bgp import ANNOUNCE_TABLE, Bgp, BgpPeer, Preference
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.network.bgp import ANNOUNCE_TABLE, Bgp, BgpPeer, Preference
 from kubefort.system import files
 from kubefort_agent.core.resources.host_files import Insert
 from kubefort_agent.features.bgp.bird import configuration

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from kubefort.model import tunnel
-from kubefort.model.health import Reason
+from kubefort.model.network import tunnel
+from kubefort.model.reports.health import Reason
 
 from tests.lab import LabError
 from tests.support.cluster import checks, racks

@@ -13,9 +13,9 @@ from typing import Any
 
 from kubefort.config import addon_files, loader
 from kubefort.model import document
-from kubefort.model.bundle import BundleArtifact, Manifest
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import ApplyArguments, OperationState, Plan
+from kubefort.model.operations.operation import ApplyArguments, OperationState, Plan
+from kubefort.model.releases.bundle import BundleArtifact, Manifest
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.system import files, process
 from kubefort_coordinator.core.context import Coordinator

@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 from kubefort.errors import KubefortError
-from kubefort.model.connectivity import NAMESPACE
+from kubefort.model.hosts.connectivity import NAMESPACE
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 
 from tests.support.coordinator.fakes import FakeKubernetes

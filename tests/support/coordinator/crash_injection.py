@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from kubefort.model.operation import OperationState
+from kubefort.model.operations.operation import OperationState
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from kubefort.etcd.rpc_pb2 import KeyValue
 from kubefort.kubeadm.names import OWN_PROXY
-from kubefort.model.connectivity import NAMESPACE
+from kubefort.model.hosts.connectivity import NAMESPACE
 from kubefort.system import files
 from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus, NotInSync
 from kubefort_coordinator.core.clients.kubernetes.client import Refusal

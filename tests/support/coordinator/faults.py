@@ -8,8 +8,8 @@ import itertools
 from collections.abc import AsyncIterator, Callable
 
 import msgspec
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Condition, NodeStatus, Pending
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Condition, NodeStatus, Pending
 
 from tests.support.coordinator.world import World
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kubefort.model import document
-from kubefort.model.cluster import Cluster
-from kubefort.model.overview import Overview
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import Cluster
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.state.records.documents import ClusterRecord
 

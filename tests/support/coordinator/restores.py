@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from kubefort.model.operation import ConfirmRestoreArguments, OperationState
+from kubefort.model.operations.operation import ConfirmRestoreArguments, OperationState
 from kubefort.pki import identity
 from kubefort_coordinator.core.pki import operators
 from kubefort_coordinator.core.util import encryption

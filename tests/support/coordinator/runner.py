@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from kubefort.model.document import Document
-from kubefort.model.operation import DrainSettings, OperationState
+from kubefort.model.operations.operation import DrainSettings, OperationState
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase

@@ -10,9 +10,9 @@ from typing import Any
 
 from kubefort.config import addon_files, manifests
 from kubefort.model import document
-from kubefort.model.cluster import Cluster, HostEntry
-from kubefort.model.operation import BootstrapArguments, GateSettings, OperationState
-from kubefort.model.status import Event
+from kubefort.model.hosts.status import Event
+from kubefort.model.operations.operation import BootstrapArguments, GateSettings, OperationState
+from kubefort.model.settings.cluster import Cluster, HostEntry
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api.transport.limits import Limits

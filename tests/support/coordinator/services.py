@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from kubefort.model.cluster import Cluster
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.status import Facts, NodeStatus, ServiceAddressStatus
+from kubefort.model.hosts.status import Facts, NodeStatus, ServiceAddressStatus
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.registry import FEATURES

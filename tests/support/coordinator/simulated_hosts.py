@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.operation import OperationState
-from kubefort.model.spec import NodeSpec, VipKey
-from kubefort.model.status import Facts, NodeStatus
-from kubefort.model.vip import HealthStatus, VipStatus
+from kubefort.model.hosts.spec import NodeSpec, VipKey
+from kubefort.model.hosts.status import Facts, NodeStatus
+from kubefort.model.network.vip import HealthStatus, VipStatus
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort.system.retry import within
 from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.core.context import Coordinator

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.model.cluster import HostEntry
-from kubefort.model.operation import GateSettings, OperationState, UpgradeArguments
+from kubefort.model.operations.operation import GateSettings, OperationState, UpgradeArguments
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.v1 import control_pb2
 
 from tests.support.coordinator.fakes import Fakes, bundle

@@ -18,13 +18,14 @@ import grpc.aio
 from kubefort import __version__
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
-from kubefort.model import connectivity, document
-from kubefort.model.cluster_shutdown import STEPS, Step
-from kubefort.model.health import HostHealth
-from kubefort.model.keys import SECRETS
-from kubefort.model.routes import RouteTable, RouteUpdate, decode_update, updated
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import CertificateState, Check, Facts, NodeStatus, RuntimeStatus, ShutdownStatus
+from kubefort.model import document
+from kubefort.model.hosts import connectivity
+from kubefort.model.hosts.cluster_shutdown import STEPS, Step
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import CertificateState, Check, Facts, NodeStatus, RuntimeStatus, ShutdownStatus
+from kubefort.model.network.routes import RouteTable, RouteUpdate, decode_update, updated
+from kubefort.model.reports.health import HostHealth
+from kubefort.model.settings.keys import SECRETS
 from kubefort.pki import identity
 from kubefort.pki.ca import key_id
 from kubefort.pki.identity import Identity

@@ -20,13 +20,13 @@ from unittest import mock
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model import connectivity
 from kubefort.model.document import encode
-from kubefort.model.health import HostHealth
-from kubefort.model.log import LogQuery
-from kubefort.model.routes import RouteTable, decode_update, updated
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import CertificateState, Check, Condition, Facts, RuntimeStatus
+from kubefort.model.hosts import connectivity
+from kubefort.model.hosts.log import LogQuery
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import CertificateState, Check, Condition, Facts, RuntimeStatus
+from kubefort.model.network.routes import RouteTable, decode_update, updated
+from kubefort.model.reports.health import HostHealth
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 from kubefort.v1 import fleet_pb2

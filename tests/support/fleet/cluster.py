@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import EtcdMembership
-from kubefort.model.status import Facts
+from kubefort.model.hosts.spec import EtcdMembership
+from kubefort.model.hosts.status import Facts
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort_coordinator.core.clients.etcd.client import Member

@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest import mock
 
 import msgspec
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.pki.identity import Identity
 from kubefort.system import files, log, paths
 from kubefort_agent import desired

@@ -21,8 +21,8 @@ import msgspec
 import psutil
 from kfctl.api import credentials
 from kubefort.model import document
-from kubefort.model.cluster import StoreKind
-from kubefort.model.coordinators import Coordinators
+from kubefort.model.hosts.coordinators import Coordinators
+from kubefort.model.settings.cluster import StoreKind
 from kubefort.pki import identity
 from kubefort.system import paths
 from kubefort_coordinator.core.context import Coordinator

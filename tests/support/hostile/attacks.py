@@ -27,7 +27,7 @@ from functools import partial
 import msgspec
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
-from kubefort.model.status import Check, Facts, NodeStatus
+from kubefort.model.hosts.status import Check, Facts, NodeStatus
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.v1 import fleet_pb2 as wire

@@ -9,13 +9,14 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from kubefort.model import document, fleet
-from kubefort.model.cluster import Cluster, RunMode, VirtualIP
-from kubefort.model.etcd_status import EtcdMember, EtcdStatus
-from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.overview import HostOverview, Overview, ServiceAddressOverview, SnapshotOverview
-from kubefort.model.phases import summarized
-from kubefort.model.status import CertificateState, Condition, Facts, NodeStatus
+from kubefort.model import document
+from kubefort.model.hosts.status import CertificateState, Condition, Facts, NodeStatus
+from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.operations.phases import summarized
+from kubefort.model.reports import fleet
+from kubefort.model.reports.etcd_status import EtcdMember, EtcdStatus
+from kubefort.model.reports.overview import HostOverview, Overview, ServiceAddressOverview, SnapshotOverview
+from kubefort.model.settings.cluster import Cluster, RunMode, VirtualIP
 from kubefort.v1 import control_pb2
 from msgspec.structs import replace
 from playwright.async_api import Browser, Page, async_playwright

@@ -20,15 +20,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from kfctl.api.credentials import Operator
 from kubefort.errors import KubefortError
-from kubefort.model import document, fleet
+from kubefort.model import document
 from kubefort.model.access import AuditEntry
-from kubefort.model.etcd_status import EtcdStatus
-from kubefort.model.health import ClusterHealth
-from kubefort.model.log import LogLine
-from kubefort.model.operation import OperationState, PhaseState, Plan
-from kubefort.model.overview import Overview
-from kubefort.model.power import PowerReading
-from kubefort.model.status import Event, Facts
+from kubefort.model.hosts.log import LogLine
+from kubefort.model.hosts.status import Event, Facts
+from kubefort.model.operations.operation import OperationState, PhaseState, Plan
+from kubefort.model.reports import fleet
+from kubefort.model.reports.etcd_status import EtcdStatus
+from kubefort.model.reports.health import ClusterHealth
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.power import PowerReading
 from kubefort.pki import identity
 from kubefort.pki.identity import SERVER_NAME, Identity
 from kubefort.v1 import control_pb2, fleet_pb2

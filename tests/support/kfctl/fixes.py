@@ -10,8 +10,8 @@ from typing import Any
 import click
 from kfctl.main import cli
 from kubefort.diagnosis import cluster
-from kubefort.model.health import Problem
-from kubefort.model.overview import Overview
+from kubefort.model.reports.health import Problem
+from kubefort.model.reports.overview import Overview
 
 
 def parse(words: Sequence[str]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import yaml
-from kfctl.actions.adopt_config import KubeadmState
+from kfctl.actions.adoption.adopt_config import KubeadmState
 
 
 def found(

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import msgspec
-from kubefort.model.cluster import Cluster, Role, VirtualIP
-from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.status import Condition, Facts, NodeStatus
+from kubefort.model.hosts.status import Condition, Facts, NodeStatus
+from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.cluster import Cluster, Role, VirtualIP
 
 from tests.support.kfctl.fake_coordinator import operation
 

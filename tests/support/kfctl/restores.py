@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from kubefort.model.cluster import Cluster
-from kubefort.model.restore import RestorePlan, RestoreRequest
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Facts
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.restore import RestorePlan, RestoreRequest
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 

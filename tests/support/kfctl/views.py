@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from kfctl.actions.cluster_view import ClusterView
+from kfctl.actions.recovery.cluster_view import ClusterView
 from kfctl.local.probes import Answer
-from kubefort.model.coordinators import ReplicaStatus
+from kubefort.model.hosts.coordinators import ReplicaStatus
 
 PLANES = {name: name for name in ("cp1", "cp2", "cp3")}
 DOWN, UP = Answer(), Answer(reachable=True, verified=True)

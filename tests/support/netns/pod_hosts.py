@@ -12,10 +12,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
 
-from kubefort.model.cluster import Cluster
-from kubefort.model.routes import RouteTable, digest_of
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.tunnel import DEVICE, TunnelUse
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.network.routes import RouteTable, digest_of
+from kubefort.model.network.tunnel import DEVICE, TunnelUse
+from kubefort.model.settings.cluster import Cluster
 from kubefort_agent.core.components.network import pod_routes
 from kubefort_agent.core.resources.route import PodRoutes
 from kubefort_agent.system import Host

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Artifact, Node
+from kubefort.model.hosts.spec import Artifact, Node
+from kubefort.model.settings.cluster import Cluster
 
 from tests.lab.artifacts import actual_images, fetch_binaries, kubeadm_images
 

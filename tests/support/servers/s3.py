@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from kubefort.model.cluster import S3
+from kubefort.model.settings.cluster import S3
 from minio import Minio
 from moto.moto_server.threaded_moto_server import ThreadedMotoServer
 

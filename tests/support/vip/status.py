@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import msgspec
-from kubefort.model.spec import NodeSpec
-from kubefort.model.vip import HealthStatus, VipStatus
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.network.vip import HealthStatus, VipStatus
 from kubefort_agent.features.virtual_ip.resources import vip_file
 
 BACKUP = VipStatus(

@@ -17,8 +17,8 @@ from kubefort.kubeadm import hardening
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, components_of
 from kubefort.kubeadm.proxy import proxy_configuration
-from kubefort.model.cluster import Cluster, ComponentSettings
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.model.versions import DEFAULT, NEWEST, OLDEST, parse, rules
 from kubefort_agent.core.components.kubelet import FLAGS_FILE, KUBELET_CONFIG
 from kubefort_agent.core.resources.base import Resource

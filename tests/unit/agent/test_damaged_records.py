@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files, paths
 from kubefort_agent.core.link import coordinator_address
 from kubefort_agent.core.reconcile.ledger import Entry, Ledger

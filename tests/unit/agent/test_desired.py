@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import msgspec
 import pytest
-from kubefort.model.spec import Node, NodeSpec, Stage
+from kubefort.model.hosts.spec import Node, NodeSpec, Stage
 from kubefort_agent.core.components.kubelet import flags
 from kubefort_agent.core.components.probes import probes
 from kubefort_agent.core.resources.base import Resource

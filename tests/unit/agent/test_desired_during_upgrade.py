@@ -8,8 +8,8 @@ import msgspec
 import pytest
 import yaml
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import ComponentSettings, RunMode
-from kubefort.model.spec import Artifact, NodeSpec, Upgrade, UpgradeStep
+from kubefort.model.hosts.spec import Artifact, NodeSpec, Upgrade, UpgradeStep
+from kubefort.model.settings.cluster import ComponentSettings, RunMode
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.binary import Binary
 from kubefort_agent.core.resources.docker_image import DockerImage

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import zstandard
-from kubefort.model import crash_signatures
+from kubefort.model.reports import crash_signatures
 from kubefort.system import files
 from kubefort.system.mounts import Mounts
 from kubefort_agent.features.healing.layers import Comparer

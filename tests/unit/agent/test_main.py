@@ -8,10 +8,10 @@ from pathlib import Path
 import kubefort
 import msgspec
 import pytest
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import decode, encode
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Condition
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import Condition
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.main import main

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from kfctl.actions import accept_data
+from kfctl.actions.hosts import accept_data
 from kfctl.local import disks as local_disks
 from kubefort.disks import Directory, Disks
 from kubefort.system.paths import STATE

@@ -17,7 +17,7 @@ from schema_compat import incompatibilities
 PACKAGES = ("kubefort", "kubefort_agent", "kubefort_coordinator", "kfctl")
 NOT_DOCUMENTS = {
     "kfctl.bundle.registry",  # defined by the OCI specifications
-    "kubefort.model.named_addons",  # derived from the settings, and never stored
+    "kubefort.model.settings.named_addons",  # derived from the settings, and never stored
     "kubefort.system.signatures",  # defined by Sigstore
     "kubefort_coordinator.features.addons.releases",  # defined by Helm
     "kubefort_coordinator.core.api.auditing",  # reads one field of any operation's arguments

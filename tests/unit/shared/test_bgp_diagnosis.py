@@ -8,12 +8,12 @@ import msgspec
 import pytest
 from kfctl.dashboard import rows
 from kfctl.output import status, vip
-from kubefort.model import fleet
-from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.health import Reason
-from kubefort.model.overview import HostOverview, Overview, ServiceAddressOverview
-from kubefort.model.service_addresses import AddressPool, ServiceLoadBalancer
-from kubefort.model.status import BgpFailure, BgpSession, BgpStatus
+from kubefort.model.hosts.status import BgpFailure, BgpSession, BgpStatus
+from kubefort.model.network.service_addresses import AddressPool, ServiceLoadBalancer
+from kubefort.model.reports import fleet
+from kubefort.model.reports.health import Reason
+from kubefort.model.reports.overview import HostOverview, Overview, ServiceAddressOverview
+from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort_coordinator.features.metrics.hosts import bgp_samples
 from msgspec.structs import replace
 

@@ -5,13 +5,14 @@ import pytest
 from kfctl.dashboard import rows
 from kfctl.output.status import page
 from kubefort.diagnosis.hosts import unhealthy
-from kubefort.model import fixes, reasons
-from kubefort.model.cluster import Cluster, EtcdSnapshots
-from kubefort.model.disks import MissingData
-from kubefort.model.fleet import host_state, queried
-from kubefort.model.health import ClusterHealth, Problem, Reason
-from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
-from kubefort.model.status import CertificateState, Check, Condition, Facts, Pending
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.disks import MissingData
+from kubefort.model.hosts.status import CertificateState, Check, Condition, Facts, Pending
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fleet import host_state, queried
+from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.overview import BackupOverview, Overview, SnapshotOverview
+from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
 
 from tests.support.kfctl.fake_coordinator import operation
 from tests.support.kfctl.fixes import findings

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from kubefort.findings import CATALOGUE, CONTAINERD_DAMAGED, DISK_SPACE, TIMED_OUT, WATCHER_FAILED, describe
-from kubefort.model.fleet import MAX_MESSAGES, NO_HOSTS, queried
-from kubefort.model.health import Problem, Reason
-from kubefort.model.status import Check, Condition, Pending
+from kubefort.model.hosts.status import Check, Condition, Pending
+from kubefort.model.reports.fleet import MAX_MESSAGES, NO_HOSTS, queried
+from kubefort.model.reports.health import Problem, Reason
 from kubefort_coordinator.features.health.hosts import failed_checks
 
 from tests.support.kfctl.fixes import findings

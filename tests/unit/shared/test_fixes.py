@@ -8,15 +8,15 @@ from collections.abc import Iterator
 import click
 import pytest
 from kubefort.findings import CATALOGUE
-from kubefort.model import fixes
-from kubefort.model.cluster import ComponentSettings
-from kubefort.model.crash_signatures import SIGNATURES
-from kubefort.model.fixes import Fixes
-from kubefort.model.fleet import NO_HOSTS, queried
-from kubefort.model.health import Problem, Reason
-from kubefort.model.overview import Absence, HostOverview, HostPower, SnapshotOverview
-from kubefort.model.power_record import Fence, PowerRecord
-from kubefort.model.status import Condition
+from kubefort.model.hosts.status import Condition
+from kubefort.model.operations.power_record import Fence, PowerRecord
+from kubefort.model.reports import fixes
+from kubefort.model.reports.crash_signatures import SIGNATURES
+from kubefort.model.reports.fixes import Fixes
+from kubefort.model.reports.fleet import NO_HOSTS, queried
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import Absence, HostOverview, HostPower, SnapshotOverview
+from kubefort.model.settings.cluster import ComponentSettings
 from msgspec.structs import replace
 
 from tests.support.kfctl.fake_coordinator import operation
@@ -34,7 +34,7 @@ def faults_of(found: Fixes) -> list[str]:
 
 def source_faults(source: str) -> Iterator[str]:
     """Check each kfctl command that the source gives to a function of `fixes`, and that each finding has fixes."""
-    is_of_health = "kubefort.model.health import" in source
+    is_of_health = "kubefort.model.reports.health import" in source
     for call in (each for each in ast.walk(ast.parse(source)) if isinstance(each, ast.Call)):
         name = ast.unparse(call.func) if isinstance(call.func, (ast.Name, ast.Attribute)) else ""
         has_fixes = len(call.args) > 3 or any(isinstance(each, ast.Starred) for each in call.args)
@@ -67,7 +67,7 @@ def test_kfctl_accepts_every_fix_in_the_source() -> None:
         ("fixes.kfctl('backup', %s)", "path", "'FILE'"),
         ("fixes.inspect('kfctl', 'restore', %s)", "'--dry-run'", "'--dry'"),
         ("fixes.by_hand('why', 'kfctl', %s, 'FILE')", "'backup'", "'back-up'"),
-        ("from kubefort.model.health import Problem\nProblem(reason, what, why, %s)", "todo", ""),
+        ("from kubefort.model.reports.health import Problem\nProblem(reason, what, why, %s)", "todo", ""),
     ],
 )
 def test_a_wrong_fix_in_the_source_is_found(template: str, right: str, wrong: str) -> None:

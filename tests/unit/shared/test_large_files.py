@@ -13,7 +13,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system import files, untrusted_files
 from kubefort.v1.fleet_pb2 import FetchArtifactResponse
 from kubefort_agent.core.link import coordinator_client

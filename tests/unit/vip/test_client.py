@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.vip import VipReply, VipRequest
+from kubefort.model.network.vip import VipReply, VipRequest
 from kubefort_agent.vip.client import ask
 
 

@@ -4,7 +4,7 @@ import struct
 
 import msgspec
 import pytest
-from kubefort.model.vip import VipAuth, VipFile, VipKey
+from kubefort.model.network.vip import VipAuth, VipFile, VipKey
 from kubefort_agent.vip import flow_messages
 from kubefort_agent.vip.auth import AuthError
 from kubefort_agent.vip.flow_messages import FLOWS, SUBSCRIBE, Codec, KnownFlows, Message

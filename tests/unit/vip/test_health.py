@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
-from kubefort.model.vip import VipHealth
+from kubefort.model.network.vip import VipHealth
 from kubefort_agent.vip.health import HealthState, Probe, Result, interpret_response, parse_response
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from kubefort.model.vip import VipFile
+from kubefort.model.network.vip import VipFile
 from kubefort_agent.vip.machine import Announce, Claim, Prepare, Release, Send, Settings, State, settings
 
 from tests.support.vip.machine import A, B, C, I, machine, master, receive_offer, take

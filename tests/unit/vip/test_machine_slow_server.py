@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from kubefort.model.vip import VipHealth
+from kubefort.model.network.vip import VipHealth
 from kubefort_agent.vip.health import ETCD_LAG_S, HealthState, Result, interpret_response
 from kubefort_agent.vip.machine import (
     LATE_RELIEF_S,

@@ -3,7 +3,7 @@ from __future__ import annotations
 import re
 
 import msgspec
-from kubefort.model.vip import HealthStatus, PeerStatus
+from kubefort.model.network.vip import HealthStatus, PeerStatus
 from kubefort_agent.vip import metrics
 
 from tests.support.vip.status import BACKUP

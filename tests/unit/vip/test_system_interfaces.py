@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import msgspec
 import pytest
-from kubefort.model.vip import VipFile, VipReply, VipRequest
+from kubefort.model.network.vip import VipFile, VipReply, VipRequest
 from kubefort_agent.vip import arp, auth, codec, drain, netlink
 from kubefort_agent.vip.group import OFFER_MARKER_MS, Group
 from kubefort_agent.vip.sequence_store import SequenceStore

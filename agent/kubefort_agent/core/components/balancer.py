@@ -6,7 +6,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
 from kubefort.kubeadm.ports import BALANCER_STATUS_PORT
 from kubefort.model.bounds import require_address
-from kubefort.model.spec import Balancer, BalancerKind
+from kubefort.model.hosts.spec import Balancer, BalancerKind
 from kubefort.system.paths import PKI
 
 from kubefort_agent.core.components.component import Component, Context, HttpCheck, Mount

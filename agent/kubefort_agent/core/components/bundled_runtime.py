@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import fields, replace
 
 from kubefort.errors import InvalidInput
-from kubefort.model.runtimes import BINARIES, PARTS, TITLES, Part, artifacts_of, version_of
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.releases.runtimes import BINARIES, PARTS, TITLES, Part, artifacts_of, version_of
 
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.resources.base import Resource

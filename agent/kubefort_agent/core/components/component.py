@@ -9,8 +9,8 @@ from typing import Literal
 
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.flags import combine
-from kubefort.model.cluster import ComponentSettings, PathType, arguments
-from kubefort.model.spec import Artifact, NodeSpec
+from kubefort.model.hosts.spec import Artifact, NodeSpec
+from kubefort.model.settings.cluster import ComponentSettings, PathType, arguments
 from kubefort.model.versions import Rules, parse, rules
 
 from kubefort_agent.core.resources.base import Resource

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import CLIENT_PORT
-from kubefort.model.coordinators import Coordinators
 from kubefort.model.document import encode
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.coordinators import Coordinators
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system.paths import COORDINATORS, PKI
 
 from kubefort_agent.core.resources.base import Resource

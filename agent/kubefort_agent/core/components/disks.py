@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kubefort.disks import Directory, guard
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import paths
 
 from kubefort_agent.core.resources.base import Resource

@@ -6,8 +6,8 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import CLIENT_PORT, PEER_PORT, default_flags, health_listener
 from kubefort.kubeadm.names import REQUESTS
-from kubefort.model.cluster import arguments
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import arguments
 from kubefort.model.versions import etcd_rules
 from kubefort.system.paths import ETCD_DATA, PKI
 

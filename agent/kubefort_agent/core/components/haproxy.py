@@ -6,8 +6,8 @@ import signal
 from pathlib import Path
 
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model.cluster import Failover
-from kubefort.model.spec import Balancer
+from kubefort.model.hosts.spec import Balancer
+from kubefort.model.settings.cluster import Failover
 from kubefort.system.paths import KUBERNETES, PKI
 
 from kubefort_agent.core.components.balancer import STATUS_PORT, address, balancer, balancer_spec, servers

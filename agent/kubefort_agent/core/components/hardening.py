@@ -8,7 +8,7 @@ from pathlib import Path
 
 import yaml
 from kubefort.kubeadm import hardening
-from kubefort.model.cluster import Cluster, arguments
+from kubefort.model.settings.cluster import Cluster, arguments
 
 from kubefort_agent.core.components.component import Component, Mount
 from kubefort_agent.core.resources.base import Resource

@@ -1,6 +1,7 @@
 """The resources for `files`, `registries` and `proxy` in cluster.yaml.
 
-The coordinator requests the restarts that a change of these settings needs (see kubefort.model.cluster.Setting).
+The coordinator requests the restarts that a change of these settings needs (see
+kubefort.model.settings.cluster.Setting).
 """
 
 from __future__ import annotations
@@ -11,9 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from kubefort.model import host_files, http_proxy
-from kubefort.model.cluster import Cluster, Proxy, Registry
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.settings import host_files, http_proxy
+from kubefort.model.settings.cluster import Cluster, Proxy, Registry
 from kubefort.system.paths import CONFIG, KUBELET
 
 from kubefort_agent.core.components.component import Component, Context, Mount

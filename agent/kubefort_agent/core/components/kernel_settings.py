@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 
 from kubefort_agent.core.resources.sysctl import KernelLimit, Sysctl
 

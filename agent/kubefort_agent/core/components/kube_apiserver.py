@@ -5,7 +5,7 @@ from __future__ import annotations
 from kubefort.kubeadm.addresses import API_PORT, host_port
 from kubefort.kubeadm.flags import API_SERVER_SHUTDOWN, default_flags
 from kubefort.kubeadm.names import REQUESTS
-from kubefort.model.cluster import arguments
+from kubefort.model.settings.cluster import arguments
 from kubefort.system.paths import PKI
 
 from kubefort_agent.core.components.ca import ca_mounts

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from kubefort.kubeadm.flags import KUBECONFIGS, default_flags, health_listener
 from kubefort.kubeadm.names import REQUESTS
-from kubefort.model.cluster import arguments
-from kubefort.model.keys import SIGNING
+from kubefort.model.settings.cluster import arguments
+from kubefort.model.settings.keys import SIGNING
 from kubefort.system.paths import KUBERNETES, PKI
 
 from kubefort_agent.core.components.ca import ca_mounts

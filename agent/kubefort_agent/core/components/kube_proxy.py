@@ -9,7 +9,7 @@ from typing import Any
 from kubefort.kubeadm.documents import seconds
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_address, proxy_configuration, proxy_mode, proxy_ports
-from kubefort.model.cluster import arguments
+from kubefort.model.settings.cluster import arguments
 from kubefort.system.paths import KUBERNETES
 
 from kubefort_agent.core.components.component import Component, Context, HttpCheck, Mount

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kubefort.kubeadm.flags import KUBECONFIGS, default_flags, health_listener
 from kubefort.kubeadm.names import REQUESTS
-from kubefort.model.cluster import arguments
+from kubefort.model.settings.cluster import arguments
 
 from kubefort_agent.core.components.component import Component, Context, HttpCheck, Mount
 

@@ -18,8 +18,8 @@ from kubefort.kubeadm import hardening
 from kubefort.kubeadm import kubelet as settings
 from kubefort.kubeadm.addresses import endpoint, local_api, node_api
 from kubefort.kubeadm.certificates import KUBELET_SERVING, KUBELET_SERVING_CRT, certificate
-from kubefort.model.cluster import FlagValue, Taint, arguments
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.settings.cluster import FlagValue, Taint, arguments
 from kubefort.model.versions import ROLE_KEY
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 

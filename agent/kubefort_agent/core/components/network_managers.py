@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.model import tunnel
+from kubefort.model.network import tunnel
 from kubefort.system.process import run
 
 from kubefort_agent.core.resources.base import Resource

@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model.spec import Balancer
+from kubefort.model.hosts.spec import Balancer
 from kubefort.system.paths import KUBERNETES
 
 from kubefort_agent.core.components.balancer import STATUS_PORT, address, balancer, balancer_spec, servers

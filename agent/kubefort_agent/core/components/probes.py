@@ -11,7 +11,7 @@ from kubefort.kubeadm.kubelet import healthz_url
 from kubefort.kubeadm.names import PORTS, PROXY
 from kubefort.kubeadm.proxy import proxy_healthz_url
 from kubefort.kubeadm.run_modes import runs_proxy
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system.paths import PKI
 
 from kubefort_agent.core.components.balancer import STATUS_PORT

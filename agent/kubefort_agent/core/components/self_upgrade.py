@@ -6,7 +6,7 @@ unit before the timeout if the coordinator confirms that the host is healthy.
 
 from __future__ import annotations
 
-from kubefort.model.spec import SelfUpgradeSpec
+from kubefort.model.hosts.spec import SelfUpgradeSpec
 from kubefort.system import paths
 
 from kubefort_agent.core.resources.base import Resource

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import msgspec
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.cluster import arguments
-from kubefort.model.runtimes import BINARIES
-from kubefort.model.spec import Artifact, NodeSpec, SmokeTestSpec
+from kubefort.model.hosts.spec import Artifact, NodeSpec, SmokeTestSpec
+from kubefort.model.releases.runtimes import BINARIES
+from kubefort.model.settings.cluster import arguments
 
 from kubefort_agent.core.components import component, kubelet
 from kubefort_agent.core.components.bundled_runtime import from_bundle

@@ -7,7 +7,7 @@ closed or serving continues at once (etcd 3.6 logs "failed hash kv request").
 
 from __future__ import annotations
 
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import File

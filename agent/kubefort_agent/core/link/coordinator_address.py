@@ -11,7 +11,7 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import loopback
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model.document import Document, decode
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import files, log, paths
 
 from kubefort_agent.core.link import kubelet_api

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 from kubefort.errors import KubefortError, TimedOut, Unavailable
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system import files, log, shutdown
 from kubefort.system.files import sha256
 from kubefort.system.retry import within

@@ -10,7 +10,7 @@ from typing import Any
 
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.kubeadm.certificates import KUBELET_PEM
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import paths, tls
 
 from kubefort_agent.core.components.component import Context

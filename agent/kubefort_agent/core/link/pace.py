@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import msgspec
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.status import NodeStatus
 from kubefort.system import files
 from kubefort.v1 import fleet_pb2
 

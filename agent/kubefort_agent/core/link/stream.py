@@ -15,8 +15,8 @@ from kubefort import __version__
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import bounds
 from kubefort.model.document import decode, encode
-from kubefort.model.routes import RouteTable
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.network.routes import RouteTable
 from kubefort.system import log
 from kubefort.system.retry import backoff, within
 from kubefort.v1 import fleet_pb2

@@ -13,9 +13,10 @@ from dataclasses import dataclass, field
 
 from kubefort.errors import KubefortError, TimedOut, Unavailable, describe, describe_bug
 from kubefort.kubeadm.names import BALANCERS
-from kubefort.model import bgp, reasons, vip_services
-from kubefort.model.status import Pending
-from kubefort.model.vip import SOCKET_PATH, VipRequest
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.status import Pending
+from kubefort.model.network import bgp, vip_services
+from kubefort.model.network.vip import SOCKET_PATH, VipRequest
 from kubefort.system import files, log
 from kubefort.system.paths import ETCD_DATA, KUBELET, KUBERNETES
 from kubefort.system.process import CommandFailed

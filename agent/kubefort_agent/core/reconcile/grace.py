@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from kubefort.model.health import BUSY_GRACE_S
+from kubefort.model.reports.health import BUSY_GRACE_S
 from kubefort.system.files import text_or_empty
 
 from kubefort_agent.system import processes

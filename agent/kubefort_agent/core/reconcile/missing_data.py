@@ -11,10 +11,10 @@ from typing import Any, TypeVar
 import msgspec
 from kubefort.disks import Directory, Disks
 from kubefort.errors import TimedOut
-from kubefort.model.disks import MissingData
-from kubefort.model.reasons import DATA_MISSING, RECONCILE_FAILED
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Pending
+from kubefort.model.hosts.disks import MissingData
+from kubefort.model.hosts.reasons import DATA_MISSING, RECONCILE_FAILED
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Pending
 from kubefort.system import log
 
 from kubefort_agent.core.components.disks import directories

@@ -11,9 +11,15 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from kubefort.errors import KubefortError
-from kubefort.model.reasons import CHANGE_APPLIED, DATA_MISSING, DRIFT_REPAIRED, RECONCILE_FAILED, RESTORED_AT_START
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, Pending
+from kubefort.model.hosts.reasons import (
+    CHANGE_APPLIED,
+    DATA_MISSING,
+    DRIFT_REPAIRED,
+    RECONCILE_FAILED,
+    RESTORED_AT_START,
+)
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check, Pending
 from kubefort.system import log
 from kubefort.system.retry import backoff, within
 

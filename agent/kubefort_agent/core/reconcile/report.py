@@ -13,11 +13,10 @@ from typing import Literal, TypedDict, Unpack
 
 import msgspec
 from kubefort import __version__
-from kubefort.model import reasons
-from kubefort.model.crash_signatures import explain
-from kubefort.model.disks import MissingData
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import (
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.disks import MissingData
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import (
     MAX_LINES,
     BgpStatus,
     CertificateState,
@@ -31,6 +30,7 @@ from kubefort.model.status import (
     ServiceAddressStatus,
     ShutdownStatus,
 )
+from kubefort.model.reports.crash_signatures import explain
 from kubefort.system import log
 
 from kubefort_agent.core.reconcile.converge import Outcome

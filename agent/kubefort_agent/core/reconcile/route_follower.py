@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kubefort.errors import KubefortError
-from kubefort.model.routes import RouteTable, decode_update, difference, updated
+from kubefort.model.network.routes import RouteTable, decode_update, difference, updated
 from kubefort.system import log
 
 from kubefort_agent.core.components.network import pod_routes

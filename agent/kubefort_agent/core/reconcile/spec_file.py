@@ -8,9 +8,9 @@ from pathlib import Path
 
 import msgspec
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.artifact_rules import PACKAGE_VERSION, name_problem, problem
 from kubefort.model.document import decode, encode
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.releases.artifact_rules import PACKAGE_VERSION, name_problem, problem
 from kubefort.system import files, log, paths
 
 from kubefort_agent.system import Host

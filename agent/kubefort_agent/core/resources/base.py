@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import ClassVar
 
 from kubefort.errors import KubefortError
-from kubefort.model import reasons
+from kubefort.model.hosts import reasons
 
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.system import Host
 
 
 class ResourceError(KubefortError):
-    """A failure that the coordinator acts on. `reason` (see kubefort.model.reasons) goes into NodeStatus.pending."""
+    """A failure that the coordinator acts on. `reason` (see kubefort.model.hosts.reasons) goes into NodeStatus.pending."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -56,7 +56,7 @@ class Resource(ABC):
         """Return readable lines that describe how the host differs, or nothing if it is in sync. Changes nothing."""
 
     def diff_reason(self, host: Host) -> str:
-        """Return the reason to report with the first line of a non-empty diff (see kubefort.model.reasons)."""
+        """Return the reason to report with the first line of a non-empty diff (see kubefort.model.hosts.reasons)."""
         return reasons.OUT_OF_SYNC
 
     @abstractmethod

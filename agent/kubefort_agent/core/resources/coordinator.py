@@ -6,8 +6,8 @@ import asyncio
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.model.bundle import SIGNATURE
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.releases.bundle import SIGNATURE
 from kubefort.system import files
 from kubefort.system.paths import COORDINATOR, REPLICA
 

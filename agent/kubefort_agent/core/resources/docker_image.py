@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.errors import KubefortError, TimedOut
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.errors import KubefortError
-from kubefort.model.spec import EtcdRestore
+from kubefort.model.hosts.spec import EtcdRestore
 from kubefort.system import files
 from kubefort.system.etcdutl import BUMP, restore
 from kubefort.system.paths import ETCD_DATA

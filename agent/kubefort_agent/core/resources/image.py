@@ -6,8 +6,8 @@ import time
 from dataclasses import dataclass, field
 
 from kubefort.errors import KubefortError
-from kubefort.model.reasons import IMPORT_FAILED
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.reasons import IMPORT_FAILED
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system.paths import ARTIFACTS
 from kubefort.system.process import CommandFailed
 

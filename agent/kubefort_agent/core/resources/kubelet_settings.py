@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import FlagValue
+from kubefort.model.settings.cluster import FlagValue
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.starts import RECORDS, record_start, started_with

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
+from kubefort.model.hosts.reasons import PACKAGE_INSTALL_FAILED
 from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.resources.base import Resource, ResourceError

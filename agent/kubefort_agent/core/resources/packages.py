@@ -6,8 +6,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.model import reasons
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import KubefortError
-from kubefort.model import connectivity
-from kubefort.model.routes import pack_network
+from kubefort.model.hosts import connectivity
+from kubefort.model.network.routes import pack_network
 from kubefort.system.process import run
 from pyroute2 import AsyncIPRoute, NetlinkError
 

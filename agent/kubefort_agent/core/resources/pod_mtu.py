@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from kubefort.errors import MALFORMED
-from kubefort.model.tunnel import MAX_MTU, MIN_MTU
+from kubefort.model.network.tunnel import MAX_MTU, MIN_MTU
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource

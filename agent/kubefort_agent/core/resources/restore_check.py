@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model import reasons
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system import etcdutl, files
 from kubefort.system.paths import ARTIFACTS, ETCD_DATA, STATE
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import InvalidInput, KubefortError
-from kubefort.model.routes import pack_network, pack_route
-from kubefort.model.tunnel import DEVICE, TunnelUse
+from kubefort.model.network.routes import pack_network, pack_route
+from kubefort.model.network.tunnel import DEVICE, TunnelUse
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.route_choice import Reach, pack

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model import reasons
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact
 from kubefort.model.text import quoted
 from kubefort.system import log
 from kubefort.system.process import CommandFailed, run

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Refused
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system import files
 from kubefort.system.files import sha256
 from kubefort.system.paths import ARTIFACTS, SNAPSHOTS

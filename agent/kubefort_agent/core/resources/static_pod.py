@@ -11,7 +11,7 @@ import yaml
 from kubefort.disks import etcd_would_found
 from kubefort.errors import MALFORMED
 from kubefort.kubeadm.names import READ_AT_START
-from kubefort.model import reasons
+from kubefort.model.hosts import reasons
 from kubefort.system import files
 from kubefort.system.paths import MANIFESTS
 

@@ -16,10 +16,10 @@ from kubefort.config import kubectl
 from kubefort.disks import Disks
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.firewall import firewalls, rules
-from kubefort.model import vip_services
 from kubefort.model.document import decode
-from kubefort.model.spec import NodeSpec
-from kubefort.model.vip import SOCKET_PATH, VipRequest
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.network import vip_services
+from kubefort.model.network.vip import SOCKET_PATH, VipRequest
 from kubefort.system import files, log
 from kubefort.system.paths import COORDINATOR, DATABASE, LOCAL_OPERATOR, OPERATOR_CONFIG, SPEC
 from kubefort.system.process import CommandFailed, run

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.model.cluster import Volume
+from kubefort.model.settings.cluster import Volume
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource

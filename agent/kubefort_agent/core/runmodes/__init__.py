@@ -9,9 +9,9 @@ from typing import Protocol, cast
 
 from kubefort.kubeadm.names import RUN_MODES as NAMES
 from kubefort.kubeadm.run_modes import require_run_mode
-from kubefort.model.cluster import RunMode as Name
-from kubefort.model.log import LogQuery
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.log import LogQuery
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.settings.cluster import RunMode as Name
 
 from kubefort_agent.core.components.component import Component, Context
 from kubefort_agent.core.resources.base import Resource

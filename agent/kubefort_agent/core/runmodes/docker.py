@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort.model.log import LogQuery
+from kubefort.model.hosts.log import LogQuery
 
 from kubefort_agent.core.components.component import SCORE, UNPRIVILEGED_ID, Component, Context
 from kubefort_agent.core.resources.base import Resource

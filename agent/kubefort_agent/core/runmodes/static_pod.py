@@ -8,7 +8,7 @@ from typing import Any
 
 from kubefort.config import kubectl_yaml
 from kubefort.kubeadm.names import READ_AT_START, RESTARTED_AT
-from kubefort.model.log import LogQuery
+from kubefort.model.hosts.log import LogQuery
 
 from kubefort_agent.core.components.component import UNPRIVILEGED_ID, Component, Context, HttpCheck, Mount
 from kubefort_agent.core.resources.base import Resource

@@ -12,7 +12,7 @@ from pathlib import Path
 from kubefort.disks import guard
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.names import unit_name
-from kubefort.model.log import LogQuery
+from kubefort.model.hosts.log import LogQuery
 
 from kubefort_agent.core.components.component import SCORE, Component, Context, Mount
 from kubefort_agent.core.resources.base import Resource

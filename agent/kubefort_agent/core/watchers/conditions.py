@@ -7,8 +7,8 @@ import contextlib
 import threading
 from collections.abc import Callable, Sequence
 
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Condition
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Condition
 from kubefort.system.retry import backoff
 
 from kubefort_agent.core.components.probes import Probe

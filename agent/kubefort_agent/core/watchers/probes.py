@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 from kubefort.errors import describe
-from kubefort.model.status import Condition
+from kubefort.model.hosts.status import Condition
 from kubefort.system import tls
 from kubefort.system.paths import ETCD_DATA
 

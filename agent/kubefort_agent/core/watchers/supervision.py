@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import TypeVar
 
 from kubefort.findings import WATCHER_FAILED
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.text import quoted
 from kubefort.system.supervisor import Supervisor
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.crash_signatures import ALL, RUNTIMES, termination_log
-from kubefort.model.log import LogQuery
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Condition
+from kubefort.model.hosts.log import LogQuery
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Condition
+from kubefort.model.reports.crash_signatures import ALL, RUNTIMES, termination_log
 from kubefort.system.paths import ETCD_DATA
 from kubefort.system.retry import within
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Unavailable
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 from kubefort.system.supervisor import Watcher
 
 from kubefort_agent.core.components.probes import Probe

@@ -16,9 +16,9 @@ from kubefort.kubeadm.adopted import flags_in, other_server
 from kubefort.kubeadm.certificates import CA_FILES, ETCD_CLIENT, SERVED_AT, certificates
 from kubefort.kubeadm.kubelet import keeps_swap
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import flag_values
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.settings.cluster import flag_values
 from kubefort.system import tls
 from kubefort.system.paths import KUBERNETES, MANIFESTS
 

@@ -10,8 +10,8 @@ import shlex
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import KubeletFiles
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import KubeletFiles
 
 from kubefort_agent.core.components import kubelet
 from kubefort_agent.core.components.component import Context

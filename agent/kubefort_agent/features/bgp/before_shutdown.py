@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from kubefort.model import vip_services
-from kubefort.model.vip import SOCKET_PATH, VipRequest
+from kubefort.model.network import vip_services
+from kubefort.model.network.vip import SOCKET_PATH, VipRequest
 from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.watchers.watcher import HostWatcher

@@ -11,9 +11,10 @@ from collections.abc import Iterator
 
 from kubefort.config.bgp import setting_problems
 from kubefort.errors import InvalidInput
-from kubefort.model import bgp, host_files
-from kubefort.model.bgp import YIELDING, Bgp, BgpPeer, Preference
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.network import bgp
+from kubefort.model.network.bgp import YIELDING, Bgp, BgpPeer, Preference
+from kubefort.model.settings import host_files
 
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.resources.base import Resource

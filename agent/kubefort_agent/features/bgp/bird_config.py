@@ -9,8 +9,8 @@ import signal
 from dataclasses import dataclass
 
 from kubefort.errors import Refused
-from kubefort.model.bgp import BgpPeer
 from kubefort.model.bounds import is_address
+from kubefort.model.network.bgp import BgpPeer
 from kubefort.system import files, paths
 from kubefort.system.process import run
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Literal
 
 from kubefort.errors import KubefortError
-from kubefort.model.bgp import Preference
 from kubefort.model.bounds import is_address, is_network
-from kubefort.model.status import BgpFailure
+from kubefort.model.hosts.status import BgpFailure
+from kubefort.model.network.bgp import Preference
 
 MAX_REPLY_BYTES = 4 << 20
 

@@ -7,10 +7,10 @@ import re
 from collections.abc import Iterator, Sequence
 
 from kubefort.config.bgp import host_problems
-from kubefort.model.bgp import BgpPeer, peers_of
-from kubefort.model.cluster import HostEntry
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.network.bgp import BgpPeer, peers_of
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.system.process import run
 
 from kubefort_agent.features.bgp import routing_daemons, source_address

@@ -11,7 +11,7 @@ from typing import Any
 
 import psutil
 from kubefort.kubeadm.addresses import canonical
-from kubefort.model.bgp import BGP_PORT, BgpPeer
+from kubefort.model.network.bgp import BGP_PORT, BgpPeer
 
 from kubefort_agent.system.processes import on_host_network, procfs
 

@@ -6,11 +6,11 @@ import time
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from kubefort.model import bgp
-from kubefort.model.bgp import BgpPeer, Preference
-from kubefort.model.health import BUSY_GRACE_S
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, host_route
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import BgpFailure, BgpSession, BgpStatus, host_route
+from kubefort.model.network import bgp
+from kubefort.model.network.bgp import BgpPeer, Preference
+from kubefort.model.reports.health import BUSY_GRACE_S
 from kubefort.system.retry import within
 from msgspec.structs import replace
 

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterator
 
 from kubefort.kubeadm.addresses import canonical
-from kubefort.model.bgp import BGP_PORT, LISTEN_PORT, BgpPeer
+from kubefort.model.network.bgp import BGP_PORT, LISTEN_PORT, BgpPeer
 from kubefort.system import own_addresses
 
 from kubefort_agent import raw_netlink

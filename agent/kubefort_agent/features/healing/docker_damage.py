@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort import findings
-from kubefort.model import reasons
-from kubefort.model.crash_signatures import blames_the_host, errors
-from kubefort.model.status import Check
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.status import Check
+from kubefort.model.reports.crash_signatures import blames_the_host, errors
 from kubefort.model.text import quoted
 from kubefort.system import files
 from kubefort.system.paths import ARTIFACTS

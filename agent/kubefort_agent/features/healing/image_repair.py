@@ -25,9 +25,9 @@ from typing import Any
 
 from kubefort import findings
 from kubefort.errors import MALFORMED, KubefortError, Refused
-from kubefort.model import reasons
-from kubefort.model.spec import Artifact
-from kubefort.model.status import Check, Severity
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.hosts.status import Check, Severity
 from kubefort.model.text import abridged, quoted
 from kubefort.system.retry import within
 

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from kubefort.kubeadm.certificates import KUBELET_PEM
 from kubefort.kubeadm.kubelet import chosen
-from kubefort.model import crash_signatures
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.reports import crash_signatures
 from kubefort.system import files
 from kubefort.system.paths import KUBELET
 from kubefort.system.retry import within

@@ -16,7 +16,7 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from kubefort.errors import Refused
-from kubefort.model.reasons import STATE_MOVED_ASIDE
+from kubefort.model.hosts.reasons import STATE_MOVED_ASIDE
 from kubefort.model.text import is_number
 from kubefort.system import files
 from kubefort.system.paths import RUN

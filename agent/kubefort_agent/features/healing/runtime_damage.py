@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 from kubefort import findings
 from kubefort.errors import KubefortError, describe
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 from kubefort.model.text import quoted
 from kubefort.system.retry import within
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.unit import Unit

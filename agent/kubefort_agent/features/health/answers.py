@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from kubefort.errors import KubefortError
 from kubefort.model import bounds
-from kubefort.model.connectivity import Request
 from kubefort.model.document import decode
+from kubefort.model.hosts.connectivity import Request
 from kubefort.v1 import fleet_pb2
 
 from kubefort_agent.core.link.coordinator_client import CALL_TIMEOUT, translated

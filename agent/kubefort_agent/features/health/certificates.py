@@ -12,8 +12,8 @@ from typing import Literal
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.certificates import CA_FILES, ETCD_CLIENT, KUBELET_SERVING, SERVED_AT, Certificate, certificates
 from kubefort.kubeadm.flags import CLIENT_PORT, PEER_PORT
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import CertificateState
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import CertificateState
 from kubefort.system import tls
 from kubefort.system.paths import PKI
 

@@ -16,8 +16,8 @@ from kubefort import findings
 from kubefort.errors import InvalidInput, describe
 from kubefort.kubeadm.addresses import host_port, service_address
 from kubefort.kubeadm.kubelet import dns_servers
-from kubefort.model.cluster import Cluster
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system import tls
 from kubefort.system.retry import within
 

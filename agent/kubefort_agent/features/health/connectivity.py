@@ -18,9 +18,9 @@ from kubefort.kubeadm.addresses import host_port, service_address
 from kubefort.kubeadm.kubelet import dns_servers
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model.connectivity import HOST_PORTS, NAMESPACE, POD_PORT, Answer, Failure, Request, Target
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.connectivity import HOST_PORTS, NAMESPACE, POD_PORT, Answer, Failure, Request, Target
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 from kubefort.system.reachability import KUBELET_PORT
 from msgspec.structs import replace
 

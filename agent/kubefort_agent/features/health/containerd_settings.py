@@ -7,8 +7,8 @@ from pathlib import Path
 
 from kubefort import findings
 from kubefort.errors import KubefortError
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.components.bundled_runtime import planned_facts

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from kubefort import findings
 from kubefort.disks import etcd_can_found
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
 from kubefort.system.paths import ETCD_DATA, KUBELET, STATE
 
 from kubefort_agent.core.resources import old_etcd_data

@@ -8,7 +8,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from kubefort import findings
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
 
 from kubefort_agent.core.components.probes import health_address
 from kubefort_agent.core.watchers.probes import read_metrics

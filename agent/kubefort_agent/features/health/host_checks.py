@@ -19,9 +19,9 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_address, proxy_healthz_url, proxy_mode
 from kubefort.kubeadm.run_modes import run_modes, runs_proxy
-from kubefort.model.health import HostHealth, Reason
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, Condition
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check, Condition
+from kubefort.model.reports.health import HostHealth, Reason
 from kubefort.system.paths import PKI
 from kubefort.system.retry import within
 

@@ -8,9 +8,9 @@ import time
 from collections.abc import Sequence
 
 from kubefort import findings
-from kubefort.model.health import CHECK_INTERVAL_S, HostHealth
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, Condition
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check, Condition
+from kubefort.model.reports.health import CHECK_INTERVAL_S, HostHealth
 from msgspec.structs import replace
 
 from kubefort_agent.core.watchers.watcher import HostWatcher, Scope

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from kubefort.model.connectivity import POD_PORT
-from kubefort.model.status import Check
+from kubefort.model.hosts.connectivity import POD_PORT
+from kubefort.model.hosts.status import Check
 from kubefort.system.process import CommandFailed, output_or_empty, run, stream_lines
 
 from kubefort_agent.system.host import Host

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kubefort import findings
-from kubefort.model.runtimes import version_of
-from kubefort.model.status import RuntimeStatus
+from kubefort.model.hosts.status import RuntimeStatus
+from kubefort.model.releases.runtimes import version_of
 
 from kubefort_agent.core.components.bundled_runtime import from_bundle
 from kubefort_agent.core.watchers.watcher import Found, HostWatcher

@@ -16,9 +16,9 @@ from typing import NamedTuple
 from kubefort import findings
 from kubefort.errors import KubefortError, describe
 from kubefort.kubeadm import kubelet
-from kubefort.model import tunnel
-from kubefort.model.routes import pack_route
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
+from kubefort.model.network import tunnel
+from kubefort.model.network.routes import pack_route
 from kubefort.model.text import format_names
 
 from kubefort_agent.system import Host

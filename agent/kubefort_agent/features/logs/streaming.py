@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kubefort.errors import KubefortError
-from kubefort.model import support
 from kubefort.model.document import decode, encode
-from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.hosts import support
+from kubefort.model.hosts.log import LogLine, LogQuery
 from kubefort.system import log
 from kubefort.system.process import CommandFailed, stream_lines
 from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest

@@ -20,10 +20,11 @@ from kubefort import __version__
 from kubefort.errors import KubefortError, describe
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY, unit_name
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model import bgp, document
-from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.spec import NodeSpec
-from kubefort.model.support import LOGS, MAX_FILE_BYTES, SupportPart
+from kubefort.model import document
+from kubefort.model.hosts.log import LogLine, LogQuery
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.support import LOGS, MAX_FILE_BYTES, SupportPart
+from kubefort.model.network import bgp
 from kubefort.redaction import config_lines, sources
 from kubefort.redaction.known import KnownValues
 from kubefort.redaction.settings import outline

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal
 
-from kubefort.model.health import Life
+from kubefort.model.reports.health import Life
 from kubefort.v1 import fleet_pb2
 
 from kubefort_agent.core.link.coordinator_client import CALL_TIMEOUT

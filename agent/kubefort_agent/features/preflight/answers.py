@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 from kubefort.model import bounds
-from kubefort.model.bgp import Bgp
-from kubefort.model.cluster import VirtualIP
 from kubefort.model.document import decode
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.spec import Upgrade
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import Upgrade
+from kubefort.model.hosts.status import Check
+from kubefort.model.network.bgp import Bgp
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort.v1 import fleet_pb2
 
 from kubefort_agent.core.link.coordinator_client import CALL_TIMEOUT

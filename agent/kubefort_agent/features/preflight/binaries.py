@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import shutil
 
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 from kubefort.model.versions import parse
 
 from kubefort_agent.system import Host

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from kubefort.errors import InvalidInput
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 
 from kubefort_agent.core.components import host_files
 from kubefort_agent.core.components.bundled_runtime import from_bundle, planned_facts

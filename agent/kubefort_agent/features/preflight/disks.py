@@ -12,8 +12,8 @@ from pathlib import Path
 
 from kubefort import findings
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, Severity
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check, Severity
 from kubefort.system import files
 
 from kubefort_agent.core.resources import old_etcd_data

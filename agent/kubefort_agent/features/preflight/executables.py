@@ -9,9 +9,9 @@ from collections import Counter
 from pathlib import Path
 
 from kubefort import findings
-from kubefort.model.runtimes import artifacts_of
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.releases.runtimes import artifacts_of
 from kubefort.system.paths import COORDINATOR
 
 from kubefort_agent.core.components.bundled_runtime import from_bundle

@@ -7,8 +7,8 @@ import re
 
 from kubefort.firewall import firewalls
 from kubefort.kubeadm.ports import reachable
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 from kubefort.system.process import output_or_empty
 
 from kubefort_agent.system import Host

@@ -16,9 +16,9 @@ from kubefort import findings
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, unit_name
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.cluster import arguments
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.settings.cluster import arguments
 from kubefort.system import own_addresses
 from kubefort.system.own_addresses import State
 from kubefort.system.process import run

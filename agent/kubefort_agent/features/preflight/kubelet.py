@@ -14,10 +14,10 @@ from kubefort.kubeadm.adopted import flags_in
 from kubefort.kubeadm.certificates import KUBELET_SERVING, certificate
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model.cluster import arguments
-from kubefort.model.removed_flags import REMOVED_FLAGS
-from kubefort.model.spec import Artifact, NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import Artifact, NodeSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.settings.cluster import arguments
+from kubefort.model.settings.removed_flags import REMOVED_FLAGS
 from kubefort.model.versions import parse
 
 from kubefort_agent.core.resources import binary

@@ -10,8 +10,8 @@ from pathlib import Path
 from kubefort import findings
 from kubefort.kubeadm.kubelet import keeps_swap
 from kubefort.kubeadm.proxy import proxy_modules
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.components.kernel_settings import MODULES

@@ -6,8 +6,8 @@ import ipaddress
 import socket
 
 from kubefort.config.validation import is_name, suggest_host_name
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 from kubefort.system.process import output_or_empty
 
 from kubefort_agent.system import Host, facts, unit_files

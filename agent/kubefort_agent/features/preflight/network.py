@@ -8,9 +8,9 @@ import shutil
 
 from kubefort.kubeadm.addresses import canonical
 from kubefort.kubeadm.flags import HOST_ADDRESS, fixed_addresses
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_agent.core.resources.route_choice import Reach, pack
 from kubefort_agent.features.bgp.source_address import by_route

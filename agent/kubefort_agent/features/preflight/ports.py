@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 from kubefort.kubeadm.ports import of_host
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 from kubefort.system.process import output_or_empty
 
 from kubefort_agent.system import Host

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from importlib import import_module
 
 from kubefort.errors import describe
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 
 from kubefort_agent.system import Host
 

@@ -6,8 +6,8 @@ import re
 
 from kubefort import findings
 from kubefort.kubeadm.names import components_of
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
 
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import DEFAULTS

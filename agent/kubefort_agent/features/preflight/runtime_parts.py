@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort.model.runtimes import TITLES, Part, artifacts_of, numbers, unmet_requirement, version_of
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.releases.runtimes import TITLES, Part, artifacts_of, numbers, unmet_requirement, version_of
 from kubefort.model.versions import parse
 from kubefort.system.process import CommandFailed, run
 

@@ -10,8 +10,8 @@ import asyncio
 import time
 from dataclasses import dataclass
 
-from kubefort.model import reasons
-from kubefort.model.spec import RebootSpec
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import RebootSpec
 from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.resources.base import Resource, ResourceError

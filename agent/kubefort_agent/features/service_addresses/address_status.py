@@ -9,12 +9,12 @@ from pathlib import Path
 import msgspec
 from kubefort import findings
 from kubefort.kubeadm.run_modes import VIP, holds_service_addresses
-from kubefort.model import vip_services
 from kubefort.model.bounds import is_address
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, ServiceAddressStatus
-from kubefort.model.vip_services import ServicesStatus
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check, ServiceAddressStatus
+from kubefort.model.network import vip_services
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.network.vip_services import ServicesStatus
 
 from kubefort_agent.core.watchers.watcher import Found, HostWatcher, Scope
 from kubefort_agent.features.service_addresses.resources import usable_networks

@@ -17,9 +17,9 @@ import structlog
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import holds_service_addresses
-from kubefort.model import vip_services
-from kubefort.model.spec import NodeSpec
-from kubefort.model.vip_services import Forwarding
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.network import vip_services
+from kubefort.model.network.vip_services import Forwarding
 from kubefort.system import files
 from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import within

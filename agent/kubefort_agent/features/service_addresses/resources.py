@@ -11,8 +11,9 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.kubeadm.run_modes import holds_service_addresses
-from kubefort.model import vip, vip_services
-from kubefort.model.service_addresses import (
+from kubefort.model.hosts.spec import NodeSpec, VipKey
+from kubefort.model.network import vip, vip_services
+from kubefort.model.network.service_addresses import (
     ALL_NETWORKS,
     AddressRange,
     ServiceLoadBalancer,
@@ -20,8 +21,7 @@ from kubefort.model.service_addresses import (
     parse_range,
     pool_of,
 )
-from kubefort.model.spec import NodeSpec, VipKey
-from kubefort.model.vip_services import CONFIG_PATH, AnnouncedAddress, ServicesFile, SharedAddress
+from kubefort.model.network.vip_services import CONFIG_PATH, AnnouncedAddress, ServicesFile, SharedAddress
 from kubefort.system import files
 
 from kubefort_agent.core.components.component import Context

@@ -1,4 +1,4 @@
-"""This host's part of `kfctl shutdown`. kubefort.model.cluster_shutdown has the steps and their schedule.
+"""This host's part of `kfctl shutdown`. kubefort.model.hosts.cluster_shutdown has the steps and their schedule.
 
 Nothing here outlasts the boot: the countdown is in /run, no manifest is removed and no unit is disabled. The host
 therefore starts as it does after any power loss.
@@ -17,11 +17,11 @@ from typing import Any, TypeVar
 from kubefort import findings
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS, unit_name
-from kubefort.model import cluster_shutdown
-from kubefort.model.cluster_shutdown import STEPS, TIERS, Countdown, Step, has_reached
 from kubefort.model.document import encode
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import ShutdownStatus
+from kubefort.model.hosts import cluster_shutdown
+from kubefort.model.hosts.cluster_shutdown import STEPS, TIERS, Countdown, Step, has_reached
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import ShutdownStatus
 from kubefort.model.text import first_lines, format_names
 from kubefort.system import files, log, paths
 from kubefort.system.process import run

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from kubefort.model.cluster_shutdown import NODE_CRITICAL_PRIORITY, Step, tier_of
 from kubefort.model.document import Document, Object
+from kubefort.model.hosts.cluster_shutdown import NODE_CRITICAL_PRIORITY, Step, tier_of
 from kubefort.system import log
 
 from kubefort_agent.system import Host

@@ -11,7 +11,7 @@ import contextlib
 
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model.document import decode, encode
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import files, paths
 
 from kubefort_agent.core.link import kubelet_api

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import msgspec
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, VirtualIP
-from kubefort.model.service_addresses import ServiceLoadBalancer, parse_range
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
-from kubefort.model.vip import VipProbe
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.network.service_addresses import ServiceLoadBalancer, parse_range
+from kubefort.model.network.vip import VipProbe
+from kubefort.model.settings.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, VirtualIP
 
 from kubefort_agent.core.resources.route_choice import pack
 from kubefort_agent.features.service_addresses.resources import ADVERTISEMENT_HINT

@@ -12,10 +12,10 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import canonical, host_port, local_api
 from kubefort.kubeadm.flags import local_etcd
 from kubefort.kubeadm.names import BALANCERS
-from kubefort.model import vip as vipfile
-from kubefort.model.bgp import peers_of
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.network import vip as vipfile
+from kubefort.model.network.bgp import peers_of
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort.system import files
 from kubefort.system.paths import PKI
 

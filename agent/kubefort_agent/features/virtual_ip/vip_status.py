@@ -8,7 +8,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 from kubefort.kubeadm.run_modes import VIP
-from kubefort.model.vip import VipEvent
+from kubefort.model.network.vip import VipEvent
 
 from kubefort_agent.core.reconcile.grace import GracePeriods
 from kubefort_agent.core.watchers.watcher import HostWatcher, Scope

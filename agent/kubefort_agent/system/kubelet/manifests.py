@@ -10,7 +10,7 @@ from typing import Any
 import yaml
 from kubefort.errors import MALFORMED
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system.paths import MANIFESTS
 
 from kubefort_agent.system.unit_files import read

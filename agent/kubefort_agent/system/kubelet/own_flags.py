@@ -14,7 +14,7 @@ from pathlib import Path
 
 from kubefort.kubeadm.adopted import flags_in
 from kubefort.kubeadm.kubelet import FIXED_PATHS
-from kubefort.model.cluster import flag_values
+from kubefort.model.settings.cluster import flag_values
 from kubefort.model.text import abridged, quoted
 from kubefort.system.paths import KUBELET
 from kubefort.system.process import run

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from kubefort.model.log import MAX_LINE_LENGTH, LogLine, LogQuery
+from kubefort.model.hosts.log import MAX_LINE_LENGTH, LogLine, LogQuery
 
 from kubefort_agent.system.log_lines import Log, batches, in_thread, parse_timestamp
 

@@ -20,7 +20,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from kubefort.kubeadm import kubelet
-from kubefort.model import tunnel
+from kubefort.model.network import tunnel
 from kubefort.system import files
 
 from kubefort_agent.system.network.ping import Prober

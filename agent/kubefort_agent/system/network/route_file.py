@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kubefort.errors import InvalidInput
 from kubefort.model.document import decode, encode
-from kubefort.model.routes import RouteTable, digest_of
+from kubefort.model.network.routes import RouteTable, digest_of
 from kubefort.system import files, log
 
 _log = log.get("routes")

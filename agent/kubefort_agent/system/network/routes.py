@@ -1,6 +1,6 @@
 """Read, change and watch the kernel's routes, and remove network devices.
 
-A destination is a packed address followed by its prefix length (kubefort.model.routes.pack_network).
+A destination is a packed address followed by its prefix length (kubefort.model.network.routes.pack_network).
 
 A host has a route to every other host, so reading and changing them does not use pyroute2. For 5,000 routes it needs
 400 ms and 18 MB to read them (20 ms here), and 2.6 s to add them (0.4 s here). The same goes for a lookup of each host.
@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.routes import pack_network
+from kubefort.model.network.routes import pack_network
 from pyroute2 import AsyncIPRoute, IPRSocket, NetlinkError
 from pyroute2.netlink import rtnl
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from kubefort.errors import KubefortError
-from kubefort.model.tunnel import DEVICE, MAX_MTU, MIN_MTU, OVERHEAD, PORT, VNI
+from kubefort.model.network.tunnel import DEVICE, MAX_MTU, MIN_MTU, OVERHEAD, PORT, VNI
 from pyroute2 import AsyncIPRoute, NetlinkError
 from pyroute2.netlink import rtnl
 

@@ -7,7 +7,7 @@ import json
 import socket
 from collections.abc import Collection, Sequence
 
-from kubefort.model.tunnel import DEVICE, PORT, VNI
+from kubefort.model.network.tunnel import DEVICE, PORT, VNI
 from kubefort.system.process import run
 
 from kubefort_agent import raw_netlink

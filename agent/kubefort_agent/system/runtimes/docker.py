@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kubefort.errors import MALFORMED, KubefortError, TimedOut, Unavailable, describe
-from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.hosts.log import LogLine, LogQuery
 from kubefort.system.paths import STATE
 from kubefort.system.process import CommandFailed
 from kubefort.system.process import run as run_command

@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.model.runtimes import BINARIES, CNI_PLUGINS, PARTS, Part
+from kubefort.model.releases.runtimes import BINARIES, CNI_PLUGINS, PARTS, Part
 from kubefort.system.paths import STATE
 
 from kubefort_agent.system.runtimes.containerd_config import bundle_blocker, has_bundled_unit, installed_version

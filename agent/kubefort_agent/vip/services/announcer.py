@@ -6,8 +6,8 @@ The routes are in the kernel, so they outlast this process, and the next process
 from __future__ import annotations
 
 from kubefort.errors import Unavailable
-from kubefort.model.bgp import Preference
-from kubefort.model.vip_services import Forwarding, ServicesFile
+from kubefort.model.network.bgp import Preference
+from kubefort.model.network.vip_services import Forwarding, ServicesFile
 
 from kubefort_agent.vip.announce import Announcements, Owner
 from kubefort_agent.vip.realtime import log

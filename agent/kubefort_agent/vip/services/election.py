@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import msgspec
-from kubefort.model.vip_services import ServicesFile, SharedAddress
+from kubefort.model.network.vip_services import ServicesFile, SharedAddress
 
 from kubefort_agent.vip.codec import pack
 from kubefort_agent.vip.services.wire import HOLDS, RANK, Peer, identifier

@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from kubefort.model.vip_services import ServicesFile
+from kubefort.model.network.vip_services import ServicesFile
 
 from kubefort_agent.vip import auth, codec
 from kubefort_agent.vip.codec import Advertisement, CodecError

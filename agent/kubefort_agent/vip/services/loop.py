@@ -11,10 +11,10 @@ from pathlib import Path
 
 import msgspec
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model import vip_services
-from kubefort.model.bgp import Preference
-from kubefort.model.vip import VipRequest
-from kubefort.model.vip_services import Forwarding, ServicesFile, ServicesReply, ServicesStatus
+from kubefort.model.network import vip_services
+from kubefort.model.network.bgp import Preference
+from kubefort.model.network.vip import VipRequest
+from kubefort.model.network.vip_services import Forwarding, ServicesFile, ServicesReply, ServicesStatus
 
 from kubefort_agent.vip import arp, codec
 from kubefort_agent.vip.netlink import AddressRemoved, Kernel

@@ -12,7 +12,7 @@ import signal
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
-from kubefort.model.vip_services import SharedAddress
+from kubefort.model.network.vip_services import SharedAddress
 from kubefort.system import syscalls
 
 from kubefort_agent.vip import rerouted

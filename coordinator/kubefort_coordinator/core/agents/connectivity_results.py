@@ -7,7 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Literal
 
-from kubefort.model.connectivity import Step
+from kubefort.model.hosts.connectivity import Step
 
 from kubefort_coordinator.core.util.budget import Budget
 

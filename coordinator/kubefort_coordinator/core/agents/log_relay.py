@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from kubefort.errors import InvalidInput, KubefortError, Unavailable
 from kubefort.model import document
-from kubefort.model.log import LogQuery
+from kubefort.model.hosts.log import LogQuery
 from kubefort.model.text import one_line
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest

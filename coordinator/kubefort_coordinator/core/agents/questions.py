@@ -9,13 +9,13 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from kubefort.errors import InvalidInput
-from kubefort.model import connectivity
-from kubefort.model.bgp import Bgp
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.health import BUSY_GRACE_S, HostHealth, Life
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.spec import Upgrade
-from kubefort.model.status import Check
+from kubefort.model.hosts import connectivity
+from kubefort.model.hosts.spec import Upgrade
+from kubefort.model.hosts.status import Check
+from kubefort.model.network.bgp import Bgp
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.reports.health import BUSY_GRACE_S, HostHealth, Life
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import ProbeHost
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import msgspec
-from kubefort.model import reasons
-from kubefort.model.status import Condition, Facts, NodeStatus
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.status import Condition, Facts, NodeStatus
 from kubefort.model.text import quoted
 
 from kubefort_coordinator.core.agents.pacing import DEFAULT_PING_S, Pace

@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from kubefort.errors import Refused, Unavailable
-from kubefort.model.cluster_shutdown import Countdown, Step
-from kubefort.model.operation import OperationState
+from kubefort.model.hosts.cluster_shutdown import Countdown, Step
+from kubefort.model.operations.operation import OperationState
 from kubefort.system.retry import unless
 from kubefort.v1.fleet_pb2 import ShutDown
 from msgspec.structs import replace

@@ -8,9 +8,10 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model import document, support
+from kubefort.model import document
 from kubefort.model.access import AuditEntry, Outcome
-from kubefort.model.operation import GateSettings, OperationState, Plan
+from kubefort.model.hosts import support
+from kubefort.model.operations.operation import GateSettings, OperationState, Plan
 from kubefort.model.text import printable
 from kubefort.pki import identity
 from kubefort.v1.control_pb2 import IssueKubeconfigRequest, IssueKubeconfigResponse, ShutDownClusterRequest

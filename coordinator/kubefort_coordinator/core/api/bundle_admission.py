@@ -8,10 +8,10 @@ from pathlib import Path
 
 from kubefort.errors import Refused
 from kubefort.kubeadm.names import BALANCERS, components_of
-from kubefort.model import runtimes
-from kubefort.model.bundle import Bundle, Manifest
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.spec import Artifact, NodeSpec, minor_of
+from kubefort.model.hosts.spec import Artifact, NodeSpec, minor_of
+from kubefort.model.releases import runtimes
+from kubefort.model.releases.bundle import Bundle, Manifest
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator

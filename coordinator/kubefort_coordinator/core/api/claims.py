@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import canonical, service_address
-from kubefort.model import bgp
-from kubefort.model.cluster import CONTROL_PLANE, WORKER, HostEntry
-from kubefort.model.service_addresses import in_pool
+from kubefort.model.network import bgp
+from kubefort.model.network.service_addresses import in_pool
+from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, HostEntry
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.api.permissions import is_privileged_label

@@ -19,7 +19,7 @@ import secrets
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.status import NodeStatus
 
 from kubefort_coordinator.core.agents.pacing import silence_limit
 from kubefort_coordinator.core.api.authorization import Caller

@@ -14,12 +14,13 @@ from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode
-from kubefort.model import document, support
+from kubefort.model import document
 from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S
-from kubefort.model.addons import MAX_BYTES
-from kubefort.model.cluster import Role, Taint
-from kubefort.model.log import LogQuery
-from kubefort.model.operation import OperationState
+from kubefort.model.hosts import support
+from kubefort.model.hosts.log import LogQuery
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.settings.addons import MAX_BYTES
+from kubefort.model.settings.cluster import Role, Taint
 from kubefort.pki import identity
 from kubefort.pki.ca import CERTIFICATE_LIFETIME
 from kubefort.system.retry import within

@@ -8,9 +8,9 @@ import msgspec
 from kubefort.config.validation import check_host_name
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import canonical
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostKubelet
-from kubefort.model.operation import JoinArguments
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import JoinArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, HostKubelet
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
 from kubefort.system.retry import within

@@ -13,17 +13,18 @@ import kubefort
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.certificates import certificate
-from kubefort.model import bounds, connectivity, document, reasons
+from kubefort.model import bounds, document
 from kubefort.model.access import AuditEntry
-from kubefort.model.bgp import Bgp
-from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
-from kubefort.model.health import HostHealth, Life
-from kubefort.model.host_files import secret_name, sources
-from kubefort.model.operation import OperationState
-from kubefort.model.routes import RouteTable
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, Event, NodeStatus
+from kubefort.model.hosts import connectivity, reasons
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Check, Event, NodeStatus
+from kubefort.model.network.bgp import Bgp
+from kubefort.model.network.routes import RouteTable
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.reports.health import HostHealth, Life
+from kubefort.model.settings.cluster import CONTROL_PLANE, VirtualIP
+from kubefort.model.settings.host_files import secret_name, sources
 from kubefort.model.text import printable
 from kubefort.pki import identity
 from kubefort.redaction.settings import reveals

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 from kubefort.errors import Refused
-from kubefort.model.status import CertificateState
+from kubefort.model.hosts.status import CertificateState
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.ca import key_id
 from kubefort.v1 import fleet_pb2 as wire

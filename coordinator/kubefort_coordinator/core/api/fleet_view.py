@@ -9,11 +9,12 @@ from typing import Any
 
 import kubefort
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model import concerns, document, fleet
-from kubefort.model.cluster import CONTROL_PLANE, RunMode
-from kubefort.model.health import HostHealth
-from kubefort.model.operation import OperationState
-from kubefort.model.overview import HostOverview, Overview
+from kubefort.model import document
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.reports import concerns, fleet
+from kubefort.model.reports.health import HostHealth
+from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.cluster import CONTROL_PLANE, RunMode
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.api import fleet_ca

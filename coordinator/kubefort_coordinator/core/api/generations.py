@@ -6,7 +6,7 @@ import asyncio
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.status import NodeStatus
 from kubefort.system import log
 
 from kubefort_coordinator.core.context import Coordinator

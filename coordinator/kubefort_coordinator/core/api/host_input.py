@@ -9,7 +9,7 @@ import msgspec
 from google.protobuf.message import Message
 from kubefort.errors import InvalidInput
 from kubefort.model import bounds
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
 
 MAX_TEXT, MAX_PEM, MAX_ITEMS = 512, 16 << 10, 128
 _FREE_TEXT = ("error", "hint")

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from kubefort.model import document, fleet, selector
-from kubefort.model.health import ClusterHealth
-from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.phases import summarized
+from kubefort.model import document
+from kubefort.model.operations.phases import summarized
+from kubefort.model.reports import fleet, selector
+from kubefort.model.reports.health import ClusterHealth
+from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
 

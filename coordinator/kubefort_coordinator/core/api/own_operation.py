@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 from kubefort.errors import Refused
-from kubefort.model.operation import OperationState
+from kubefort.model.operations.operation import OperationState
 
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner

@@ -14,10 +14,11 @@ from functools import partial
 from typing import Any
 
 import msgspec
-from kubefort.model import bgp, document
+from kubefort.model import document
 from kubefort.model.access import OperatorRole
-from kubefort.model.cluster import WORKER
-from kubefort.model.operation import RolloutOptions
+from kubefort.model.network import bgp
+from kubefort.model.operations.operation import RolloutOptions
+from kubefort.model.settings.cluster import WORKER
 from kubefort.model.versions import FORMER_ROLE_KEY, ROLE_KEY
 
 from kubefort_coordinator.core.api.access import ACCESS

@@ -19,12 +19,14 @@ from typing import Any
 
 import msgspec
 from kubefort.errors import Unavailable
-from kubefort.model import document, health, reasons
-from kubefort.model.cluster import CONTROL_PLANE, WORKER
-from kubefort.model.log import LogLine
-from kubefort.model.operation import OperationState, Plan
-from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.status import Check, Event
+from kubefort.model import document
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.log import LogLine
+from kubefort.model.hosts.status import Check, Event
+from kubefort.model.operations.operation import OperationState, Plan
+from kubefort.model.reports import health
+from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER
 from kubefort.model.text import QUOTATION
 from kubefort.redaction import sources
 from kubefort.redaction.known import KnownValues, is_guessable, is_words

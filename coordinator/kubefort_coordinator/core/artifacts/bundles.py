@@ -11,8 +11,16 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model.bundle import MANIFEST, SIGNATURE, Bundle, BundleArtifact, Manifest, read_bundle, read_manifest
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.releases.bundle import (
+    MANIFEST,
+    SIGNATURE,
+    Bundle,
+    BundleArtifact,
+    Manifest,
+    read_bundle,
+    read_manifest,
+)
 from kubefort.system import files, paths, untrusted_files
 from kubefort.system.etcdutl import TOOLS
 

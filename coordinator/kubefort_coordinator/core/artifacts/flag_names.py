@@ -10,8 +10,8 @@ from pathlib import Path
 from kubefort.config import flag_probe
 from kubefort.config.flag_check import doubts, name_problems
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.cluster import Cluster, HostKubelet
 from kubefort.model.document import encode
+from kubefort.model.settings.cluster import Cluster, HostKubelet
 
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.util import off_loop

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 from kubefort.config.bgp import host_problems
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import canonical
-from kubefort.model.bgp import Bgp, of_host, peers_of
-from kubefort.model.cluster import Cluster, HostEntry
-from kubefort.model.operation import NodeChange
+from kubefort.model.network.bgp import Bgp, of_host, peers_of
+from kubefort.model.operations.operation import NodeChange
+from kubefort.model.settings.cluster import Cluster, HostEntry
 
 from kubefort_coordinator.core.checks import preflight
 from kubefort_coordinator.core.clients.kubernetes.node_labels import apply_label_change

@@ -9,8 +9,8 @@ from dataclasses import replace
 
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model.spec import minor_of
-from kubefort.model.status import Condition
+from kubefort.model.hosts.spec import minor_of
+from kubefort.model.hosts.status import Condition
 
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member

@@ -1,7 +1,7 @@
 """Cluster-wide health gates that must pass before a rollout continues with the next host.
 
 Each gate returns what it is waiting for, or "" if it passes. To add one, write a function, list it in CONDITIONS, and
-add its name to kubefort.model.rollout_defaults.GateName. The gate `pods` has a module of its own.
+add its name to kubefort.model.settings.rollout_defaults.GateName. The gate `pods` has a module of its own.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.operation import GateSettings
-from kubefort.model.rollout_defaults import GateName
+from kubefort.model.operations.operation import GateSettings
+from kubefort.model.settings.rollout_defaults import GateName
 from kubefort.system import files
 from kubefort.system.paths import KUBERNETES
 from kubefort.system.process import CommandFailed, run

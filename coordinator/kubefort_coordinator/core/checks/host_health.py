@@ -5,7 +5,7 @@ from __future__ import annotations
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.certificates import CA_FILES, CA_NAMES
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.pki.ca import issued_before, key_id
 
 from kubefort_coordinator.core.checks.etcd_members import (

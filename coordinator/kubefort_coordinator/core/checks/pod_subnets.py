@@ -6,8 +6,8 @@ import ipaddress
 
 from kubefort.config.validation import allocates_pod_cidrs, node_prefixes
 from kubefort.kubeadm.addresses import host_capacity
-from kubefort.model.cluster import Cluster
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
+from kubefort.model.settings.cluster import Cluster
 
 NO_POD_CIDR = "further nodes get no pod CIDR, so their pods start only if the network plugin has its own IPAM"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
-from kubefort.model.operation import DrainSettings, GateSettings
-from kubefort.model.phases import GATE
+from kubefort.model.operations.operation import DrainSettings, GateSettings
+from kubefort.model.operations.phases import GATE
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.owners import Owner

@@ -10,11 +10,11 @@ import msgspec
 from kubefort import findings
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import network_of
-from kubefort.model.bgp import Bgp
-from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.spec import Upgrade
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import Upgrade
+from kubefort.model.hosts.status import Check
+from kubefort.model.network.bgp import Bgp
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.settings.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Mapping
 import kubefort
 from kubefort.diagnosis.cluster import on_one_host
 from kubefort.kubeadm.addresses import API_PORT, split_endpoint
-from kubefort.model import reasons
-from kubefort.model.cluster import Cluster
-from kubefort.model.coordinators import MIN_CONTROL_PLANES, notice
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.coordinators import MIN_CONTROL_PLANES, notice
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.context import Coordinator

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kubefort.errors import Refused
-from kubefort.model import outdated
-from kubefort.model.cluster import Cluster, ContainerRuntime
-from kubefort.model.operation import UpgradeArguments
-from kubefort.model.runtimes import unmet_requirement, version_of
-from kubefort.model.status import RuntimeStatus
+from kubefort.model.hosts.status import RuntimeStatus
+from kubefort.model.operations.operation import UpgradeArguments
+from kubefort.model.releases import outdated
+from kubefort.model.releases.runtimes import unmet_requirement, version_of
+from kubefort.model.settings.cluster import Cluster, ContainerRuntime
 from kubefort.model.text import format_names
 from kubefort.model.versions import parse
 

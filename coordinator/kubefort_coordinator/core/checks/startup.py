@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from kubefort.model import reasons
-from kubefort.model.crash_signatures import explain
-from kubefort.model.status import Condition, NodeStatus
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.status import Condition, NodeStatus
+from kubefort.model.reports.crash_signatures import explain
 from kubefort.model.text import quoted
 
 CRASH_LOOP_S = 60.0

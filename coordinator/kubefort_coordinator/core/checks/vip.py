@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kubefort.kubeadm.addresses import canonical
-from kubefort.model.spec import VipKey
-from kubefort.model.vip import VipStatus, status_of
+from kubefort.model.hosts.spec import VipKey
+from kubefort.model.network.vip import VipStatus, status_of
 
 from kubefort_coordinator.core.checks.bgp_peers import not_established
 from kubefort_coordinator.core.context import Coordinator

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from datetime import datetime, timezone
 
 from kubefort.errors import Refused
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.phases import only_waits
-from kubefort.model.spec import Stage
+from kubefort.model.hosts.spec import Stage
+from kubefort.model.operations.phases import only_waits
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.desired.render import reaches, running_version
 from kubefort_coordinator.core.state.records.access import Records

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kubefort.model.keys import SECRETS, SIGNING, STEPS, Key, KeyStep
+from kubefort.model.settings.keys import SECRETS, SIGNING, STEPS, Key, KeyStep
 
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 

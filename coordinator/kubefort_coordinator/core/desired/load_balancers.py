@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterable, Mapping
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, host_port, public_port, split_endpoint
 from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
-from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, LoadBalancer, Role, RunMode
-from kubefort.model.spec import STAGES, Artifact, Balancer, BalancerKind
+from kubefort.model.hosts.spec import STAGES, Artifact, Balancer, BalancerKind
+from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, Cluster, LoadBalancer, Role, RunMode
 
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.bgp import peers_of
-from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.document import encode
-from kubefort.model.power_record import PowerRecord
-from kubefort.model.service_addresses import ServiceAddress
-from kubefort.model.spec import Artifact, NodeSpec, Stage
-from kubefort.model.status import Facts
+from kubefort.model.hosts.spec import Artifact, NodeSpec, Stage
+from kubefort.model.hosts.status import Facts
+from kubefort.model.network.bgp import peers_of
+from kubefort.model.network.service_addresses import ServiceAddress
+from kubefort.model.operations.power_record import PowerRecord
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster
 from kubefort.system import log
 
 from kubefort_coordinator.core.artifacts.bundles import Bundles

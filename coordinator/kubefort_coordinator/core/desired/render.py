@@ -13,8 +13,10 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_capacity, node_prefix
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
-from kubefort.model import bgp, named_addons
-from kubefort.model.cluster import (
+from kubefort.model.hosts.spec import STAGES, Artifact, Balancer, Node, NodeSpec, Stage, Upgrade
+from kubefort.model.network import bgp
+from kubefort.model.settings import named_addons
+from kubefort.model.settings.cluster import (
     CONTROL_PLANE,
     SETTINGS,
     CAName,
@@ -24,9 +26,8 @@ from kubefort.model.cluster import (
     ProvidedCA,
     RunMode,
 )
-from kubefort.model.host_files import files_for
-from kubefort.model.removed_flags import in_version
-from kubefort.model.spec import STAGES, Artifact, Balancer, Node, NodeSpec, Stage, Upgrade
+from kubefort.model.settings.host_files import files_for
+from kubefort.model.settings.removed_flags import in_version
 
 from kubefort_coordinator.core.desired.key_versions import rotated_keys, rotating_keys
 from kubefort_coordinator.core.desired.load_balancers import balancer_mode, balancer_of

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 
-from kubefort.model.routes import RouteTable, RouteUpdate, difference, digest_of, encode_update
+from kubefort.model.network.routes import RouteTable, RouteUpdate, difference, digest_of, encode_update
 
 from kubefort_coordinator.core.desired.routes import PodRoutes
 from kubefort_coordinator.core.state.records.access import Records

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import msgspec
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster
-from kubefort.model.routes import pack_route
+from kubefort.model.network.routes import pack_route
+from kubefort.model.settings.cluster import Cluster
 
 from kubefort_coordinator.core.desired.render import peer_of, reaches
 from kubefort_coordinator.core.state.records.access import Records

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from typing import Any
 
 import msgspec
-from kubefort.model.service_addresses import MAX_ANNOUNCERS, ServiceAddress, in_pool
-from kubefort.model.spec import NodeSpec, VipKey
+from kubefort.model.hosts.spec import NodeSpec, VipKey
+from kubefort.model.network.service_addresses import MAX_ANNOUNCERS, ServiceAddress, in_pool
 
 from kubefort_coordinator.core.pki.keystore import SERVICE_KEY
 from kubefort_coordinator.core.state.records.documents import ClusterRecord

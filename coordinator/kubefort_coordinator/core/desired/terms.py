@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kubefort.errors import Refused
-from kubefort.model.routes import RouteTable
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.network.routes import RouteTable
 
 from kubefort_coordinator.core.desired.publisher import Publisher
 from kubefort_coordinator.core.desired.render import HOST_OWNED_FIELDS, changed_since

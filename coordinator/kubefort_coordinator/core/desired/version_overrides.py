@@ -11,11 +11,11 @@ from collections.abc import Mapping
 
 from kubefort.errors import Refused
 from kubefort.kubeadm.upgrades import sort_key
-from kubefort.model import runtimes
-from kubefort.model.cluster import Cluster
-from kubefort.model.removed_flags import removed_from_etcd
-from kubefort.model.spec import Artifact, minor_of
-from kubefort.model.status import Condition
+from kubefort.model.hosts.spec import Artifact, minor_of
+from kubefort.model.hosts.status import Condition
+from kubefort.model.releases import runtimes
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.removed_flags import removed_from_etcd
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.artifacts.bundles import Bundles

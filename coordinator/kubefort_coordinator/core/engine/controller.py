@@ -8,8 +8,8 @@ from functools import partial
 from typing import ClassVar
 
 from kubefort.errors import Refused, Unavailable
-from kubefort.model import fixes
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
 from kubefort.model.text import format_names, quoted
 from kubefort.system import log
 from kubefort.system.supervisor import Supervisor, Watcher

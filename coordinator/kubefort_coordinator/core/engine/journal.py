@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 from kubefort.model.document import Document, encode
-from kubefort.model.operation import PhaseState
-from kubefort.model.phases import with_phases
+from kubefort.model.operations.operation import PhaseState
+from kubefort.model.operations.phases import with_phases
 from kubefort.model.text import printable_lines
 
 from kubefort_coordinator.core.engine.phase import Phase

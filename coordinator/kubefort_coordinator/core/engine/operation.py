@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypeVar
 
 from kubefort.model.document import Document
-from kubefort.model.operation import Loss, OperationState
+from kubefort.model.operations.operation import Loss, OperationState
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.operation import Split
+from kubefort.model.operations.operation import Split
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.fan_out import fan_out

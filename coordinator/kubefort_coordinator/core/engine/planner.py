@@ -12,8 +12,8 @@ from typing import Generic
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.document import Document, encode
-from kubefort.model.operation import EtcdStep, Loss, OperationState, PhaseState, Plan
-from kubefort.model.phases import only_waits
+from kubefort.model.operations.operation import EtcdStep, Loss, OperationState, PhaseState, Plan
+from kubefort.model.operations.phases import only_waits
 from kubefort.model.text import first_lines, printable_lines
 
 from kubefort_coordinator.core.context import Coordinator

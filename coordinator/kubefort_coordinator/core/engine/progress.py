@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from kubefort.model.operation import OperationState
-from kubefort.model.phases import changed_positions, current_position, with_phases
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.operations.phases import changed_positions, current_position, with_phases
 from msgspec.structs import replace
 
 

@@ -13,8 +13,8 @@ import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe_bug
 from kubefort.kubeadm.upgrades import require_workload_patterns
 from kubefort.model.document import Document
-from kubefort.model.operation import OperationState, PhaseState, RolloutOptions, Split
-from kubefort.model.phases import GATE, current_position, only_waits
+from kubefort.model.operations.operation import OperationState, PhaseState, RolloutOptions, Split
+from kubefort.model.operations.phases import GATE, current_position, only_waits
 from kubefort.model.text import printable_lines
 from kubefort.system import log
 from kubefort.system.retry import within

@@ -8,10 +8,10 @@ import msgspec
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, components_of
-from kubefort.model.cluster import CONTROL_PLANE, WORKER, HostEntry
-from kubefort.model.operation import BootstrapArguments
-from kubefort.model.removed_flags import unknown
-from kubefort.model.spec import VipKey
+from kubefort.model.hosts.spec import VipKey
+from kubefort.model.operations.operation import BootstrapArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, HostEntry
+from kubefort.model.settings.removed_flags import unknown
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, try_flags

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import JoinArguments
+from kubefort.model.operations.operation import JoinArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.checks import replication

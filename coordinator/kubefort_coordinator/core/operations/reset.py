@@ -11,8 +11,8 @@ from kubefort.config.validation import check_host_name
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.kubeadm.upgrades import require_workload_patterns
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import DrainSettings, Loss, ResetArguments
+from kubefort.model.operations.operation import DrainSettings, Loss, ResetArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import first_lines
 from kubefort.system.retry import within
 

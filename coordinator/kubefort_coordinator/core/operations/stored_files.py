@@ -1,4 +1,6 @@
-"""The files for `files`, `registries`, `proxy`, `addons` and BMCs of cluster.yaml. See kubefort.model.host_files."""
+"""The files for `files`, `registries`, `proxy`, `addons` and BMCs of cluster.yaml. See
+kubefort.model.settings.host_files.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +8,10 @@ from collections.abc import Iterable
 
 import msgspec
 from kubefort.errors import InvalidInput
-from kubefort.model import document, host_files, http_proxy
-from kubefort.model.cluster import Cluster
-from kubefort.model.power import Bmc
+from kubefort.model import document
+from kubefort.model.settings import host_files, http_proxy
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.power import Bmc
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.access import FEATURE, Records

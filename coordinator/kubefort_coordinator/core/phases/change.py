@@ -17,7 +17,7 @@ from typing import ClassVar, cast
 
 import msgspec
 from kubefort.errors import Unavailable
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import first_lines
 
 from kubefort_coordinator.core.checks import etcd_members, host_health, vip

@@ -9,8 +9,8 @@ from typing import ClassVar
 import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import endpoint
-from kubefort.model.etcd_operation import JOIN_PHASE
-from kubefort.model.spec import EtcdMembership
+from kubefort.model.hosts.spec import EtcdMembership
+from kubefort.model.operations.etcd_operation import JOIN_PHASE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks.etcd_members import etcd_source, list_members, member_health, member_of, peer_url

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from math import inf
 
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.clients.kubernetes import out_of_service, volumes

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.errors import Refused
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.checks import etcd_members, pods_gate

@@ -10,10 +10,10 @@ from typing import NoReturn
 
 import msgspec
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import DrainSettings, Split
-from kubefort.model.phases import current_position
-from kubefort.model.rollout_defaults import DRAIN_TIMEOUT_S
+from kubefort.model.operations.operation import DrainSettings, Split
+from kubefort.model.operations.phases import current_position
+from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.model.settings.rollout_defaults import DRAIN_TIMEOUT_S
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.checks import pods_gate

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from kubefort import findings
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import health_gates, host_health, pod_subnets, preflight, unchecked

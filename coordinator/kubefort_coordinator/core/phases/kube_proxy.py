@@ -10,8 +10,8 @@ from typing import ClassVar
 import msgspec
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.upgrades import max_unavailable_count
-from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.document import Object
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import health_gates

@@ -7,8 +7,8 @@ from functools import partial
 from typing import ClassVar
 
 from kubefort.errors import Unavailable
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.health import COMPLETE_PHASE
+from kubefort.model.reports.health import COMPLETE_PHASE
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import first_lines
 from msgspec.structs import replace
 

@@ -7,9 +7,9 @@ from functools import partial
 from typing import ClassVar
 
 from kubefort.errors import Refused
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
-from kubefort.model.removed_flags import in_version
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.removed_flags import in_version
 from msgspec.structs import replace
 
 from kubefort_coordinator.core import feature, hooks

@@ -10,8 +10,8 @@ import shlex
 from dataclasses import dataclass, field
 from math import inf
 
-from kubefort.model.cluster import Role
-from kubefort.model.operation import DrainSettings, GateSettings
+from kubefort.model.operations.operation import DrainSettings, GateSettings
+from kubefort.model.settings.cluster import Role
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 

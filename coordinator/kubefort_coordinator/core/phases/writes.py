@@ -19,7 +19,7 @@ from typing import ClassVar
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.document import Object
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
 from kubefort.model.text import abridged, first_lines, format_names
 
 from kubefort_coordinator.core import hooks

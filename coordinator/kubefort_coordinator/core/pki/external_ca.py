@@ -13,8 +13,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import Certificate
-from kubefort.model.cluster import ProvidedCA
-from kubefort.model.overview import SigningRequest
+from kubefort.model.reports.overview import SigningRequest
+from kubefort.model.settings.cluster import ProvidedCA
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority, csr_matches, load_csr
 

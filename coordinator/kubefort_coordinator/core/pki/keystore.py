@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives import serialization
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES
 from kubefort.kubeadm.certificates import CertificateAuthority as CAName
-from kubefort.model import host_files
-from kubefort.model.cluster import CONTROL_PLANE, KeyAlgorithm, Role
-from kubefort.model.keys import SECRETS, SIGNING, Key
+from kubefort.model.settings import host_files
+from kubefort.model.settings.cluster import CONTROL_PLANE, KeyAlgorithm, Role
+from kubefort.model.settings.keys import SECRETS, SIGNING, Key
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.ca import CA_LIFETIME, CertificateAuthority
 from kubefort.system import files
@@ -293,7 +293,7 @@ class Pki:
                 files.remove(path)
 
     def store_file(self, content: bytes, dry_run: bool = False) -> str:
-        """Store a file from the operator, and return its reference (see kubefort.model.host_files).
+        """Store a file from the operator, and return its reference (see kubefort.model.settings.host_files).
 
         The reference is random, so that someone who sees the cluster settings cannot test guesses of a password.
         Content that is already stored keeps its reference.

@@ -16,7 +16,7 @@ import msgspec
 from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.access import TOKEN_LIFETIME_S
-from kubefort.model.cluster import Role, Taint
+from kubefort.model.settings.cluster import Role, Taint
 from kubefort.pki.ca import BACKDATED
 from kubefort.system import log
 

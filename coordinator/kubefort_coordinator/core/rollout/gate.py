@@ -11,10 +11,10 @@ from datetime import datetime
 from typing import ClassVar, NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model import windows
-from kubefort.model.operation import GateSettings, Split
-from kubefort.model.phases import GATE
-from kubefort.model.rollout_defaults import GateName
+from kubefort.model.operations.operation import GateSettings, Split
+from kubefort.model.operations.phases import GATE
+from kubefort.model.settings import windows
+from kubefort.model.settings.rollout_defaults import GateName
 from kubefort.model.text import first_lines, format_names
 from msgspec.structs import replace
 

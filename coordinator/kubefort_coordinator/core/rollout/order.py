@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.checks.etcd_members import has_exited
 from kubefort_coordinator.core.checks.vip import holders

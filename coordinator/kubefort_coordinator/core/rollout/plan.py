@@ -15,10 +15,11 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
 from kubefort.kubeadm.names import BALANCERS, PROXY
 from kubefort.kubeadm.run_modes import VIP
-from kubefort.model import bgp, windows
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import GateSettings, RolloutOptions, Split
-from kubefort.model.rollout_defaults import MAX_GATE_SCRIPT, GateName
+from kubefort.model.network import bgp
+from kubefort.model.operations.operation import GateSettings, RolloutOptions, Split
+from kubefort.model.settings import windows
+from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.model.settings.rollout_defaults import MAX_GATE_SCRIPT, GateName
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import feature, hooks

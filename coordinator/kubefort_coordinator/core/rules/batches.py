@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.owners import Owner

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from kubefort.model.document import Document
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
 from kubefort.model.text import quoted
 
 from kubefort_coordinator.core.clients.kubernetes.large import SAFE_TO_EVICT

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Literal, NamedTuple
 
-from kubefort.model.operation import DrainSettings, GateSettings
+from kubefort.model.operations.operation import DrainSettings, GateSettings
 from kubefort.model.text import format_names
 from msgspec import structs
 

@@ -16,10 +16,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from kubefort.model.cluster import Role
 from kubefort.model.document import Document, encode
-from kubefort.model.operation import GateSettings
-from kubefort.model.rollout_defaults import MIN_POD_UPTIME_S
+from kubefort.model.operations.operation import GateSettings
+from kubefort.model.settings.cluster import Role
+from kubefort.model.settings.rollout_defaults import MIN_POD_UPTIME_S
 from kubefort.model.text import printable
 from msgspec.structs import replace
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from kubefort.errors import KubefortError
-from kubefort.model.connectivity import NAMESPACE
 from kubefort.model.document import Object
+from kubefort.model.hosts.connectivity import NAMESPACE
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.kubernetes import drain, owners

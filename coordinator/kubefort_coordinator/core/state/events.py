@@ -9,8 +9,8 @@ from collections.abc import Callable
 import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.document import encode
-from kubefort.model.reasons import APPLIED
-from kubefort.model.status import Event
+from kubefort.model.hosts.reasons import APPLIED
+from kubefort.model.hosts.status import Event
 from kubefort.model.text import one_line
 from kubefort.system import log
 

@@ -10,12 +10,13 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from kubefort.errors import KubefortError, Refused, Unavailable, describe
-from kubefort.model import addons, document
-from kubefort.model.addons import HELM, Addon
-from kubefort.model.cluster import Cluster
+from kubefort.model import document
 from kubefort.model.document import Object
-from kubefort.model.http_proxy import proxy_for
-from kubefort.model.named_addons import Named
+from kubefort.model.settings import addons
+from kubefort.model.settings.addons import HELM, Addon
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.http_proxy import proxy_for
+from kubefort.model.settings.named_addons import Named
 from kubefort.system import paths, tls
 from msgspec.structs import replace
 

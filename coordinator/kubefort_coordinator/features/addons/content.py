@@ -14,11 +14,12 @@ from typing import Any
 
 import msgspec
 from kubefort.kubeadm.addresses import node_api, split_endpoint
-from kubefort.model import addons, document
-from kubefort.model.addons import Addon
-from kubefort.model.cluster import Cluster
+from kubefort.model import document
 from kubefort.model.document import Object
-from kubefort.model.named_addons import Named
+from kubefort.model.settings import addons
+from kubefort.model.settings.addons import Addon
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.named_addons import Named
 from kubefort.model.text import abridged, one_line
 
 from kubefort_coordinator.core.context import Coordinator

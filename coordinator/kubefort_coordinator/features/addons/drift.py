@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kubefort.errors import KubefortError
-from kubefort.model import fixes
-from kubefort.model.addons import Addon, AddonArguments
-from kubefort.model.health import Problem, Reason
-from kubefort.model.named_addons import RETRY, is_enforcer
-from kubefort.model.overview import AddonOverview
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import AddonOverview
+from kubefort.model.settings.addons import Addon, AddonArguments
+from kubefort.model.settings.named_addons import RETRY, is_enforcer
 from kubefort.model.text import format_names, quoted
 from kubefort.system.retry import within
 from msgspec.structs import replace

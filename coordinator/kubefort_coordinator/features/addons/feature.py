@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kubefort.model.operation import BootstrapArguments
-from kubefort.model.overview import Overview
+from kubefort.model.operations.operation import BootstrapArguments
+from kubefort.model.reports.overview import Overview
 from msgspec.structs import replace
 
 from kubefort_coordinator.core import hooks

@@ -13,7 +13,7 @@ from kubefort.config.charts import pull_arguments
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.documents import kubeconfig
 from kubefort.model import document
-from kubefort.model.addons import Chart
+from kubefort.model.settings.addons import Chart
 from kubefort.system import files, process
 
 WORKSPACE = "helm-workspace"

@@ -11,8 +11,8 @@ import json
 from collections.abc import Iterable
 
 from kubefort.errors import KubefortError
-from kubefort.model.addons import POD_NETWORK
 from kubefort.model.document import Object
+from kubefort.model.settings.addons import POD_NETWORK
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient

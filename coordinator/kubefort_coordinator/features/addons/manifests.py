@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model.addons import Addon
 from kubefort.model.document import Object
+from kubefort.model.settings.addons import Addon
 
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, NotServed, Unexplained
 from kubefort_coordinator.core.context import Coordinator

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from kubefort.model.health import Problem
+from kubefort.model.reports.health import Problem
 
 from kubefort_coordinator.features.addons.records import ObjectRef
 

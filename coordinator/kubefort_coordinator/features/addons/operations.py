@@ -8,10 +8,10 @@ from typing import ClassVar
 
 from kubefort.config.addons import problems
 from kubefort.errors import InvalidInput
-from kubefort.model import named_addons
-from kubefort.model.addons import Addon, AddonArguments
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import Loss
+from kubefort.model.operations.operation import Loss
+from kubefort.model.settings import named_addons
+from kubefort.model.settings.addons import Addon, AddonArguments
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import first_lines
 from msgspec.structs import replace
 

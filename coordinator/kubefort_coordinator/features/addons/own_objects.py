@@ -13,12 +13,12 @@ from typing import Any
 
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import PROXY, PROXY_PORTS
-from kubefort.model import fixes
-from kubefort.model.addons import Addon
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
-from kubefort.model.fixes import Fix
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fix
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.settings.addons import Addon
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.addons import Addon
-from kubefort.model.health import Reason
-from kubefort.model.named_addons import RETRY, Named
+from kubefort.model.reports.health import Reason
+from kubefort.model.settings.addons import Addon
+from kubefort.model.settings.named_addons import RETRY, Named
 from kubefort.model.text import abridged, format_names
 from msgspec.structs import replace
 

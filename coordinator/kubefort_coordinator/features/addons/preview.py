@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from kubefort.errors import KubefortError
-from kubefort.model.addons import Addon, AddonArguments, api_versions_of
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
-from kubefort.model.operation import Loss
+from kubefort.model.operations.operation import Loss
+from kubefort.model.settings.addons import Addon, AddonArguments, api_versions_of
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import format_names
 from kubefort.system.retry import within
 from msgspec.structs import replace

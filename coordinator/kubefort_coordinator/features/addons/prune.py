@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kubefort.errors import KubefortError, Refused
-from kubefort.model.addons import Addon
+from kubefort.model.settings.addons import Addon
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, NotServed

@@ -10,12 +10,12 @@ from typing import Literal
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model import fixes
-from kubefort.model.crash_signatures import termination_log
 from kubefort.model.document import Object
-from kubefort.model.fixes import argument
-from kubefort.model.health import Problem, Reason
-from kubefort.model.named_addons import is_enforcer
+from kubefort.model.reports import fixes
+from kubefort.model.reports.crash_signatures import termination_log
+from kubefort.model.reports.fixes import argument
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.settings.named_addons import is_enforcer
 from kubefort.model.text import one_line, quoted
 from kubefort.system.retry import within
 

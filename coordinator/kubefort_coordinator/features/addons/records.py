@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kubefort.model.addons import TIMEOUT_S
 from kubefort.model.document import Document
+from kubefort.model.settings.addons import TIMEOUT_S
 
 from kubefort_coordinator.core.state.records.table import Table
 

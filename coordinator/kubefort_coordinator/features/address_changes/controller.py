@@ -11,7 +11,7 @@ from functools import partial
 from kubefort.errors import Refused
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model.access import AuditEntry
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.context import Coordinator

@@ -17,8 +17,8 @@ from itertools import chain
 from kubefort.config import validation
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import canonical, host_port, is_host_address, network_of, parse_address, split_endpoint
-from kubefort.model.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, Cluster, HostEntry
-from kubefort.model.removed_flags import in_version
+from kubefort.model.settings.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, Cluster, HostEntry
+from kubefort.model.settings.removed_flags import in_version
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks.etcd_members import peer_url

@@ -8,7 +8,7 @@ from typing import ClassVar
 import msgspec
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import canonical, split_endpoint
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import host_health

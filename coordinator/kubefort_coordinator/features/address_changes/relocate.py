@@ -11,9 +11,9 @@ from typing import ClassVar
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.kubeadm.addresses import canonical, host_port, network_of, parse_address, public_port, split_endpoint
-from kubefort.model.cluster import CONTROL_PLANE, Cluster
-from kubefort.model.operation import RelocateArguments
-from kubefort.model.service_addresses import parse_range
+from kubefort.model.network.service_addresses import parse_range
+from kubefort.model.operations.operation import RelocateArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 

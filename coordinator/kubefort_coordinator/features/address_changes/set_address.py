@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.kubeadm.addresses import canonical
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import SetAddressArguments
+from kubefort.model.operations.operation import SetAddressArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 

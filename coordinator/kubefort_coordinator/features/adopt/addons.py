@@ -9,8 +9,8 @@ from typing import Any
 from kubefort.errors import Refused
 from kubefort.kubeadm.adopted import ADDONS_CHECK
 from kubefort.model.document import Object
-from kubefort.model.operation import AdoptArguments
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.operations.operation import AdoptArguments
 
 from kubefort_coordinator.core.clients.kubernetes.install import with_owners_fields
 from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects

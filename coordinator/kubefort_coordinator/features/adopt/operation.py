@@ -12,11 +12,11 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import adopted
 from kubefort.kubeadm.documents import combined
 from kubefort.kubeadm.kubelet import for_host
-from kubefort.model import reasons
-from kubefort.model.cluster import CONTROL_PLANE, HostKubelet
-from kubefort.model.operation import AdoptArguments
-from kubefort.model.spec import Artifact, EtcdMembership, Upgrade
-from kubefort.model.status import Check, KubeletFiles
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact, EtcdMembership, Upgrade
+from kubefort.model.hosts.status import Check, KubeletFiles
+from kubefort.model.operations.operation import AdoptArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE, HostKubelet
 from kubefort.model.text import format_names
 from kubefort.system.paths import PKI
 from msgspec.structs import replace

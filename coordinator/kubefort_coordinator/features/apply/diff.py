@@ -17,19 +17,8 @@ from kubefort.config.loader import ClusterFile, Named
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import canonical, split_endpoint
 from kubefort.kubeadm.names import BALANCERS, components_of
-from kubefort.model.cluster import (
-    CONTROL_PLANE,
-    SETTINGS,
-    Cluster,
-    ComponentSettings,
-    HostEntry,
-    HostKubelet,
-    RunMode,
-    Taint,
-)
 from kubefort.model.document import Document
-from kubefort.model.host_files import is_stored
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     ConfigureArguments,
     ConvertArguments,
     LoadBalancerArguments,
@@ -39,6 +28,17 @@ from kubefort.model.operation import (
     SetAddressArguments,
     StoreArguments,
 )
+from kubefort.model.settings.cluster import (
+    CONTROL_PLANE,
+    SETTINGS,
+    Cluster,
+    ComponentSettings,
+    HostEntry,
+    HostKubelet,
+    RunMode,
+    Taint,
+)
+from kubefort.model.settings.host_files import is_stored
 from kubefort.redaction.settings import is_secret
 from kubefort.system import signatures
 

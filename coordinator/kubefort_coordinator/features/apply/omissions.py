@@ -10,10 +10,11 @@ from kubefort.config import complete
 from kubefort.config.loader import ClusterFile, Named
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.kubeadm.names import BALANCERS, components_of
-from kubefort.model import document, host_files
-from kubefort.model.addons import Addon
-from kubefort.model.bgp import BgpPeer
-from kubefort.model.cluster import Cluster, HostEntry, HostFile, Taint
+from kubefort.model import document
+from kubefort.model.network.bgp import BgpPeer
+from kubefort.model.settings import host_files
+from kubefort.model.settings.addons import Addon
+from kubefort.model.settings.cluster import Cluster, HostEntry, HostFile, Taint
 from kubefort.model.text import format_names
 from msgspec.structs import fields, replace
 

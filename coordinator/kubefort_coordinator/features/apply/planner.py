@@ -7,11 +7,8 @@ from collections.abc import Iterable
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model import host_files
-from kubefort.model.addons import Addon
-from kubefort.model.cluster import RunMode
 from kubefort.model.document import Document
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     ApplyArguments,
     ConfigureArguments,
     ConvertArguments,
@@ -22,7 +19,10 @@ from kubefort.model.operation import (
     etcd_questions,
     without_confirmation,
 )
-from kubefort.model.reboot import drain_settings, gate_settings
+from kubefort.model.operations.reboot import drain_settings, gate_settings
+from kubefort.model.settings import host_files
+from kubefort.model.settings.addons import Addon
+from kubefort.model.settings.cluster import RunMode
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator

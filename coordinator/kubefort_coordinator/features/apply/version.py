@@ -6,9 +6,9 @@ from collections.abc import Collection
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.upgrades import newest_patch, sort_key
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Document
-from kubefort.model.operation import ConfigureArguments, EtcdStep, UpgradeArguments
+from kubefort.model.operations.operation import ConfigureArguments, EtcdStep, UpgradeArguments
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import parse, pinned
 from msgspec.structs import replace
 

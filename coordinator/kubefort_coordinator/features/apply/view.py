@@ -1,6 +1,7 @@
 """Describe the running cluster as a cluster.yaml that changes nothing, and read its references back.
 
-Files are references already (see kubefort.model.host_files). A secret that is part of the settings, such as the value
+Files are references already (see kubefort.model.settings.host_files). A secret that is part of the settings, such as
+the value
 of an environment variable, gets a reference of the same form: a keyed digest, so that a guess cannot be tested. It
 is valid for as long as the cluster has that value.
 """
@@ -14,10 +15,10 @@ from typing import Any
 import msgspec
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput
-from kubefort.model import host_files
-from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry, HostKubelet
 from kubefort.model.document import Document, Object
-from kubefort.model.removed_flags import in_version
+from kubefort.model.settings import host_files
+from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry, HostKubelet
+from kubefort.model.settings.removed_flags import in_version
 from kubefort.redaction.settings import is_secret
 from msgspec.structs import fields, replace
 

@@ -10,7 +10,7 @@ from pathlib import Path, PurePosixPath
 
 import msgspec
 from kubefort.errors import KubefortError, Refused, describe
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.system import files, paths
 
 from kubefort_coordinator.core.context import Coordinator

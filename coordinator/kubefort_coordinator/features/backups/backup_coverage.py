@@ -11,8 +11,8 @@ from pathlib import Path
 
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.cluster import HostKubelet
-from kubefort.model.overview import BackupOverview
+from kubefort.model.reports.overview import BackupOverview
+from kubefort.model.settings.cluster import HostKubelet
 from kubefort.system import files, paths
 from msgspec.structs import replace
 

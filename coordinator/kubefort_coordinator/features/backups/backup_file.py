@@ -22,7 +22,8 @@ from pathlib import Path, PurePosixPath
 from typing import IO
 
 from kubefort.errors import InvalidInput, KubefortError, describe
-from kubefort.model import document, restore
+from kubefort.model import document
+from kubefort.model.operations import restore
 from kubefort.system import files, paths
 
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS

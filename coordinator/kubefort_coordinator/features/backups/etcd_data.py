@@ -17,7 +17,7 @@ import time
 from dataclasses import dataclass, field
 
 from kubefort.errors import Refused
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.text import one_line
 
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from kubefort.errors import KubefortError, Refused
-from kubefort.model.operation import ResetArguments, UpgradeArguments
-from kubefort.model.overview import Overview, SnapshotOverview
+from kubefort.model.operations.operation import ResetArguments, UpgradeArguments
+from kubefort.model.reports.overview import Overview, SnapshotOverview
 from kubefort.model.text import format_names
 from kubefort.system.paths import SNAPSHOTS
 from kubefort.v1 import control_pb2 as wire

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.etcd_operation import (
+from kubefort.model.operations.etcd_operation import (
     DeleteSnapshotArguments,
     FetchSnapshotArguments,
     SnapshotArguments,
     VerifySnapshotArguments,
 )
-from kubefort.model.operation import RotateSnapshotKeyArguments
+from kubefort.model.operations.operation import RotateSnapshotKeyArguments
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator

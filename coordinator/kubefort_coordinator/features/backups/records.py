@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from kubefort.errors import Refused
-from kubefort.model.overview import SnapshotOverview
-from kubefort.model.spec import (
+from kubefort.model.hosts.spec import (
     Artifact,
 )
+from kubefort.model.reports.overview import SnapshotOverview
 
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.table import Table

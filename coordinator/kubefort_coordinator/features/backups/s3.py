@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from kubefort.errors import KubefortError, Refused, describe
-from kubefort.model.cluster import S3
-from kubefort.model.http_proxy import proxy_for
+from kubefort.model.settings.cluster import S3
+from kubefort.model.settings.http_proxy import proxy_for
 from kubefort.system import tls
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kubefort.model.document import Document
-from kubefort.model.etcd_operation import SnapshotArguments
+from kubefort.model.operations.etcd_operation import SnapshotArguments
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.backups import backup_coverage, retention, snapshots

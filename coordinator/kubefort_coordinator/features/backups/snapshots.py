@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system import files
 from kubefort.system.paths import SNAPSHOTS
 

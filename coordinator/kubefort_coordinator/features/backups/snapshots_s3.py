@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
-from kubefort.model.cluster import S3
+from kubefort.model.settings.cluster import S3
 from kubefort.model.text import format_names, one_line
 from kubefort.system import files
 

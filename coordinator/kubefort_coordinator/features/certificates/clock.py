@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 
-from kubefort.model import fixes
-from kubefort.model.concerns import MAX_CLOCK_SKEW_S
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.concerns import MAX_CLOCK_SKEW_S
+from kubefort.model.reports.health import Problem, Reason
 from kubefort.model.text import format_names
 from kubefort.pki import identity
 from msgspec.structs import replace

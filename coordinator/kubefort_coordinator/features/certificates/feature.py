@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from kubefort.model.health import Problem
+from kubefort.model.reports.health import Problem
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.feature import Feature

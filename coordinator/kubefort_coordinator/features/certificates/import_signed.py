@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import InvalidInput
-from kubefort.model.operation import ImportArguments
+from kubefort.model.operations.operation import ImportArguments
 from kubefort.model.text import format_names
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr

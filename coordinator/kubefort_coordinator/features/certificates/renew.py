@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused
-from kubefort.model.operation import RenewArguments
+from kubefort.model.operations.operation import RenewArguments
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health

@@ -13,11 +13,11 @@ from typing import ClassVar
 import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model import fixes
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.health import Problem, Reason
-from kubefort.model.keys import SECRETS, STEPS, KeyStep, restarted_for
-from kubefort.model.operation import RotateArguments
+from kubefort.model.operations.operation import RotateArguments
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.model.settings.keys import SECRETS, STEPS, KeyStep, restarted_for
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout

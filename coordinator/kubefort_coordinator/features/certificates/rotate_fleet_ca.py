@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import msgspec
-from kubefort.model.operation import RotateFleetCAArguments
+from kubefort.model.operations.operation import RotateFleetCAArguments
 from kubefort.model.text import format_names
 from kubefort.pki import fleet_ca
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from kubefort.errors import Refused
-from kubefort.model.operation import EtcdStep
-from kubefort.model.spec import minor_of
+from kubefort.model.hosts.spec import minor_of
+from kubefort.model.operations.operation import EtcdStep
 from kubefort.model.versions import ETCD_PATCHES, OLDEST, PATCHES, parse
 
 from kubefort_coordinator.core.desired.version_overrides import LAST_STOPS, etcd_blocker, etcd_sort_key

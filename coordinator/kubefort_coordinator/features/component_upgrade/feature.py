@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kubefort.model.operation import UpgradeArguments
+from kubefort.model.operations.operation import UpgradeArguments
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator

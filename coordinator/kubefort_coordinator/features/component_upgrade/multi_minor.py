@@ -8,9 +8,8 @@ from collections.abc import Collection, Sequence
 import msgspec
 from kubefort.errors import Refused
 from kubefort.kubeadm.upgrades import sort_key, untested_version_warning
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Document, encode
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     ComponentUpgradeArguments,
     EtcdStep,
     UpgradeArguments,
@@ -18,6 +17,7 @@ from kubefort.model.operation import (
     etcd_questions,
     without_confirmation,
 )
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.checks import runtimes

@@ -7,11 +7,11 @@ from functools import partial
 from typing import ClassVar
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model.artifact_rules import PACKAGE_VERSION
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import ComponentUpgradeArguments, DrainSettings, Loss, UpgradeArguments
-from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
-from kubefort.model.runtimes import unmet_requirement, version_of
+from kubefort.model.hosts.reasons import PACKAGE_INSTALL_FAILED
+from kubefort.model.operations.operation import ComponentUpgradeArguments, DrainSettings, Loss, UpgradeArguments
+from kubefort.model.releases.artifact_rules import PACKAGE_VERSION
+from kubefort.model.releases.runtimes import unmet_requirement, version_of
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import format_names
 from kubefort.model.versions import parse
 from msgspec.structs import replace

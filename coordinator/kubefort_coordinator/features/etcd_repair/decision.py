@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from itertools import takewhile
 
 from kubefort.findings import ETCD_DATA_WATCHER, ETCD_OLD_DATA_LIMIT, WATCHER_FAILED
-from kubefort.model import reasons
-from kubefort.model.crash_signatures import CrashSignature, explain
-from kubefort.model.etcd_operation import STOP_PHASE, DefragmentEtcdArguments, RebuildEtcdArguments
+from kubefort.model.hosts import reasons
+from kubefort.model.operations.etcd_operation import STOP_PHASE, DefragmentEtcdArguments, RebuildEtcdArguments
+from kubefort.model.reports.crash_signatures import CrashSignature, explain
 from kubefort.system.paths import ETCD_DATA
 
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, remove_blocker

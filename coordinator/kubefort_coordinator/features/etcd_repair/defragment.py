@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kubefort.model.etcd_operation import DefragmentEtcdArguments
+from kubefort.model.operations.etcd_operation import DefragmentEtcdArguments
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model.etcd_status import EtcdMember, EtcdStatus
+from kubefort.model.reports.etcd_status import EtcdMember, EtcdStatus
 from kubefort.model.text import one_line
 from kubefort.system.retry import within
 from msgspec.structs import replace

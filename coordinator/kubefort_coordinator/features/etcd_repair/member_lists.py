@@ -9,9 +9,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model import fixes
-from kubefort.model.fixes import Fix
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fix
+from kubefort.model.reports.health import Problem, Reason
 from kubefort.model.text import one_line
 from kubefort.system.paths import PKI
 from kubefort.system.retry import within

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.etcd_operation import RebuildEtcdArguments
+from kubefort.model.operations.etcd_operation import RebuildEtcdArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.checks.etcd_members import list_members, member_health, member_of, transfer_leadership
 from kubefort_coordinator.core.checks.host_health import not_converged

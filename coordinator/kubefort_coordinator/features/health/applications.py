@@ -9,7 +9,7 @@ import math
 import time
 from collections.abc import Hashable
 
-from kubefort.model.connectivity import NAMESPACE
+from kubefort.model.hosts.connectivity import NAMESPACE
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator

@@ -11,10 +11,10 @@ import math
 import time
 from collections.abc import Collection, Mapping, Sequence
 
-from kubefort.model import fixes, fleet, health
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.health import ClusterHealth, HostHealth, Problem, Reason
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
+from kubefort.model.reports import fixes, fleet, health
+from kubefort.model.reports.health import ClusterHealth, HostHealth, Problem, Reason
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 

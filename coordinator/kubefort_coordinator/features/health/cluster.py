@@ -10,9 +10,9 @@ from typing import Literal, NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError, TimedOut
-from kubefort.model import fixes
-from kubefort.model.health import Problem, Reason
-from kubefort.model.named_addons import is_enforcer
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.settings.named_addons import is_enforcer
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
-from kubefort.model import fixes
 from kubefort.model.document import Object
-from kubefort.model.fixes import argument
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import argument
+from kubefort.model.reports.health import Problem, Reason
 from kubefort.model.text import one_line
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from kubefort.model.health import Problem
+from kubefort.model.reports.health import Problem
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 
 from kubefort import findings
 from kubefort.diagnosis.hosts import each_cause
-from kubefort.model import fixes, health
-from kubefort.model.fixes import Fixes
-from kubefort.model.health import HostHealth, Problem, Reason
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
+from kubefort.model.reports import fixes, health
+from kubefort.model.reports.fixes import Fixes
+from kubefort.model.reports.health import HostHealth, Problem, Reason
 from kubefort.model.text import format_names, one_line
 
 from kubefort_coordinator.core.context import Coordinator

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Sequence
 
 from kubefort.errors import KubefortError
-from kubefort.model import fixes
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks.pod_subnets import NO_POD_CIDR, capacities

@@ -7,10 +7,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
 
 from kubefort.diagnosis.hosts import each_cause
-from kubefort.model import fixes
 from kubefort.model.document import Object
-from kubefort.model.fixes import Fix, Fixes, argument
-from kubefort.model.health import ALLOW_WORKLOADS, Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fix, Fixes, argument
+from kubefort.model.reports.health import ALLOW_WORKLOADS, Problem, Reason
 from kubefort.model.text import format_names, one_line
 
 from kubefort_coordinator.core.clients.kubernetes.client import MANY, SAMPLES, KubernetesClient, lacks_plugin, readiness

@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from kubefort.model import document, fleet
+from kubefort.model import document
 from kubefort.model.access import includes
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.health import ClusterHealth, HostHealth, Problem
-from kubefort.model.overview import HostOverview
+from kubefort.model.reports import fleet
+from kubefort.model.reports.health import ClusterHealth, HostHealth, Problem
+from kubefort.model.reports.overview import HostOverview
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.system.reachability import is_reachable
 from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace

@@ -11,9 +11,9 @@ from typing import ClassVar
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.kubelet import dns_servers
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model import health
-from kubefort.model.cluster import Cluster
-from kubefort.model.health import ADDONS_CHECK, Problem, Reason
+from kubefort.model.reports import health
+from kubefort.model.reports.health import ADDONS_CHECK, Problem, Reason
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.clients.kubernetes.client import lacks_plugin

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from kubefort.errors import KubefortError
-from kubefort.model import fixes
 from kubefort.model.document import Object
-from kubefort.model.fixes import argument
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import argument
+from kubefort.model.reports.health import Problem, Reason
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.clients.kubernetes.drain import AT_ONCE, full_name

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from kubefort.errors import KubefortError
-from kubefort.model import fixes
 from kubefort.model.document import Object
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready

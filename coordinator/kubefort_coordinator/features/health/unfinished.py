@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kubefort.model import fixes
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.names import ZONE
 from kubefort.kubeadm.proxy import proxy_ports
-from kubefort.model import bgp
-from kubefort.model.health import Life
+from kubefort.model.network import bgp
+from kubefort.model.reports.health import Life
 from kubefort.v1 import fleet_pb2
 
 from kubefort_coordinator.core.context import Coordinator

@@ -16,11 +16,11 @@ from pathlib import Path
 import kubefort
 from kubefort.diagnosis import vip
 from kubefort.diagnosis.cluster import findings, newest_snapshot
-from kubefort.model.cluster import CONTROL_PLANE, EtcdSnapshots
-from kubefort.model.fleet import ABSENCES, NO_HOSTS, STATES, Row, row_of, with_hosts
-from kubefort.model.health import ClusterHealth, Reason
-from kubefort.model.operation import OperationState
-from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.reports.fleet import ABSENCES, NO_HOSTS, STATES, Row, row_of, with_hosts
+from kubefort.model.reports.health import ClusterHealth, Reason
+from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.cluster import CONTROL_PLANE, EtcdSnapshots
 from kubefort.system import paths
 from msgspec.structs import replace
 from prometheus_client import ProcessCollector, generate_latest

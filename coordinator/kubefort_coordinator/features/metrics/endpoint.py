@@ -18,7 +18,7 @@ from collections.abc import Iterable
 import h11
 from kubefort.errors import KubefortError, Refused, describe
 from kubefort.model import document
-from kubefort.model.coordinators import STATUS_PATH
+from kubefort.model.hosts.coordinators import STATUS_PATH
 from kubefort.pki import identity
 from kubefort.system import log
 from kubefort.system.supervisor import Watcher

@@ -7,11 +7,11 @@ from collections.abc import Container, Iterator
 
 import kubefort
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.fleet import Row
-from kubefort.model.health import Reason
-from kubefort.model.overview import HostOverview
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.reports.fleet import Row
+from kubefort.model.reports.health import Reason
+from kubefort.model.reports.overview import HostOverview
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.metrics import catalog

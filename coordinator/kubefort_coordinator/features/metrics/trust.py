@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kubefort.errors import Refused, Unavailable
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.coordinators import STATUS_PATH, ReplicaStatus
+from kubefort.model.hosts.coordinators import STATUS_PATH, ReplicaStatus
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.pki import identity
 from kubefort.system import files, paths
 

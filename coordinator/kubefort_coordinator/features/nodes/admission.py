@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.documents import quantity
-from kubefort.model.connectivity import NAMESPACE
 from kubefort.model.document import Object
+from kubefort.model.hosts.connectivity import NAMESPACE
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, Refusal
 from kubefort_coordinator.core.clients.kubernetes.drain import AT_ONCE, full_name

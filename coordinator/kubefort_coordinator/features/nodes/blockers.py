@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
-from kubefort.model.operation import DrainSettings, Loss
+from kubefort.model.operations.operation import DrainSettings, Loss
 from kubefort.model.text import first_lines, format_names, printable
 from kubefort.system.retry import within
 from msgspec.structs import replace

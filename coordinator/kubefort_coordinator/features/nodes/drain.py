@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.upgrades import require_workload_patterns
-from kubefort.model.operation import Loss, NodeArguments
+from kubefort.model.operations.operation import Loss, NodeArguments
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core import feature, hooks

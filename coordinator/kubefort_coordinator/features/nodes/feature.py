@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 
-from kubefort.model.health import Problem
-from kubefort.model.operation import Loss
+from kubefort.model.operations.operation import Loss
+from kubefort.model.reports.health import Problem
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator

@@ -8,8 +8,8 @@ from typing import ClassVar
 
 from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import LabelArguments, NodeChange
+from kubefort.model.operations.operation import LabelArguments, NodeChange
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.versions import ROLE_KEY
 
 from kubefort_coordinator.core.checks import bgp_peers

@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Collection
 
 from kubefort.errors import KubefortError
-from kubefort.model import fixes
-from kubefort.model.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.context import Coordinator

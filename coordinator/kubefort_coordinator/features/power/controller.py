@@ -9,8 +9,8 @@ from math import inf
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.access import AuditEntry
-from kubefort.model.power_record import FenceArguments, PowerArguments
-from kubefort.model.power_refusal import Refusal
+from kubefort.model.operations.power_record import FenceArguments, PowerArguments
+from kubefort.model.reports.power_refusal import Refusal
 from kubefort.system import log
 from msgspec.structs import replace
 

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import Literal
 
-from kubefort.model.health import Life
-from kubefort.model.power import PowerReading
-from kubefort.model.power_refusal import Refusal
+from kubefort.model.reports.health import Life
+from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.settings.power import PowerReading
 from kubefort.model.text import format_names
 
 Action = Literal["fence", "fence-and-hold", "power-on", "hold", "cycle"]

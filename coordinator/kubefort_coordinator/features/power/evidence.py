@@ -10,9 +10,9 @@ from math import inf
 
 import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model.power import PowerReading
-from kubefort.model.power_refusal import Refusal
-from kubefort.model.reboot import RebootArguments
+from kubefort.model.operations.reboot import RebootArguments
+from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.settings.power import PowerReading
 
 from kubefort_coordinator.core.checks import etcd_members
 from kubefort_coordinator.core.clients.etcd.quorum import quorum

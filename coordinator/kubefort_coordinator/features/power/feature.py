@@ -7,7 +7,7 @@ from typing import Any
 
 from kubefort.config.validation import check_host_name
 from kubefort.model import document
-from kubefort.model.health import Problem
+from kubefort.model.reports.health import Problem
 from kubefort.v1 import control_pb2 as wire
 
 from kubefort_coordinator.core import hooks

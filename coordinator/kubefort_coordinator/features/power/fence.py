@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import InvalidInput, Refused, Unavailable
-from kubefort.model.power_record import Fence, FenceArguments
+from kubefort.model.operations.power_record import Fence, FenceArguments
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes import out_of_service

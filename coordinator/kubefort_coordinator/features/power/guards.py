@@ -10,7 +10,7 @@ from typing import Literal
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model.power import PowerReading
+from kubefort.model.settings.power import PowerReading
 from kubefort.system import reachability
 
 from kubefort_coordinator.core.checks import etcd_members

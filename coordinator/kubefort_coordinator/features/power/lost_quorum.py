@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Protocol
 
 from kubefort.errors import KubefortError
-from kubefort.model.coordinators import Coordinators
-from kubefort.model.power import PowerReading
+from kubefort.model.hosts.coordinators import Coordinators
+from kubefort.model.settings.power import PowerReading
 from kubefort.system import files, log
 
 from kubefort_coordinator.core.clients.etcd.quorum import quorum

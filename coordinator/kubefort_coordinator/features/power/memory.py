@@ -7,8 +7,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from math import inf
 
-from kubefort.model.power import Bmc, PowerReading
-from kubefort.model.power_refusal import Refusal
+from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.settings.power import Bmc, PowerReading
 
 
 @dataclass

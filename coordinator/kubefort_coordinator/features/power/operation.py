@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused, Unavailable
-from kubefort.model.power_record import PowerArguments, PowerRecord
+from kubefort.model.operations.power_record import PowerArguments, PowerRecord
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator

@@ -6,8 +6,8 @@ another one, the host has booted while no coordinator was leading.
 
 from __future__ import annotations
 
-from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.document import Document
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.access import Records

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import InvalidInput
-from kubefort.model.operation import PowerSettingsArguments
+from kubefort.model.operations.operation import PowerSettingsArguments
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from kubefort.errors import KubefortError
-from kubefort.model.power import PowerFailure, PowerReading, parse_address, uuid_forms
+from kubefort.model.settings.power import PowerFailure, PowerReading, parse_address, uuid_forms
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator

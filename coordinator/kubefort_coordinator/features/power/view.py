@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 
-from kubefort.model import fixes
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.fixes import Fixes
-from kubefort.model.health import Problem, Reason
-from kubefort.model.overview import Absence, HostPower
-from kubefort.model.power import PowerFailure, PowerReading, PowerState
-from kubefort.model.power_record import PowerRecord
+from kubefort.model.operations.power_record import PowerRecord
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import Absence, HostPower
+from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.model.settings.power import PowerFailure, PowerReading, PowerState
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator

@@ -16,12 +16,12 @@ from functools import partial
 from typing import ClassVar
 
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.model import reasons
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import Loss
-from kubefort.model.reboot import RebootArguments, drain_settings, gate_settings, suspends_schedule
-from kubefort.model.spec import RebootSpec
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import RebootSpec
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.operation import Loss
+from kubefort.model.operations.reboot import RebootArguments, drain_settings, gate_settings, suspends_schedule
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import first_lines, format_names
 from msgspec.structs import replace
 

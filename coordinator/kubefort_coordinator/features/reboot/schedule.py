@@ -9,9 +9,9 @@ from __future__ import annotations
 from datetime import datetime
 
 from kubefort.kubeadm.upgrades import max_unavailable_count
-from kubefort.model import windows
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.reboot import RebootArguments, gate_settings, suspends_schedule
+from kubefort.model.operations.reboot import RebootArguments, gate_settings, suspends_schedule
+from kubefort.model.settings import windows
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.checks import clocks, health_gates, host_health
 from kubefort_coordinator.core.context import Coordinator

@@ -13,10 +13,10 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import OWN_PROXY, PROXY, components_of
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import control_plane_of
-from kubefort.model.cluster import CONTROL_PLANE, RunMode
 from kubefort.model.document import Object
-from kubefort.model.operation import ConvertArguments, NodeChange
-from kubefort.model.removed_flags import in_version
+from kubefort.model.operations.operation import ConvertArguments, NodeChange
+from kubefort.model.settings.cluster import CONTROL_PLANE, RunMode
+from kubefort.model.settings.removed_flags import in_version
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout

@@ -24,10 +24,10 @@ from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, Refused, Unavailable, describe
 from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, canonical, host_port, public_port, split_endpoint
 from kubefort.kubeadm.names import BALANCERS
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, RunMode, VirtualIP
-from kubefort.model.operation import ConfigureArguments, LoadBalancerArguments, Loss
-from kubefort.model.removed_flags import in_version
-from kubefort.model.spec import BalancerKind, VipKey
+from kubefort.model.hosts.spec import BalancerKind, VipKey
+from kubefort.model.operations.operation import ConfigureArguments, LoadBalancerArguments, Loss
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, RunMode, VirtualIP
+from kubefort.model.settings.removed_flags import in_version
 from kubefort.model.text import format_names
 from kubefort.system import tls
 from kubefort.system.retry import within

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.run_modes import require_run_mode, run_modes
-from kubefort.model.operation import RestartArguments
+from kubefort.model.operations.operation import RestartArguments
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout

@@ -19,11 +19,12 @@ from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model import bgp, host_files
-from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
-from kubefort.model.operation import ConfigureArguments, LabelArguments, Loss
-from kubefort.model.removed_flags import unknown
-from kubefort.model.rollout_defaults import GateName
+from kubefort.model.network import bgp
+from kubefort.model.operations.operation import ConfigureArguments, LabelArguments, Loss
+from kubefort.model.settings import host_files
+from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
+from kubefort.model.settings.removed_flags import unknown
+from kubefort.model.settings.rollout_defaults import GateName
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar
 
-from kubefort.model.tunnel import TunnelUse
+from kubefort.model.network.tunnel import TunnelUse
 
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.context import Coordinator

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import BootstrapArguments
-from kubefort.model.overview import Overview
+from kubefort.model.operations.operation import BootstrapArguments
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from msgspec.structs import replace
 
 from kubefort_coordinator.core import hooks

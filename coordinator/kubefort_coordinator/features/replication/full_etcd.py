@@ -13,7 +13,7 @@ import time
 from dataclasses import dataclass
 
 from kubefort.errors import Unavailable
-from kubefort.model.coordinators import Coordinators
+from kubefort.model.hosts.coordinators import Coordinators
 from kubefort.system import log, paths
 from kubefort.system.retry import within
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model import cluster_shutdown, coordinators
+from kubefort.model.hosts import cluster_shutdown, coordinators
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify
 

@@ -17,8 +17,9 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model import coordinators, host_files
-from kubefort.model.coordinators import Coordinators
+from kubefort.model.hosts import coordinators
+from kubefort.model.hosts.coordinators import Coordinators
+from kubefort.model.settings import host_files
 from kubefort.pki import identity
 from kubefort.system import files, paths
 

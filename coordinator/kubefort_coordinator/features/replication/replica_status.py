@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort.model.coordinators import ReplicaStatus
 from kubefort.model.document import decode
+from kubefort.model.hosts.coordinators import ReplicaStatus
 from kubefort.system import paths
 
 from kubefort_coordinator.core.state.records.access import Records

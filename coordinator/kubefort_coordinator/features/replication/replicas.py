@@ -6,7 +6,7 @@ This is no operation, so it holds up and refuses none. It takes no step while on
 from __future__ import annotations
 
 from kubefort.errors import KubefortError
-from kubefort.model.coordinators import MIN_CONTROL_PLANES, notice
+from kubefort.model.hosts.coordinators import MIN_CONTROL_PLANES, notice
 
 from kubefort_coordinator.core.checks import health_gates, host_health, replication
 from kubefort_coordinator.core.context import Coordinator

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from kubefort.errors import Refused
-from kubefort.model.cluster import StoreSetting
-from kubefort.model.coordinators import MIN_CONTROL_PLANES
-from kubefort.model.operation import StoreArguments
+from kubefort.model.hosts.coordinators import MIN_CONTROL_PLANES
+from kubefort.model.operations.operation import StoreArguments
+from kubefort.model.settings.cluster import StoreSetting
 
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator

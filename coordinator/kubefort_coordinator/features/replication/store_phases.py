@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import msgspec
-from kubefort.model.cluster import StoreKind
+from kubefort.model.settings.cluster import StoreKind
 from kubefort.system import files, paths
 
 from kubefort_coordinator.core.checks import health_gates, host_health, replication

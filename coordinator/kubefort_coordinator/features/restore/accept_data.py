@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from kubefort.model.etcd_operation import AcceptEtcdDataArguments
+from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType

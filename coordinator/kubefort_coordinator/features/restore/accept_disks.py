@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused
-from kubefort.model.disks import MissingData, require_acceptable
-from kubefort.model.operation import AcceptDataArguments
+from kubefort.model.hosts.disks import MissingData, require_acceptable
+from kubefort.model.operations.operation import AcceptDataArguments
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused
-from kubefort.model.restore import RestoreClusterArguments
+from kubefort.model.operations.restore import RestoreClusterArguments
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import replication

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.model.access import ROLES
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import ConfirmRestoreArguments
+from kubefort.model.operations.operation import ConfirmRestoreArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator

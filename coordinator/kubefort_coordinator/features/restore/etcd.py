@@ -11,10 +11,10 @@ from typing import ClassVar
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import endpoint, split_endpoint
-from kubefort.model import reasons
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.etcd_operation import STOP_PHASE, RestoreArguments
-from kubefort.model.spec import EtcdMembership, EtcdRestore, RestoreCheck
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import EtcdMembership, EtcdRestore, RestoreCheck
+from kubefort.model.operations.etcd_operation import STOP_PHASE, RestoreArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import replication

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.errors import Refused
-from kubefort.model.operation import ForceSyncArguments
+from kubefort.model.operations.operation import ForceSyncArguments
 
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator

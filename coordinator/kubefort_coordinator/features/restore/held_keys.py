@@ -15,8 +15,8 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from kubefort.errors import InvalidInput
-from kubefort.model.keys import SECRETS, Key
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.settings.keys import SECRETS, Key
 
 from kubefort_coordinator.core.pki.keystore import split_encryption_config
 

@@ -14,9 +14,9 @@ from typing import ClassVar
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import components_of
 from kubefort.kubeadm.upgrades import sort_key
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.keys import SECRETS, SIGNING, STEPS, Key
-from kubefort.model.spec import STAGES, NodeSpec
+from kubefort.model.hosts.spec import STAGES, NodeSpec
+from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.model.settings.keys import SECRETS, SIGNING, STEPS, Key
 from kubefort.model.text import printable
 from kubefort.model.versions import parse
 from msgspec.structs import replace

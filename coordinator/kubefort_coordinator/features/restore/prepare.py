@@ -17,10 +17,10 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.kubeadm.addresses import canonical, endpoint, host_port, split_endpoint
 from kubefort.kubeadm.upgrades import sort_key
 from kubefort.model import document
-from kubefort.model.bundle import read_manifest
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry, VirtualIP
-from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest, StoredState
-from kubefort.model.service_addresses import ServiceLoadBalancer, parse_range
+from kubefort.model.network.service_addresses import ServiceLoadBalancer, parse_range
+from kubefort.model.operations.restore import RestoreClusterArguments, RestorePlan, RestoreRequest, StoredState
+from kubefort.model.releases.bundle import read_manifest
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, HostEntry, VirtualIP
 from kubefort.model.text import format_names
 from kubefort.model.versions import parse
 from kubefort.system import files

@@ -9,11 +9,11 @@ from typing import ClassVar
 
 import kubefort
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import SelfUpgradeArguments
-from kubefort.model.reasons import SELF_UPGRADE_ROLLED_BACK
-from kubefort.model.spec import SelfUpgradeSpec
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.reasons import SELF_UPGRADE_ROLLED_BACK
+from kubefort.model.hosts.spec import SelfUpgradeSpec
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.operation import SelfUpgradeArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 

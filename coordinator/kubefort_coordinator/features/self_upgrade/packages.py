@@ -9,8 +9,8 @@ from pathlib import Path
 
 from kubefort.errors import Refused
 from kubefort.model import document
-from kubefort.model.release import HINT, MAX_SUMS_BYTES, SIGN_HINT, SUMS, listed, read_release
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.releases.release import HINT, MAX_SUMS_BYTES, SIGN_HINT, SUMS, listed, read_release
 from kubefort.system import files
 from kubefort.system.signatures import SignedFile
 

@@ -11,8 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 
-from kubefort.model.health import Problem, Reason
-from kubefort.model.service_addresses import (
+from kubefort.model.network.service_addresses import (
     ADDRESSES_ANNOTATION,
     POOL_ANNOTATION,
     SHARING_ANNOTATION,
@@ -21,6 +20,7 @@ from kubefort.model.service_addresses import (
     parse_address,
     usable_addresses,
 )
+from kubefort.model.reports.health import Problem, Reason
 
 from kubefort_coordinator.features.service_addresses.client import MAX_SHARED_PORTS, Service
 from kubefort_coordinator.features.service_addresses.progress import problem

@@ -9,7 +9,12 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 
 from kubefort.model.document import Object
-from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, POOL_ANNOTATION, SHARING_ANNOTATION, parse_address
+from kubefort.model.network.service_addresses import (
+    ADDRESSES_ANNOTATION,
+    POOL_ANNOTATION,
+    SHARING_ANNOTATION,
+    parse_address,
+)
 from kubefort.model.versions import NO_BALANCERS
 
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient, readiness

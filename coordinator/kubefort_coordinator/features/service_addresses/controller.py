@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
-from kubefort.model.health import Problem
+from kubefort.model.reports.health import Problem
 from kubefort.system import log
 from kubefort.system.retry import within
 

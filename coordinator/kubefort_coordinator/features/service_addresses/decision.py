@@ -7,9 +7,8 @@ import ipaddress
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from kubefort.errors import InvalidInput
-from kubefort.model.bgp import peers_of
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.service_addresses import (
+from kubefort.model.network.bgp import peers_of
+from kubefort.model.network.service_addresses import (
     ALL_NETWORKS,
     MAX_ANNOUNCERS,
     MAX_CANDIDATES,
@@ -18,6 +17,7 @@ from kubefort.model.service_addresses import (
     in_pool,
     pool_of,
 )
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator

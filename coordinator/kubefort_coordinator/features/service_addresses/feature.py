@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kubefort.model.operation import BootstrapArguments
-from kubefort.model.overview import Overview
+from kubefort.model.operations.operation import BootstrapArguments
+from kubefort.model.reports.overview import Overview
 from msgspec.structs import replace
 
 from kubefort_coordinator.core import hooks

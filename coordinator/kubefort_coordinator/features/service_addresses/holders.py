@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from kubefort.model import fixes
-from kubefort.model.health import Problem, Reason
-from kubefort.model.overview import ServiceAddressOverview
-from kubefort.model.service_addresses import ServiceAddress, in_pool, pool_of
-from kubefort.model.status import ServiceAddressStatus
+from kubefort.model.hosts.status import ServiceAddressStatus
+from kubefort.model.network.service_addresses import ServiceAddress, in_pool, pool_of
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import ServiceAddressOverview
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from kubefort.model.service_addresses import MAX_ANNOUNCERS, MAX_CANDIDATES
+from kubefort.model.network.service_addresses import MAX_ANNOUNCERS, MAX_CANDIDATES
 
 ENOUGH = 2
 """With fewer eligible nodes than this, nothing could fail over, so the reserve is used too."""

@@ -10,10 +10,10 @@ from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import network_of
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import Loss, ServicePoolArguments
-from kubefort.model.removed_flags import in_version
-from kubefort.model.service_addresses import POOL_ANNOTATION, parse_range, pool_of
+from kubefort.model.network.service_addresses import POOL_ANNOTATION, parse_range, pool_of
+from kubefort.model.operations.operation import Loss, ServicePoolArguments
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.removed_flags import in_version
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 

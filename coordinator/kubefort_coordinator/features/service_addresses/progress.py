@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from kubefort.model import fixes
-from kubefort.model.bgp import Bgp
-from kubefort.model.fixes import Fixes
-from kubefort.model.health import Problem, Reason
-from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort.model.network.bgp import Bgp
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fixes
+from kubefort.model.reports.health import Problem, Reason
 
 _STATUS = fixes.inspect("kfctl", "vip", "status")
 _FIXES: dict[Reason, Fixes] = {

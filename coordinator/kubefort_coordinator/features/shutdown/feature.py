@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
-from kubefort.model import cluster_shutdown, document
+from kubefort.model import document
+from kubefort.model.hosts import cluster_shutdown
 from kubefort.v1 import control_pb2 as wire
 
 from kubefort_coordinator.core.api.authorization import CALLER

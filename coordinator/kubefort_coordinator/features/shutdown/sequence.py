@@ -1,4 +1,5 @@
-"""Shut the whole cluster down by a deadline (`kfctl shutdown`). See kubefort.model.cluster_shutdown for a host's part.
+"""Shut the whole cluster down by a deadline (`kfctl shutdown`). See kubefort.model.hosts.cluster_shutdown for a host's
+part.
 
 The runner does not execute these phases, because a shutdown is unlike any operation: it must not wait for the journal
 or for another operation, no phase can fail it, and it must not be resumed after the boot.
@@ -14,9 +15,9 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, describe_bug
-from kubefort.model.cluster_shutdown import TIERS, Countdown, Step, has_reached, skippable
-from kubefort.model.operation import OperationState
-from kubefort.model.status import ShutdownStatus
+from kubefort.model.hosts.cluster_shutdown import TIERS, Countdown, Step, has_reached, skippable
+from kubefort.model.hosts.status import ShutdownStatus
+from kubefort.model.operations.operation import OperationState
 from kubefort.model.text import first_lines, format_names, printable_lines
 from kubefort.system import log
 from msgspec.structs import replace

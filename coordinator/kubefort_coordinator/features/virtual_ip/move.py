@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import VipMoveArguments
+from kubefort.model.operations.operation import VipMoveArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.context import Coordinator

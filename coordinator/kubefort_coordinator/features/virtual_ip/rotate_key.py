@@ -8,9 +8,9 @@ from typing import ClassVar
 
 from kubefort.errors import Refused
 from kubefort.model.document import Document
-from kubefort.model.operation import VipRotateKeyArguments
-from kubefort.model.spec import VipKey
-from kubefort.model.vip import VipStatus
+from kubefort.model.hosts.spec import VipKey
+from kubefort.model.network.vip import VipStatus
+from kubefort.model.operations.operation import VipRotateKeyArguments
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import vip

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from kubefort.config import loader
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Registry
-from kubefort.model.health import Reason
-from kubefort.model.host_files import secret_name, with_sources
+from kubefort.model.reports.health import Reason
+from kubefort.model.settings.cluster import Registry
+from kubefort.model.settings.host_files import secret_name, with_sources
 from kubefort_agent.core.components import host_files
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.runtime import containerd_needs

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.crash_signatures import explain, termination_log
+from kubefort.model.reports.crash_signatures import explain, termination_log
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 
 from tests.lab import debian

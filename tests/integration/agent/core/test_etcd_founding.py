@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from kubefort.model.crash_signatures import explain, termination_log
-from kubefort.model.spec import EtcdMembership, Stage
+from kubefort.model.hosts.spec import EtcdMembership, Stage
+from kubefort.model.reports.crash_signatures import explain, termination_log
 from kubefort.system.paths import ETCD_DATA
 from kubefort.system.process import Output, run
 from kubefort_agent import desired

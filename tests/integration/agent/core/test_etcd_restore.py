@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model import reasons
-from kubefort.model.spec import Artifact, EtcdRestore, minor_of
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact, EtcdRestore, minor_of
 from kubefort.system import files
 from kubefort.system.etcdutl import BUMP, can_bump
 from kubefort.system.paths import ETCD_DATA

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import yaml
-from kfctl.actions.kubeconfig import render
+from kfctl.actions.access.kubeconfig import render
 from kubefort.config import kubectl
 from kubefort.errors import KubefortError
 from kubefort.system import files, paths

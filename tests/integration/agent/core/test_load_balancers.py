@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from kubefort.model.cluster import Failover
-from kubefort.model.spec import Balancer, BalancerKind
+from kubefort.model.hosts.spec import Balancer, BalancerKind
+from kubefort.model.settings.cluster import Failover
 from kubefort_agent.core.components.balancer import STATUS_PORT
 from kubefort_agent.core.components.haproxy import settings as haproxy_settings
 from kubefort_agent.core.components.nginx import settings as nginx_settings

@@ -6,10 +6,10 @@ import re
 from pathlib import Path
 
 import pytest
-from kubefort.model import reasons
-from kubefort.model.cluster import ComponentSettings
-from kubefort.model.spec import Artifact, NodeSpec, SmokeTestSpec
-from kubefort.model.status import Check
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact, NodeSpec, SmokeTestSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.settings.cluster import ComponentSettings
 from kubefort_agent import desired
 from kubefort_agent.core.resources.smoke_test import SmokeTest
 from kubefort_agent.features.preflight.registry import preflight

@@ -11,9 +11,9 @@ import pytest
 
 PREPARE = """
 import asyncio, json, pathlib, subprocess, sys
-from kubefort.model.cluster import Cluster
-from kubefort.model.connectivity import NAMESPACE, Request, Target
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.hosts.connectivity import NAMESPACE, Request, Target
+from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.system import files
 from kubefort_agent.system import Host
 from kubefort_agent.features.health.connectivity import Connectivity
@@ -100,7 +100,7 @@ def test_rule_that_drops_other_packets_is_not_named(tmp_path: Path) -> None:
 
 def test_pod_that_holds_connections_does_not_lock_out_the_check(tmp_path: Path) -> None:
     body = """
-        from kubefort.model.connectivity import POD_PORT
+        from kubefort.model.hosts.connectivity import POD_PORT
         await connect()
         held = [await asyncio.open_connection("10.244.0.3", POD_PORT) for _ in range(200)]
         print((await connect()).failures)

@@ -13,9 +13,9 @@ PREPARE = """
 import asyncio, subprocess, sys
 from pathlib import Path
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster
-from kubefort.model.routes import RouteUpdate, difference, digest_of, encode_update
-from kubefort.model.spec import Node
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.network.routes import RouteUpdate, difference, digest_of, encode_update
+from kubefort.model.hosts.spec import Node
 from kubefort_agent.core.components.network import pod_routes
 from kubefort_agent.system import Host
 from kubefort_agent.system.network import neighbors

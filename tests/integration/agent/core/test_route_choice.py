@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from kfctl.local import this_host
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.service_addresses import AddressPool, ServiceLoadBalancer
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.tunnel import DEVICE
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.network.service_addresses import AddressPool, ServiceLoadBalancer
+from kubefort.model.network.tunnel import DEVICE
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort_agent.features.preflight.network import pod_routes
 from kubefort_agent.features.virtual_ip import checks
 from kubefort_agent.system import Host, facts

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.model.bgp import Bgp
-from kubefort.model.tunnel import DEVICE, PORT, VNI, TunnelUse
+from kubefort.model.network.bgp import Bgp
+from kubefort.model.network.tunnel import DEVICE, PORT, VNI, TunnelUse
 from kubefort_agent.core.reconcile.drift_watch import DriftWatcher
 from kubefort_agent.system import Host
 from kubefort_agent.system.network import tunnel, tunnel_filter

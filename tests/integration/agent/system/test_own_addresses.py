@@ -46,8 +46,8 @@ CASES = {
 SCRIPT = """
 import asyncio, ctypes, json, pathlib, subprocess, sys
 from kfctl.local import this_host
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort_agent.system import Host, facts
 from kubefort_agent.features.preflight.in_force import lasting_address
 
@@ -98,9 +98,9 @@ ip addr add 192.168.56.11/24 dev eth1
 """The host of tests/data/hosts/nat-and-private-nic.txt."""
 INIT = """
 import asyncio, pathlib, types
-from kfctl.actions import init
+from kfctl.actions.setup import init
 from kubefort.config.loader import ClusterFile
-from kubefort.model.cluster import HostEntry, VirtualIP
+from kubefort.model.settings.cluster import HostEntry, VirtualIP
 
 for vip, settings in (
     ("192.168.56.100", {}),

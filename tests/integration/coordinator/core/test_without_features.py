@@ -9,11 +9,11 @@ from pathlib import Path
 import grpc.aio
 import pytest
 from kubefort.model.document import decode
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     NodeArguments,
     ResetArguments,
 )
-from kubefort.model.overview import Overview
+from kubefort.model.reports.overview import Overview
 from kubefort.v1 import control_pb2
 
 from tests.support.coordinator.fakes import bundle

@@ -19,9 +19,9 @@ from kfctl.bundle.create import own_architecture
 from kfctl.bundle.verify import verify
 from kfctl.main import cli
 from kubefort.errors import InvalidInput
-from kubefort.model.addons import Chart
-from kubefort.model.bundle import Manifest
-from kubefort.model.named_addons import ENFORCER, KNOWN, LOCAL_PATH
+from kubefort.model.releases.bundle import Manifest
+from kubefort.model.settings.addons import Chart
+from kubefort.model.settings.named_addons import ENFORCER, KNOWN, LOCAL_PATH
 from kubefort.model.versions import DEFAULT, parse
 from kubefort.system import files
 from msgspec.structs import replace

@@ -7,12 +7,12 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from kfctl.actions import bundles
+from kfctl.actions.upgrades import bundles
 from kfctl.bundle import download
 from kubefort.errors import KubefortError
-from kubefort.model import http_proxy
-from kubefort.model.cluster import S3, Cluster, Proxy
-from kubefort.model.host_files import secret_name
+from kubefort.model.settings import http_proxy
+from kubefort.model.settings.cluster import S3, Cluster, Proxy
+from kubefort.model.settings.host_files import secret_name
 from kubefort.system import files, paths
 from kubefort_coordinator.features.backups.s3 import Bucket
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from kfctl.bundle import download
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model.cluster import S3
+from kubefort.model.settings.cluster import S3
 from kubefort_coordinator.features.backups.s3 import Bucket
 
 from tests.support.servers.registry import KeyPair, Reply, Request, Server, redirect, serving

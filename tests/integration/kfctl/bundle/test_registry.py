@@ -18,7 +18,7 @@ from kfctl.bundle.registry import Reference, Registry
 from kfctl.bundle.verify import verify
 from kfctl.main import cli
 from kubefort.errors import InvalidInput, Refused, Unavailable
-from kubefort.model.bundle import Manifest
+from kubefort.model.releases.bundle import Manifest
 from kubefort_agent.core.reconcile.spec_file import _refuse_paths
 from kubefort_agent.system.runtimes.containerd import full_reference
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from kfctl.actions import bundles
+from kfctl.actions.upgrades import bundles
 from kfctl.cli.source_options import Sources
 from kfctl.main import cli
 from kfctl.output.progress import reporter
 from kubefort.config.validation import validate
 from kubefort.errors import Refused
-from kubefort.model.cluster import Cluster
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files
 
 from tests.lab import debian

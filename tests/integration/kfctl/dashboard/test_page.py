@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 from kfctl.api import credentials
 from kubefort.errors import Refused
-from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.etcd_status import EtcdMember, EtcdStatus
-from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.overview import Overview
-from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, Condition, Event
+from kubefort.model.hosts.status import BgpFailure, BgpSession, BgpStatus, Condition, Event
+from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.reports.etcd_status import EtcdMember, EtcdStatus
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import Cluster, VirtualIP
 from msgspec.structs import replace
 from playwright.async_api import Browser, expect
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from kfctl.local import staging
 from kubefort.errors import InvalidInput
-from kubefort.model.overview import Overview
+from kubefort.model.reports.overview import Overview
 from kubefort.system import files, paths
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS, Uploads

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from kfctl.api import credentials
 from kubefort.errors import Refused
-from kubefort.model.cluster import Cluster
-from kubefort.model.overview import Overview
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import Cluster
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running

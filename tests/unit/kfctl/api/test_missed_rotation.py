@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from kfctl.api import credentials
 from kubefort.model import document
-from kubefort.model.coordinators import Coordinators
+from kubefort.model.hosts.coordinators import Coordinators
 from kubefort.pki import ca, identity
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths

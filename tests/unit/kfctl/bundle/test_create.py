@@ -18,7 +18,7 @@ from kfctl.bundle.registry import Reference, Registry
 from kfctl.bundle.verify import verify
 from kfctl.main import cli
 from kubefort.errors import InvalidInput, Unavailable
-from kubefort.model.bundle import read_manifest
+from kubefort.model.releases.bundle import read_manifest
 
 TOKEN = "let-me-read"
 

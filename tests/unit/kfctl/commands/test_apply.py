@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 from click.testing import Result
-from kfctl.actions import upgrade_target
+from kfctl.actions.upgrades import upgrade_target
 from kfctl.api.client import Client
 from kubefort.model import document
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import ApplyArguments, EtcdStep, Loss, Plan
-from kubefort.model.overview import Overview
+from kubefort.model.operations.operation import ApplyArguments, EtcdStep, Loss, Plan
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system import paths
 
 from tests.support.kfctl.cli import Kfctl

@@ -11,7 +11,7 @@ import click
 import pytest
 from kfctl import commands as kfctl_commands
 from kfctl.main import SECTIONS, cli
-from kubefort.model.overview import Overview
+from kubefort.model.reports.overview import Overview
 
 from pages import EXAMPLES, blocks, manual, root_context, walk
 from tests.support.kfctl.cli import COMMANDS, Kfctl

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import click
 from kfctl.cli.rollout_options import drain_options, rollout_options
-from kubefort.model.operation import DrainSettings, RolloutOptions
+from kubefort.model.operations.operation import DrainSettings, RolloutOptions
 
 
 def test_omitted_flags_mean_the_defaults_that_scheduled_operations_use() -> None:

@@ -19,11 +19,11 @@ from kfctl.api.credentials import Operator
 from kfctl.main import SECTIONS, cli
 from kubefort.errors import Refused
 from kubefort.model import document
-from kubefort.model.cluster import Cluster, ComponentSettings
-from kubefort.model.operation import PhaseState, ResetArguments
-from kubefort.model.overview import Overview
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Condition, Event, Pending
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import Condition, Event, Pending
+from kubefort.model.operations.operation import PhaseState, ResetArguments
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 

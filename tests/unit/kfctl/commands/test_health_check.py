@@ -6,7 +6,7 @@ import json
 from typing import Literal
 
 import pytest
-from kubefort.model.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.health import ClusterHealth, Problem, Reason
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator

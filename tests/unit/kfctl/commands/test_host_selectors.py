@@ -6,7 +6,7 @@ import json
 
 import pytest
 from kfctl.cli import host_options
-from kubefort.model import fleet
+from kubefort.model.reports import fleet
 from msgspec.structs import replace
 
 from tests.support.kfctl.cli import Kfctl

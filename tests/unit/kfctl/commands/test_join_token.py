@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from kfctl.actions import join as action
+from kfctl.actions.setup import join as action
 from kfctl.commands.join import TOKEN_VARIABLE, command
 
 TOKEN, OTHER = "abcdef.0123456789abcdef", "zzzzzz.0123456789abcdef"

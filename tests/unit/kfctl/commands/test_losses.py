@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from kfctl.api.client import Client
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import Loss, Plan
-from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.operations.operation import Loss, Plan
+from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.cluster import Cluster
 from msgspec.structs import replace
 
 from tests.support.kfctl.cli import Kfctl

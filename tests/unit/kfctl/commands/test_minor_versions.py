@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kfctl.actions import bundles
+from kfctl.actions.upgrades import bundles
 from kfctl.bundle import patches
 from kfctl.bundle.patches import Patches
 from kfctl.cli.source_options import Sources
@@ -19,10 +19,10 @@ from kfctl.local import this_host
 from kubefort.config import loader
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.bundle import MANIFEST, Manifest
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import EtcdStep, Plan
-from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.operations.operation import EtcdStep, Plan
+from kubefort.model.releases.bundle import MANIFEST, Manifest
+from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import DEFAULT, NEWEST, OLDEST, PATCHES, pinned
 from msgspec.structs import replace
 

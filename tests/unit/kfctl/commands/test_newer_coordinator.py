@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model import document, fleet
-from kubefort.model.cluster import Cluster
-from kubefort.model.fixes import Fix
-from kubefort.model.health import ClusterHealth, Problem, Reason
-from kubefort.model.operation import PhaseState
-from kubefort.model.overview import FleetSummary, HostGroup, HostOverview, HostPower, Overview
+from kubefort.model import document
+from kubefort.model.operations.operation import PhaseState
+from kubefort.model.reports import fleet
+from kubefort.model.reports.fixes import Fix
+from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.overview import FleetSummary, HostGroup, HostOverview, HostPower, Overview
+from kubefort.model.settings.cluster import Cluster
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation

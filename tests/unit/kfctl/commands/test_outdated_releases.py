@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 
 import pytest
-from kubefort.model import outdated
-from kubefort.model.cluster import Cluster
-from kubefort.model.outdated import Product
-from kubefort.model.status import RuntimeStatus
+from kubefort.model.hosts.status import RuntimeStatus
+from kubefort.model.releases import outdated
+from kubefort.model.releases.outdated import Product
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import DEFAULT, PATCHES, parse, pinned, rules
 from msgspec.structs import replace
 

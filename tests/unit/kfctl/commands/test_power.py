@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from kfctl.actions import leaderless
+from kfctl.actions.recovery import leaderless
 from kfctl.local import coordinator_setup
 
 from tests.support.kfctl.cli import Kfctl

@@ -7,8 +7,8 @@ import json
 import msgspec
 import pytest
 from kfctl.output.formatting import duration
-from kubefort.model.health import Problem, Reason
-from kubefort.model.overview import BackupOverview, Overview
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import BackupOverview, Overview
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation

@@ -8,11 +8,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from kfctl.actions.upgrade import targets, tree
+from kfctl.actions.upgrades.upgrade import targets, tree
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model import document
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     DrainSettings,
     EtcdStep,
     GateSettings,
@@ -23,7 +22,8 @@ from kubefort.model.operation import (
     UpgradeArguments,
     UpgradePlanArguments,
 )
-from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import parse
 
 from tests.support.coordinator.fakes import bundle

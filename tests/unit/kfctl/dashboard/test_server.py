@@ -15,8 +15,8 @@ import pytest
 from kfctl.api import credentials
 from kfctl.dashboard import guard, server, source, views
 from kubefort.errors import KubefortError, Refused
-from kubefort.model.cluster import ComponentSettings
-from kubefort.model.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.settings.cluster import ComponentSettings
 from msgspec.structs import replace
 
 import sbom

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kfctl.dashboard.timeline import summary, timeline
-from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.phases import summarized
+from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.operations.phases import summarized
 from msgspec.structs import replace
 
 from tests.support.kfctl.dashboard import NOW, upgrade

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from kfctl.local import damaged_files
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki.identity import new_key
 from kubefort.system import files, paths
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore

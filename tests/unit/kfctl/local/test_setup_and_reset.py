@@ -4,15 +4,15 @@ import json
 from pathlib import Path
 
 import pytest
-from kfctl.actions import reset_local
+from kfctl.actions.hosts import reset_local
 from kfctl.api import credentials
 from kfctl.api.credentials import Operator
 from kfctl.local import coordinator_setup, this_host
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.firewall.rules import COORDINATOR, Rules
 from kubefort.model import document
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.system import paths

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 from kfctl.output.certificates import page, rows
 from kubefort.errors import Refused
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import RotateArguments
-from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.status import CertificateState, Facts, NodeStatus
+from kubefort.model.hosts.status import CertificateState, Facts, NodeStatus
+from kubefort.model.operations.operation import RotateArguments
+from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.cluster import Cluster
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation

@@ -9,20 +9,12 @@ from pathlib import Path
 import click
 import msgspec
 import pytest
-from kfctl.actions import adopt
-from kfctl.actions.adopt_config import KubeadmState
+from kfctl.actions.adoption import adopt
+from kfctl.actions.adoption.adopt_config import KubeadmState
 from kfctl.cli import exit_codes
 from kfctl.local import probes, this_host
-from kubefort.model import fixes
-from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
-from kubefort.model.fixes import Fix
-from kubefort.model.health import ClusterHealth, Problem, Reason
-from kubefort.model.log import LogLine
-from kubefort.model.operation import EtcdStep, Loss, OperationState, PhaseState, Plan
-from kubefort.model.overview import BackupOverview, HostOverview, HostPower, Overview, SigningRequest, SnapshotOverview
-from kubefort.model.power_record import Fence, PowerRecord
-from kubefort.model.power_refusal import Refusal
-from kubefort.model.status import (
+from kubefort.model.hosts.log import LogLine
+from kubefort.model.hosts.status import (
     BgpFailure,
     BgpSession,
     BgpStatus,
@@ -34,7 +26,22 @@ from kubefort.model.status import (
     NodeStatus,
     Pending,
 )
-from kubefort.model.vip import VipStatus
+from kubefort.model.network.vip import VipStatus
+from kubefort.model.operations.operation import EtcdStep, Loss, OperationState, PhaseState, Plan
+from kubefort.model.operations.power_record import Fence, PowerRecord
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fix
+from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.overview import (
+    BackupOverview,
+    HostOverview,
+    HostPower,
+    Overview,
+    SigningRequest,
+    SnapshotOverview,
+)
+from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.settings.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
 from kubefort.pki import identity
 from kubefort.system import paths
 

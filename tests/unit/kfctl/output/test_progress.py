@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from kfctl.output.progress import Json, Lines, follow, raise_unless_succeeded
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.phases import with_phases
+from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.operations.phases import with_phases
 from msgspec.structs import replace
 
 from tests.support.kfctl.cli import json_lines

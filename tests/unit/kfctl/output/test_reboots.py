@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from kfctl.output.status import hosts
 from kubefort.config.validation import validate
-from kubefort.model.cluster import Cluster, RebootSchedule
-from kubefort.model.operation import OperationState, OperationStatus
-from kubefort.model.overview import Overview
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import OperationState, OperationStatus
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import Cluster, RebootSchedule
 from msgspec.structs import replace
 
 from tests.support.kfctl.fixes import findings

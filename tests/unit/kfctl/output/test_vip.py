@@ -6,11 +6,11 @@ from typing import Any
 import msgspec
 import pytest
 from kfctl.output.vip import document, page
-from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.operation import VipMoveArguments
-from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.status import Condition, Facts, NodeStatus
-from kubefort.model.vip import ForeignRouter, HealthStatus, VipStatus, status_of
+from kubefort.model.hosts.status import Condition, Facts, NodeStatus
+from kubefort.model.network.vip import ForeignRouter, HealthStatus, VipStatus, status_of
+from kubefort.model.operations.operation import VipMoveArguments
+from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.cluster import Cluster, VirtualIP
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation

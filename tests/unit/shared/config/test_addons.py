@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from kubefort.config import addon_files, addons, loader
 from kubefort.errors import InvalidInput
-from kubefort.model.addons import Addon, Chart
-from kubefort.model.cluster import Cluster
-from kubefort.model.named_addons import BASIC, ENFORCER, KNOWN
+from kubefort.model.settings.addons import Addon, Chart
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.named_addons import BASIC, ENFORCER, KNOWN
 from kubefort.system import files
 
 

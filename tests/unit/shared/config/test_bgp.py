@@ -7,8 +7,8 @@ import pytest
 from kubefort.config import host_files, loader
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
-from kubefort.model.bgp import Bfd, Bgp, BgpPeer
-from kubefort.model.cluster import Cluster, HostEntry, VirtualIP
+from kubefort.model.network.bgp import Bfd, Bgp, BgpPeer
+from kubefort.model.settings.cluster import Cluster, HostEntry, VirtualIP
 from msgspec.structs import replace
 
 PEER = BgpPeer("10.0.1.1", 65001)

@@ -1,4 +1,4 @@
-"""Each setting is declared once, in kubefort.model.cluster. Everything else follows from the declaration."""
+"""Each setting is declared once, in kubefort.model.settings.cluster. Everything else follows from the declaration."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import msgspec
 import pytest
 from kubefort.config import fields, loader
 from kubefort.config.validation import COMPONENTS
-from kubefort.model.cluster import SETTINGS, Cluster
 from kubefort.model.document import Document
+from kubefort.model.settings.cluster import SETTINGS, Cluster
 
 ROOT = Path(__file__).resolve().parents[4]
 SOURCES = [
@@ -20,7 +20,7 @@ SOURCES = [
 ]
 NAMES = {name for each in msgspec.structs.fields(Cluster) for name in (each.name, each.encode_name)}
 
-TRANSLATES_FROM_KUBEADM = "coordinator/kfctl/actions/adopt_config.py"
+TRANSLATES_FROM_KUBEADM = "coordinator/kfctl/actions/adoption/adopt_config.py"
 OUTLINES_SECRET_SETTINGS = "proto/kubefort/redaction/settings.py"
 
 

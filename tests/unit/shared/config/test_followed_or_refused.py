@@ -9,9 +9,9 @@ import yaml
 from kubefort.config import loader
 from kubefort.config.node_settings import change_errors, host_errors
 from kubefort.config.validation import validate
-from kubefort.model import http_proxy
-from kubefort.model.cluster import Cluster, ComponentSettings, HostFile, HostKubelet
-from kubefort.model.host_files import files_for
+from kubefort.model.settings import http_proxy
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, HostFile, HostKubelet
+from kubefort.model.settings.host_files import files_for
 
 from tests.support.paths import REPOSITORY
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from kubefort.config import host_files, loader
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, ComponentSettings, HostFile, Registry, Volume
-from kubefort.model.host_files import files_for, users
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, HostFile, Registry, Volume
+from kubefort.model.settings.host_files import files_for, users
 
 
 def errors(**settings: Any) -> list[str]:

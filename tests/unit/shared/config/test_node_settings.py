@@ -8,8 +8,8 @@ import pytest
 import yaml
 from kubefort.config.node_settings import change_errors
 from kubefort.config.validation import validate
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry
-from kubefort.model.removed_flags import in_version, unknown
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, HostEntry
+from kubefort.model.settings.removed_flags import in_version, unknown
 
 from tests.support.paths import REPOSITORY
 

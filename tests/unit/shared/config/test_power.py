@@ -8,8 +8,8 @@ import pytest
 from kubefort.config import power
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, HostEntry
-from kubefort.model.power import Bmc, Fencing
+from kubefort.model.settings.cluster import Cluster, HostEntry
+from kubefort.model.settings.power import Bmc, Fencing
 
 PIN = "ab" * 32
 

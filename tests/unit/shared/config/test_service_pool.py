@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from kubefort.config.validation import validate
-from kubefort.model.cluster import Cluster, HostEntry, VirtualIP
-from kubefort.model.service_addresses import AddressPool, ServiceLoadBalancer, usable_addresses
+from kubefort.model.network.service_addresses import AddressPool, ServiceLoadBalancer, usable_addresses
+from kubefort.model.settings.cluster import Cluster, HostEntry, VirtualIP
 
 
 def severities(pool: ServiceLoadBalancer) -> set[str]:

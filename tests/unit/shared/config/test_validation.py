@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from kubefort.config.validation import check_host_name, validate
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, ComponentSettings, Failover, HostEntry, Taint, VirtualIP, Volume
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, Failover, HostEntry, Taint, VirtualIP, Volume
 
 
 def problems(hosts: tuple[HostEntry, ...] = (), **changes: Any) -> list[str]:

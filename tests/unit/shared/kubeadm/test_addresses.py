@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import dns_address, endpoint, host_port, local_api, service_address, split_endpoint
-from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.settings.cluster import Cluster, VirtualIP
 
 from tests.support.agent.specs import CP1, CP2, W1
 

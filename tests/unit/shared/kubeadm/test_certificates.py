@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 from kubefort.kubeadm.certificates import CA_FILES, Certificate, certificate, certificates
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
 
 from tests.support.agent.specs import CP1, CP2, VIP, W1, make_cluster
 

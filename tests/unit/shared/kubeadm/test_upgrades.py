@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.upgrades import batches, blocker, max_unavailable_count, sort_key, untested_version_warning
-from kubefort.model.cluster import Cluster, ComponentSettings
-from kubefort.model.removed_flags import in_version, unknown
-from kubefort.model.spec import Node, NodeSpec, Upgrade
+from kubefort.model.hosts.spec import Node, NodeSpec, Upgrade
+from kubefort.model.settings.cluster import Cluster, ComponentSettings
+from kubefort.model.settings.removed_flags import in_version, unknown
 from kubefort.model.versions import parse
 
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from kubefort.errors import InvalidInput
 from kubefort.model import bounds, document
-from kubefort.model.status import (
+from kubefort.model.hosts.status import (
     AgentReport,
     BgpSession,
     CertificateState,

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, ComponentSettings
-from kubefort.model.removed_flags import in_version, unknown
+from kubefort.model.settings.cluster import Cluster, ComponentSettings
+from kubefort.model.settings.removed_flags import in_version, unknown
 from kubefort.model.versions import NEWEST, OLDEST, ROWS, Rules, Version, etcd_rules, not_supported, parse, rules
 
 

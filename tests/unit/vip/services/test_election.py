@@ -10,8 +10,8 @@ from unittest import mock
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kubefort.model.vip import VipAuth, VipKey
-from kubefort.model.vip_services import ServicesFile, SharedAddress
+from kubefort.model.network.vip import VipAuth, VipKey
+from kubefort.model.network.vip_services import ServicesFile, SharedAddress
 from kubefort_agent.vip.auth import trailer
 from kubefort_agent.vip.codec import Advertisement, CodecError, encode, pack
 from kubefort_agent.vip.services.election import Election

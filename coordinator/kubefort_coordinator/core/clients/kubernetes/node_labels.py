@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, Taint
 from kubefort.model.document import Object
-from kubefort.model.operation import NodeChange
-from kubefort.model.spec import Node
-from kubefort.model.status import CONTAINERD_SOCKET, NodeStatus
+from kubefort.model.hosts.spec import Node
+from kubefort.model.hosts.status import CONTAINERD_SOCKET, NodeStatus
+from kubefort.model.operations.operation import NodeChange
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, Taint
 from kubefort.model.versions import FORMER_ROLE_KEY, NO_BALANCERS, ROLE_KEY, parse, rules
 
 from kubefort_coordinator.core.clients.kubernetes import out_of_service

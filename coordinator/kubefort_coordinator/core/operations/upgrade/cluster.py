@@ -11,11 +11,11 @@ import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
 from kubefort.kubeadm.kubelet import for_host
-from kubefort.model import outdated
-from kubefort.model.cluster import CONTROL_PLANE, Cluster
-from kubefort.model.operation import Loss, UpgradeArguments
-from kubefort.model.removed_flags import in_version, unknown
-from kubefort.model.spec import minor_of
+from kubefort.model.hosts.spec import minor_of
+from kubefort.model.operations.operation import Loss, UpgradeArguments
+from kubefort.model.releases import outdated
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster
+from kubefort.model.settings.removed_flags import in_version, unknown
 from kubefort.model.text import first_lines, format_names
 from kubefort.model.versions import parse
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import ClassVar, Final
 
 import msgspec
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.checks import health_gates, host_health, unchecked
 from kubefort_coordinator.core.checks.etcd_members import list_members

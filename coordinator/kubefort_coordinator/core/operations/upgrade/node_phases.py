@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from kubefort import findings
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import first_lines, format_names
 from kubefort.model.versions import parse
 

@@ -15,10 +15,10 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.errors import Refused
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import Loss, UpgradeArguments
-from kubefort.model.removed_flags import in_version
-from kubefort.model.spec import minor_of
+from kubefort.model.hosts.spec import minor_of
+from kubefort.model.operations.operation import Loss, UpgradeArguments
+from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.model.settings.removed_flags import in_version
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout

@@ -10,9 +10,9 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
-from kubefort.model import reasons
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.spec import Artifact, SmokeTestSpec
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact, SmokeTestSpec
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import health_gates, host_health, unchecked

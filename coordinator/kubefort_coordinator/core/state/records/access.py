@@ -8,9 +8,9 @@ from typing import TypeVar
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.document import Document, decode, encode
-from kubefort.model.service_addresses import ServiceAddress
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Event, Facts
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Event, Facts
+from kubefort.model.network.service_addresses import ServiceAddress
 
 from kubefort_coordinator.core.state.records.documents import (
     ClusterRecord,

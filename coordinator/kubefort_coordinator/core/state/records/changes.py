@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, TypedDict
 
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint, VirtualIP
-from kubefort.model.keys import Key, KeyStep
-from kubefort.model.power import Bmc
-from kubefort.model.power_record import PowerRecord
-from kubefort.model.spec import (
+from kubefort.model.hosts.spec import (
     Artifact,
     EtcdMembership,
     RestoreCheck,
@@ -18,8 +14,21 @@ from kubefort.model.spec import (
     VipAuthMode,
     VipKey,
 )
-from kubefort.model.status import Facts
-from kubefort.model.tunnel import TunnelUse
+from kubefort.model.hosts.status import Facts
+from kubefort.model.network.tunnel import TunnelUse
+from kubefort.model.operations.power_record import PowerRecord
+from kubefort.model.settings.cluster import (
+    Cluster,
+    ComponentSettings,
+    HostEntry,
+    HostKubelet,
+    Role,
+    RunMode,
+    Taint,
+    VirtualIP,
+)
+from kubefort.model.settings.keys import Key, KeyStep
+from kubefort.model.settings.power import Bmc
 
 from kubefort_coordinator.core.state.records.documents import (
     Attempt,

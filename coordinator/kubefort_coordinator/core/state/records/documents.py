@@ -5,17 +5,9 @@ from __future__ import annotations
 from typing import Literal
 
 from kubefort.model.access import OperatorRole
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint, VirtualIP
-from kubefort.model.connectivity import Step
 from kubefort.model.document import Document
-from kubefort.model.keys import Key, KeyStep
-from kubefort.model.operation import OperationState
-from kubefort.model.overview import IdentityState, SigningRequest
-from kubefort.model.power import Bmc
-from kubefort.model.power_record import PowerRecord
-from kubefort.model.removed_flags import in_version
-from kubefort.model.service_addresses import ServiceAddress
-from kubefort.model.spec import (
+from kubefort.model.hosts.connectivity import Step
+from kubefort.model.hosts.spec import (
     Artifact,
     EtcdMembership,
     RebootSpec,
@@ -27,8 +19,25 @@ from kubefort.model.spec import (
     VipAuthMode,
     VipKey,
 )
-from kubefort.model.status import Facts, NodeStatus
-from kubefort.model.tunnel import TunnelUse
+from kubefort.model.hosts.status import Facts, NodeStatus
+from kubefort.model.network.service_addresses import ServiceAddress
+from kubefort.model.network.tunnel import TunnelUse
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.operations.power_record import PowerRecord
+from kubefort.model.reports.overview import IdentityState, SigningRequest
+from kubefort.model.settings.cluster import (
+    Cluster,
+    ComponentSettings,
+    HostEntry,
+    HostKubelet,
+    Role,
+    RunMode,
+    Taint,
+    VirtualIP,
+)
+from kubefort.model.settings.keys import Key, KeyStep
+from kubefort.model.settings.power import Bmc
+from kubefort.model.settings.removed_flags import in_version
 
 from kubefort_coordinator.core.rules.drain import DrainStart
 
@@ -238,7 +247,7 @@ class ClusterRecord(Document, frozen=True):
         reverted_term: The term in which `kfctl restore` returned the whole cluster to a backup, or 0.
         core_objects: The objects that the cluster is known to have had; see features.addons.own_objects.
         removed_endpoint: The address of the last host that was removed while it was the API endpoint, or "".
-        removed_gates: The feature gates that hosts omit; see kubefort.model.removed_flags.Gates.
+        removed_gates: The feature gates that hosts omit; see kubefort.model.settings.removed_flags.Gates.
         refused_writes: The objects that a repair could not update; see core.phases.writes.
     """
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kubefort.kubeadm.addresses import canonical
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.state.records.documents import HostRecord
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from kubefort.model.document import decode, encode
-from kubefort.model.operation import PhaseState
-from kubefort.model.phases import changed_positions, with_phases
+from kubefort.model.operations.operation import PhaseState
+from kubefort.model.operations.phases import changed_positions, with_phases
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.state.records.documents import OperationRecord

@@ -7,9 +7,9 @@ from collections import Counter
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Document, decode, encode
-from kubefort.model.spec import Artifact, Node, NodeSpec, SmokeTestSpec, Upgrade
+from kubefort.model.hosts.spec import Artifact, Node, NodeSpec, SmokeTestSpec, Upgrade
+from kubefort.model.settings.cluster import Cluster
 
 from kubefort_coordinator.core.state.store import Store
 

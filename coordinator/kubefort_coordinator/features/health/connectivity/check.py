@@ -21,8 +21,8 @@ from kubefort.errors import KubefortError
 from kubefort.kubeadm.documents import seconds
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.bounds import is_address
-from kubefort.model.connectivity import HOST_PORTS, NAMESPACE, STEPS, Answer, Request, Step, Target
 from kubefort.model.document import Object
+from kubefort.model.hosts.connectivity import HOST_PORTS, NAMESPACE, STEPS, Answer, Request, Step, Target
 
 from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
 from kubefort_coordinator.core.clients.kubernetes.client import MANY, KubernetesClient, readiness

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kubefort.diagnosis.hosts import each_cause
-from kubefort.model import fixes
-from kubefort.model.connectivity import Step
-from kubefort.model.fixes import Fixes
-from kubefort.model.health import Problem, Reason
+from kubefort.model.hosts.connectivity import Step
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fixes import Fixes
+from kubefort.model.reports.health import Problem, Reason
 from kubefort.model.text import duration, format_names
 
 from kubefort_coordinator.core.agents.connectivity_results import Fault, Result

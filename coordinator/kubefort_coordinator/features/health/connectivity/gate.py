@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar
 
-from kubefort.model.connectivity import Step
-from kubefort.model.operation import GateSettings
+from kubefort.model.hosts.connectivity import Step
+from kubefort.model.operations.operation import GateSettings
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 

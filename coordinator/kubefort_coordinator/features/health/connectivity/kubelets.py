@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from kubefort.errors import KubefortError, TimedOut
-from kubefort.model.connectivity import Answer, Request
+from kubefort.model.hosts.connectivity import Answer, Request
 from kubefort.model.text import abridged
 from kubefort.system.reachability import KUBELET_PORT, is_reachable
 from kubefort.system.retry import within

@@ -7,8 +7,8 @@ import contextlib
 from collections.abc import Collection, Sequence
 
 from kubefort.errors import KubefortError, TimedOut, Unavailable
-from kubefort.model.connectivity import NAMESPACE, POD_PORT
 from kubefort.model.document import Object
+from kubefort.model.hosts.connectivity import NAMESPACE, POD_PORT
 from kubefort.model.text import abridged, one_line, quoted
 
 from kubefort_coordinator.core.agents.connectivity_results import Fault

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from kubefort.model.connectivity import Answer, Failure, Step, Target
+from kubefort.model.hosts.connectivity import Answer, Failure, Step, Target
 
 from kubefort_coordinator.core.agents.connectivity_results import Fault, Kind
 

@@ -8,7 +8,7 @@ from typing import Literal
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model import document
 from kubefort.model.document import Document
-from kubefort.model.power import Bmc, PowerFailure, PowerReading
+from kubefort.model.settings.power import Bmc, PowerFailure, PowerReading
 from kubefort.system import process
 
 TIMEOUT_S = 45.0

@@ -8,7 +8,7 @@ import sys
 from typing import Protocol
 
 from kubefort.model import document
-from kubefort.model.power import Identity, PowerReading, PowerState, parse_address, uuid_forms
+from kubefort.model.settings.power import Identity, PowerReading, PowerState, parse_address, uuid_forms
 from kubefort.model.text import printable
 from msgspec.structs import replace
 

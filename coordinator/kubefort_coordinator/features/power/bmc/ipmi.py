@@ -11,7 +11,7 @@ from typing import Any
 from uuid import UUID
 
 from kubefort.errors import describe
-from kubefort.model.power import BmcAddress, PowerState
+from kubefort.model.settings.power import BmcAddress, PowerState
 from pyghmi.exceptions import IpmiException
 from pyghmi.ipmi.private.session import Session
 

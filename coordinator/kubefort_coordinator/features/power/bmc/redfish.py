@@ -17,7 +17,7 @@ import sushy
 import urllib3
 from kubefort.errors import describe
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model.power import BmcAddress, PowerState, parse_address
+from kubefort.model.settings.power import BmcAddress, PowerState, parse_address
 from requests.adapters import HTTPAdapter
 from sushy.auth import BasicAuth
 from sushy.connector import Connector

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.bgp import BGP_PORT, Bgp, BgpPeer, Preference
 from kubefort.model.document import encode
-from kubefort.model.host_files import secret_name
+from kubefort.model.network.bgp import BGP_PORT, Bgp, BgpPeer, Preference
+from kubefort.model.settings.host_files import secret_name
 from kubefort.system import files
 from kubefort.system.process import CommandFailed
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
@@ -153,7 +153,8 @@ def test_only_a_daemon_of_the_owner_that_is_in_the_way_is_a_clash(fabric: Fabric
 def _clashes(host: Machine, peer: BgpPeer, own: int = 0) -> int:
     script = f"""
 import asyncio, pathlib
-from kubefort.model import bgp, document
+from kubefort.model.network import bgp
+from kubefort.model import document
 from kubefort_agent.features.bgp.routing_daemons import clashes
 peer = document.decode({encode(peer)!r}, bgp.BgpPeer, "")
 print(len(asyncio.run(clashes([peer], [{own}], pathlib.Path("/")))))

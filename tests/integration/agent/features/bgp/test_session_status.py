@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.model.bgp import CONTROL_SOCKET, Bgp, BgpPeer, Preference
-from kubefort.model.status import BgpFailure, BgpSession, BgpStatus
+from kubefort.model.hosts.status import BgpFailure, BgpSession, BgpStatus
+from kubefort.model.network.bgp import CONTROL_SOCKET, Bgp, BgpPeer, Preference
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.bgp import session_status

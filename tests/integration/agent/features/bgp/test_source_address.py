@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.bgp import CONTROL_SOCKET, Bgp, BgpPeer, Preference
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.service_addresses import ServiceAddress, ServiceLoadBalancer
-from kubefort.model.spec import Node, NodeSpec, VipKey
-from kubefort.model.status import BgpStatus
+from kubefort.model.hosts.spec import Node, NodeSpec, VipKey
+from kubefort.model.hosts.status import BgpStatus
+from kubefort.model.network.bgp import CONTROL_SOCKET, Bgp, BgpPeer, Preference
+from kubefort.model.network.service_addresses import ServiceAddress, ServiceLoadBalancer
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.bgp import source_address

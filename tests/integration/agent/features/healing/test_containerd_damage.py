@@ -18,8 +18,8 @@ import msgspec
 import pytest
 from kubefort import findings
 from kubefort.disks import WAITING, Directory, Disks
-from kubefort.model import reasons
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system.paths import ARTIFACTS
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_agent.core.reconcile.report import Report

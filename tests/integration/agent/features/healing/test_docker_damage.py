@@ -14,7 +14,7 @@ import docker as sdk
 import pytest
 from kubefort import findings
 from kubefort.errors import KubefortError
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system.paths import ARTIFACTS
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_agent.core.resources.docker_image import DockerImage

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.watchers.watcher import Scope

@@ -15,10 +15,10 @@ from typing import Any
 import grpc.aio
 import msgspec
 import pytest
-from kubefort.model.cluster import Cluster, ComponentSettings
-from kubefort.model.health import BUSY_GRACE_S
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Condition
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import Condition
+from kubefort.model.reports.health import BUSY_GRACE_S
+from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.system import files
 from kubefort.system.process import run
 from kubefort_agent.core.components.probes import Probe
@@ -148,7 +148,7 @@ async def test_frozen_servers_fail_both_checks(network: Network, monkeypatch: py
 
 async def test_a_host_without_a_route_to_services_reports_a_warning() -> None:
     code = (
-        "import asyncio, pathlib; from kubefort.model.cluster import Cluster;"
+        "import asyncio, pathlib; from kubefort.model.settings.cluster import Cluster;"
         "from kubefort_agent.features.health.cluster_ips import GracePeriods, check_services;"
         "found = asyncio.run(check_services(Cluster('v1.34.3'), pathlib.Path(), GracePeriods()));"
         "print(*[(str(c.name), c.severity) for c in found])"

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 from kubefort.kubeadm import kubelet
-from kubefort.model.routes import pack_network
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Check
-from kubefort.model.tunnel import PORT
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import Check
+from kubefort.model.network.routes import pack_network
+from kubefort.model.network.tunnel import PORT
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health import tunnel_peers

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kubefort.model.fleet import HostQuery
+from kubefort.model.reports.fleet import HostQuery
 from kubefort.system import files
 from kubefort_agent.agent import Agent
 from kubefort_agent.core.components.probes import Probe

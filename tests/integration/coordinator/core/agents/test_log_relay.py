@@ -13,8 +13,8 @@ import grpc.aio
 import pytest
 from kubefort.errors import KubefortError
 from kubefort.model import document
-from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.log import LogLine, LogQuery
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import files
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2

@@ -14,8 +14,8 @@ from kfctl.api import credentials
 from kfctl.api.client import Client
 from kubefort.errors import Unavailable
 from kubefort.model import document
-from kubefort.model.cluster import HostEntry
-from kubefort.model.operation import GateSettings, UpgradeArguments
+from kubefort.model.operations.operation import GateSettings, UpgradeArguments
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1 import fleet_pb2

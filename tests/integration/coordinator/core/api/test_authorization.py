@@ -12,8 +12,8 @@ import grpc
 import grpc.aio
 import pytest
 from kubefort.model import document
-from kubefort.model.cluster import HostEntry
-from kubefort.model.status import Event
+from kubefort.model.hosts.status import Event
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity

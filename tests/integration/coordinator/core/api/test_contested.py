@@ -11,9 +11,9 @@ import grpc
 import pytest
 from kubefort.diagnosis.cluster import findings
 from kubefort.model import document
-from kubefort.model.cluster import HostEntry
-from kubefort.model.operation import RestartArguments
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.operation import RestartArguments
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2

@@ -15,9 +15,9 @@ import grpc.aio
 import msgspec
 import pytest
 from kfctl.local import enrolment
-from kubefort.model.cluster import HostEntry
-from kubefort.model.spec import Artifact, NodeSpec
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.spec import Artifact, NodeSpec
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki import identity
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import FetchArtifactRequest

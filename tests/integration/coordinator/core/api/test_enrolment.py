@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
-from kubefort.model.cluster import Cluster, HostEntry, Taint, VirtualIP
+from kubefort.model.settings.cluster import Cluster, HostEntry, Taint, VirtualIP
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity

@@ -13,12 +13,12 @@ import grpc
 import grpc.aio
 import msgspec
 import pytest
-from kfctl.actions.events import line
+from kfctl.actions.diagnostics.events import line
 from kfctl.output import certificates, status, vip
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import InvalidInput
 from kubefort.model import bounds, document
-from kubefort.model.status import CertificateState, Check, Condition, Event, Facts, NodeStatus, Pending
+from kubefort.model.hosts.status import CertificateState, Check, Condition, Event, Facts, NodeStatus, Pending
 from kubefort.v1 import control_pb2
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort_coordinator.core.api.host_input import check_message, enrolment_facts

@@ -12,9 +12,9 @@ import msgspec
 import pytest
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import document
-from kubefort.model.cluster import HostEntry, VirtualIP
-from kubefort.model.operation import OperationState, PhaseState, ResetArguments, RestartArguments
-from kubefort.model.status import Check, NodeStatus
+from kubefort.model.hosts.status import Check, NodeStatus
+from kubefort.model.operations.operation import OperationState, PhaseState, ResetArguments, RestartArguments
+from kubefort.model.settings.cluster import HostEntry, VirtualIP
 from kubefort.pki import identity
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kubefort.model.status import Event
+from kubefort.model.hosts.status import Event
 
 from tests.support.coordinator.records import node, seen
 from tests.support.coordinator.world import Host, World

@@ -9,10 +9,11 @@ from typing import Any
 import grpc.aio
 import msgspec
 import pytest
-from kubefort.model import document, support
-from kubefort.model.cluster import ComponentSettings, HostEntry
-from kubefort.model.operation import LabelArguments, NodeChange, OperationState, PhaseState
-from kubefort.model.status import Condition, NodeStatus, Pending
+from kubefort.model import document
+from kubefort.model.hosts import support
+from kubefort.model.hosts.status import Condition, NodeStatus, Pending
+from kubefort.model.operations.operation import LabelArguments, NodeChange, OperationState, PhaseState
+from kubefort.model.settings.cluster import ComponentSettings, HostEntry
 from kubefort.model.text import one_line, quoted
 from kubefort.redaction import sources
 from kubefort.v1 import control_pb2 as wire

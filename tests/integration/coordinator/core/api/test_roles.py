@@ -8,17 +8,24 @@ from pathlib import Path
 import grpc
 import msgspec
 import pytest
-from kfctl.actions import apply, operators
+from kfctl.actions.access import operators
+from kfctl.actions.settings import apply
 from kfctl.api import credentials
 from kfctl.api.client import Client, connect
 from kfctl.cli.source_options import Sources
 from kubefort.errors import Refused
 from kubefort.model import document
-from kubefort.model.bgp import Bgp, BgpPeer
-from kubefort.model.cluster import S3, ComponentSettings, EtcdSnapshots, HostEntry, HostFile, Proxy, Registry
-from kubefort.model.operation import GateSettings, NodeArguments, OperationState, PhaseState, UpgradeArguments
-from kubefort.model.overview import Overview
-from kubefort.model.status import Condition, Event, KubeletFiles, NodeStatus, Pending
+from kubefort.model.hosts.status import Condition, Event, KubeletFiles, NodeStatus, Pending
+from kubefort.model.network.bgp import Bgp, BgpPeer
+from kubefort.model.operations.operation import (
+    GateSettings,
+    NodeArguments,
+    OperationState,
+    PhaseState,
+    UpgradeArguments,
+)
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import S3, ComponentSettings, EtcdSnapshots, HostEntry, HostFile, Proxy, Registry
 from kubefort.model.text import quoted
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2 as wire

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from kubefort.model.operation import ForceSyncArguments, ResetArguments
+from kubefort.model.operations.operation import ForceSyncArguments, ResetArguments
 from kubefort_coordinator.core.desired import route_feed
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups.backup import write as write_backup

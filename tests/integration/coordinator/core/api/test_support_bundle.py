@@ -14,14 +14,14 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kfctl.actions import support_archive, support_bundle
+from kfctl.actions.diagnostics import support_archive, support_bundle
 from kfctl.api import credentials
-from kubefort.model import support
 from kubefort.model.access import AuditEntry
-from kubefort.model.cluster import S3, ComponentSettings, EtcdSnapshots, HostFile, Proxy, Registry
-from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.power import Bmc
-from kubefort.model.status import Condition, Event, KubeletFiles, Pending
+from kubefort.model.hosts import support
+from kubefort.model.hosts.status import Condition, Event, KubeletFiles, Pending
+from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.settings.cluster import S3, ComponentSettings, EtcdSnapshots, HostFile, Proxy, Registry
+from kubefort.model.settings.power import Bmc
 from kubefort.pki.identity import Identity
 from kubefort.system import files
 from kubefort_agent.features.logs import support as collector

@@ -8,8 +8,8 @@ from pathlib import Path
 import grpc
 import pytest
 from kubefort.model import document
-from kubefort.model.cluster import HostEntry
-from kubefort.model.operation import ApplyArguments, Plan
+from kubefort.model.operations.operation import ApplyArguments, Plan
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
 

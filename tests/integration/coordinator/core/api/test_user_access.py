@@ -23,8 +23,8 @@ import yaml
 from kfctl.api import credentials
 from kubefort.config import host_files, loader
 from kubefort.kubeadm import hardening
-from kubefort.model.cluster import Cluster, HostEntry
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.settings.cluster import Cluster, HostEntry
 from kubefort.pki import identity
 from kubefort.v1.control_pb2 import IssueKubeconfigRequest
 from kubefort_agent.core.components import component

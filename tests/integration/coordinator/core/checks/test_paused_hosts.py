@@ -7,7 +7,7 @@ from typing import Any
 import grpc.aio
 import pytest
 from kubefort.model.document import Document
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     ConvertArguments,
     LoadBalancerArguments,
     NodeArguments,

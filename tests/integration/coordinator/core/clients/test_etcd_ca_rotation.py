@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.cluster import Cluster
-from kubefort.model.keys import STEPS, KeyStep
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.keys import STEPS, KeyStep
 from kubefort.pki import identity
 from kubefort.system import files
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient

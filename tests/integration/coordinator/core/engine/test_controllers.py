@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.document import decode
-from kubefort.model.health import Reason
-from kubefort.model.overview import Overview
+from kubefort.model.reports.health import Reason
+from kubefort.model.reports.overview import Overview
 from kubefort.system.supervisor import REPORT_AFTER, Supervisor
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.daemon.server import CONTROLLERS

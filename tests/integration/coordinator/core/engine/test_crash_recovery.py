@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.model.operation import ResetArguments
+from kubefort.model.operations.operation import ResetArguments
 from kubefort.system.retry import within
 from kubefort_coordinator.core.engine.runner import Runner
 

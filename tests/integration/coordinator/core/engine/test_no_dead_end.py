@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from kubefort.diagnosis import operations
 from kubefort.errors import Refused
-from kubefort.model.cluster import HostKubelet
-from kubefort.model.etcd_operation import RebuildEtcdArguments, SnapshotArguments
-from kubefort.model.health import Problem, Reason
-from kubefort.model.operation import (
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.etcd_operation import RebuildEtcdArguments, SnapshotArguments
+from kubefort.model.operations.operation import (
     ApplyArguments,
     ConfigureArguments,
     DrainSettings,
@@ -23,9 +23,9 @@ from kubefort.model.operation import (
     RestartArguments,
     RolloutOptions,
 )
-from kubefort.model.power_record import PowerRecord
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import NodeStatus
+from kubefort.model.operations.power_record import PowerRecord
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.settings.cluster import HostKubelet
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.engine import planner, queue

@@ -16,8 +16,7 @@ import pytest
 import yaml
 from kfctl.api import credentials
 from kubefort.model import document
-from kubefort.model.cluster import ComponentSettings, HostEntry
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     ApplyArguments,
     ComponentUpgradeArguments,
     ConvertArguments,
@@ -29,6 +28,7 @@ from kubefort.model.operation import (
     Plan,
     UpgradeArguments,
 )
+from kubefort.model.settings.cluster import ComponentSettings, HostEntry
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.checks import host_health

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import grpc
 import pytest
-from kubefort.model.cluster import ComponentSettings
+from kubefort.model.settings.cluster import ComponentSettings
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort_coordinator.core.artifacts.bundles import Bundles

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kfctl.api.client import Client
 from kfctl.api.credentials import Operator
-from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 from tests.support.coordinator.world import World

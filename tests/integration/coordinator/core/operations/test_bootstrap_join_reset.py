@@ -8,9 +8,9 @@ import grpc.aio
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model import document
-from kubefort.model.cluster import HostEntry, VirtualIP
-from kubefort.model.operation import OperationState
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.settings.cluster import HostEntry, VirtualIP
 from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.core.phases.control_plane import StartFirstControlPlane

@@ -11,10 +11,10 @@ import grpc.aio
 import msgspec
 import pytest
 from kubefort.model import document
-from kubefort.model.cluster import HostEntry
-from kubefort.model.operation import ResetArguments
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Condition
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Condition
+from kubefort.model.operations.operation import ResetArguments
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.core.api.authorization import CALLER, Caller

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kubefort.kubeadm.certificates import certificate
-from kubefort.model.cluster import ComponentSettings, HostEntry
+from kubefort.model.settings.cluster import ComponentSettings, HostEntry
 
 from tests.support.coordinator.running import CONTROL_PLANES, Running, arguments
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     ApplyArguments,
     ConfigureArguments,
     ConvertArguments,

@@ -17,7 +17,7 @@ import pytest
 from kubefort.config import loader, manifests
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model import document
-from kubefort.model.addons import Addon, Chart
+from kubefort.model.settings.addons import Addon, Chart
 from kubefort.system import files
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.features.addons import charts, drift, phases, releases

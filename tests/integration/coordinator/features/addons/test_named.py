@@ -15,10 +15,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from kubefort.model import document
-from kubefort.model.addons import Addon, Chart
-from kubefort.model.health import Problem, Reason
-from kubefort.model.named_addons import ENFORCER, KNOWN, LOCAL_PATH, METRICS_SERVER, RETRY
-from kubefort.model.operation import BootstrapArguments
+from kubefort.model.operations.operation import BootstrapArguments
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.settings.addons import Addon, Chart
+from kubefort.model.settings.named_addons import ENFORCER, KNOWN, LOCAL_PATH, METRICS_SERVER, RETRY
 from kubefort.system import files
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE
 from kubefort_coordinator.features.addons import charts, drift, phases, readiness

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.addons import Addon, AddonArguments
-from kubefort.model.named_addons import BASIC, ENFORCER, RETRY
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
+from kubefort.model.settings.addons import Addon, AddonArguments
+from kubefort.model.settings.named_addons import BASIC, ENFORCER, RETRY
 from kubefort_coordinator.features.addons import charts, drift
 
 from tests.support.coordinator.running import ENTRIES, Running, arguments

@@ -10,10 +10,10 @@ import pytest
 from kubefort.errors import Refused
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
-from kubefort.model.bgp import AddressMode
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.operation import OperationState, RelocateArguments, SetAddressArguments
-from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort.model.network.bgp import AddressMode
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.operations.operation import OperationState, RelocateArguments, SetAddressArguments
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort_agent import desired
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.resources.etcd_origin import EtcdOrigin

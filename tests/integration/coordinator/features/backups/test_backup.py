@@ -10,10 +10,10 @@ import pytest
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Unavailable
 from kubefort.model import document
-from kubefort.model.cluster import Proxy
-from kubefort.model.etcd_operation import SnapshotArguments
-from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.operations.etcd_operation import SnapshotArguments
+from kubefort.model.operations.operation import ConfirmRestoreArguments, ForceSyncArguments
+from kubefort.model.settings.cluster import Proxy
 from kubefort.pki import identity
 from kubefort.system.supervisor import Supervisor
 from kubefort.v1 import control_pb2, fleet_pb2

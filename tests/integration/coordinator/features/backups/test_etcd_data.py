@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Refused, Unavailable
-from kubefort.model.cluster import Cluster, EtcdSnapshots
-from kubefort.model.etcd_operation import AcceptEtcdDataArguments
-from kubefort.model.health import Reason
+from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
+from kubefort.model.reports.health import Reason
+from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
 from kubefort.pki import identity
 from kubefort.system import files
 from kubefort.system.supervisor import Supervisor

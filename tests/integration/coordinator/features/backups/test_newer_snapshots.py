@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from kubefort.errors import Refused
 from kubefort.model import document
-from kubefort.model.cluster import EtcdSnapshots
-from kubefort.model.etcd_operation import AcceptEtcdDataArguments, SnapshotArguments
-from kubefort.model.health import Reason
+from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments, SnapshotArguments
+from kubefort.model.reports.health import Reason
+from kubefort.model.settings.cluster import EtcdSnapshots
 from kubefort_coordinator.core.api.fleet_view import without_hosts
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util import encryption

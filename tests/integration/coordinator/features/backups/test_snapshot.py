@@ -8,8 +8,8 @@ from pathlib import Path
 import grpc.aio
 import pytest
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.cluster import Cluster, EtcdSnapshots
-from kubefort.model.etcd_operation import SnapshotArguments, VerifySnapshotArguments
+from kubefort.model.operations.etcd_operation import SnapshotArguments, VerifySnapshotArguments
+from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.features.backups import backup_file, schedule, snapshot_contents, snapshots

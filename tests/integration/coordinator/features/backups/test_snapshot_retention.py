@@ -11,9 +11,9 @@ import msgspec
 import pytest
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model.cluster import EtcdSnapshots
-from kubefort.model.etcd_operation import SnapshotArguments
-from kubefort.model.operation import OperationState, ResetArguments, RotateSnapshotKeyArguments
+from kubefort.model.operations.etcd_operation import SnapshotArguments
+from kubefort.model.operations.operation import OperationState, ResetArguments, RotateSnapshotKeyArguments
+from kubefort.model.settings.cluster import EtcdSnapshots
 from kubefort.system import etcdutl, files
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.context import Coordinator

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.model.cluster import S3, EtcdSnapshots, Proxy
-from kubefort.model.etcd_operation import FetchSnapshotArguments, SnapshotArguments
-from kubefort.model.operation import ConfigureArguments, OperationState
+from kubefort.model.operations.etcd_operation import FetchSnapshotArguments, SnapshotArguments
+from kubefort.model.operations.operation import ConfigureArguments, OperationState
+from kubefort.model.settings.cluster import S3, EtcdSnapshots, Proxy
 from kubefort_coordinator.features.backups import snapshots, snapshots_s3
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
 

@@ -10,9 +10,9 @@ from unittest import mock
 import pytest
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Refused
-from kubefort.model.health import Reason
-from kubefort.model.power_record import Fence, PowerRecord
-from kubefort.model.status import CertificateState, NodeStatus
+from kubefort.model.hosts.status import CertificateState, NodeStatus
+from kubefort.model.operations.power_record import Fence, PowerRecord
+from kubefort.model.reports.health import Reason
 from kubefort.pki import identity
 from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.checks import clocks

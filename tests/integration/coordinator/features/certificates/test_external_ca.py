@@ -9,8 +9,8 @@ import grpc.aio
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.certificates import Certificate
-from kubefort.model.cluster import HostEntry, ProvidedCA
-from kubefort.model.operation import ImportArguments, RotateArguments
+from kubefort.model.operations.operation import ImportArguments, RotateArguments
+from kubefort.model.settings.cluster import HostEntry, ProvidedCA
 from kubefort.pki import identity
 from kubefort.pki.ca import csr_for
 from kubefort.v1 import fleet_pb2

@@ -9,9 +9,9 @@ from unittest import mock
 import grpc.aio
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.cluster import HostEntry
-from kubefort.model.keys import SECRETS, STEPS, Key
-from kubefort.model.operation import OperationState, RenewArguments, RotateArguments
+from kubefort.model.operations.operation import OperationState, RenewArguments, RotateArguments
+from kubefort.model.settings.cluster import HostEntry
+from kubefort.model.settings.keys import SECRETS, STEPS, Key
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.certificates.rotate import RecordKeyStep
 

@@ -18,7 +18,7 @@ from kfctl.api.client import Client, UnknownCA, connect
 from kfctl.local.enrolment import JoinTarget, Member, can_verify
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Refused, Unavailable
-from kubefort.model.operation import OperationState, RotateFleetCAArguments
+from kubefort.model.operations.operation import OperationState, RotateFleetCAArguments
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths

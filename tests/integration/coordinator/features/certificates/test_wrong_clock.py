@@ -16,8 +16,8 @@ from kfctl.api.client import Client
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Unavailable
 from kubefort.model import document
-from kubefort.model.health import Reason
-from kubefort.model.overview import Overview
+from kubefort.model.reports.health import Reason
+from kubefort.model.reports.overview import Overview
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity

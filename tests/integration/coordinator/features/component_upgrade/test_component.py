@@ -7,16 +7,16 @@ import asyncio
 import grpc.aio
 import pytest
 from kubefort.errors import Refused
-from kubefort.model import outdated
-from kubefort.model.cluster import ContainerRuntime
-from kubefort.model.operation import (
+from kubefort.model.hosts.status import RuntimeStatus
+from kubefort.model.operations.operation import (
     ComponentUpgradeArguments,
     ConfigureArguments,
     ConvertArguments,
     GateSettings,
     UpgradableComponent,
 )
-from kubefort.model.status import RuntimeStatus
+from kubefort.model.releases import outdated
+from kubefort.model.settings.cluster import ContainerRuntime
 from kubefort_coordinator.core.checks import runtimes
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.component_upgrade import multi_minor

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from kubefort.model.cluster import Cluster
+from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.features.etcd_repair import etcd_status
 
 from tests.support.servers.etcd import Members

@@ -16,11 +16,11 @@ from typing import Any
 
 import pytest
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.cluster import Cluster
-from kubefort.model.crash_signatures import termination_log
-from kubefort.model.etcd_operation import DefragmentEtcdArguments
-from kubefort.model.spec import EtcdMembership, NodeSpec
-from kubefort.model.status import Condition, Facts, NodeStatus
+from kubefort.model.hosts.spec import EtcdMembership, NodeSpec
+from kubefort.model.hosts.status import Condition, Facts, NodeStatus
+from kubefort.model.operations.etcd_operation import DefragmentEtcdArguments
+from kubefort.model.reports.crash_signatures import termination_log
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
 from kubefort.system import paths
 from kubefort.system.paths import ETCD_DATA

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kubefort.model.health import HostHealth, Problem
-from kubefort.model.operation import ApplyArguments
-from kubefort.model.status import Check, Condition
+from kubefort.model.hosts.status import Check, Condition
+from kubefort.model.operations.operation import ApplyArguments
+from kubefort.model.reports.health import HostHealth, Problem
 from kubefort_coordinator.features.addons import drift
 from kubefort_coordinator.features.apply import view
 from kubefort_coordinator.features.deleted_nodes import controller as deleted_nodes

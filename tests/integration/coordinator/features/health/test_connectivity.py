@@ -12,10 +12,10 @@ import pytest
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kubefort.errors import TimedOut, Unavailable
-from kubefort.model.cluster import HostEntry
-from kubefort.model.connectivity import NAMESPACE
-from kubefort.model.health import HostHealth, Problem
-from kubefort.model.operation import GateSettings, UpgradeArguments
+from kubefort.model.hosts.connectivity import NAMESPACE
+from kubefort.model.operations.operation import GateSettings, UpgradeArguments
+from kubefort.model.reports.health import HostHealth, Problem
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki.identity import Identity
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.engine.phase import Done

@@ -9,16 +9,16 @@ from typing import Any
 
 import msgspec
 import pytest
-from kfctl.actions.join import needs_plugin
+from kfctl.actions.setup.join import needs_plugin
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.output.status import hosts as hosts_table
 from kubefort.errors import KubefortError, TimedOut, Unavailable
-from kubefort.model.cluster import HostEntry
-from kubefort.model.health import ALLOW_WORKLOADS, BUSY_GRACE_S, HostHealth
-from kubefort.model.operation import DrainSettings, NodeArguments, OperationState
-from kubefort.model.overview import Overview
-from kubefort.model.status import Check, Condition
+from kubefort.model.hosts.status import Check, Condition
+from kubefort.model.operations.operation import DrainSettings, NodeArguments, OperationState
+from kubefort.model.reports.health import ALLOW_WORKLOADS, BUSY_GRACE_S, HostHealth
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import HostEntry
 from kubefort_coordinator.core.agents import sessions as agent_sessions
 from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
 from kubefort_coordinator.core.checks.host_health import not_converged

@@ -13,12 +13,13 @@ from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.output import status
 from kubefort.diagnosis.cluster import findings
-from kubefort.model import concerns, document, fleet
-from kubefort.model.cluster import Cluster
-from kubefort.model.fleet import NO_HOSTS, HostQuery
-from kubefort.model.health import HostHealth, Reason
-from kubefort.model.overview import Overview
-from kubefort.model.status import CertificateState, Check, Condition, Facts, NodeStatus
+from kubefort.model import document
+from kubefort.model.hosts.status import CertificateState, Check, Condition, Facts, NodeStatus
+from kubefort.model.reports import concerns, fleet
+from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
+from kubefort.model.reports.health import HostHealth, Reason
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.agents.questions import RemoteChecks
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.core.util.notifier import Notifier

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from kfctl.api import credentials
 from kfctl.dashboard import source, views
-from kubefort.model.cluster import HostEntry, VirtualIP
-from kubefort.model.concerns import EXPIRES_SOON_S
-from kubefort.model.health import Reason
-from kubefort.model.operation import OperationState
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.reports.concerns import EXPIRES_SOON_S
+from kubefort.model.reports.health import Reason
+from kubefort.model.settings.cluster import HostEntry, VirtualIP
 from kubefort.system.process import run
 from kubefort_coordinator.core.api.fleet_view import FleetView
 from kubefort_coordinator.core.state.records.documents import OperationRecord

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from kubefort.model.power import Bmc
-from kubefort.model.power_record import PowerRecord
+from kubefort.model.operations.power_record import PowerRecord
+from kubefort.model.settings.power import Bmc
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.features.host_failure import witnesses
 

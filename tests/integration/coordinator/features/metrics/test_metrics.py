@@ -18,14 +18,14 @@ from typing import Any
 import httpx
 import msgspec
 import pytest
-from kfctl.actions import metrics
+from kfctl.actions.access import metrics
 from kfctl.actions.operation import perform
 from kfctl.api import credentials
 from kfctl.local import probes
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model import document
-from kubefort.model.operation import RotateFleetCAArguments
-from kubefort.model.status import Event
+from kubefort.model.hosts.status import Event
+from kubefort.model.operations.operation import RotateFleetCAArguments
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity

@@ -13,9 +13,15 @@ from kfctl.api import credentials
 from kfctl.api.client import Client
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Unavailable
-from kubefort.model.health import Reason
-from kubefort.model.operation import ComponentUpgradeArguments, DrainSettings, Loss, NodeArguments, ResetArguments
-from kubefort.model.reboot import RebootArguments
+from kubefort.model.operations.operation import (
+    ComponentUpgradeArguments,
+    DrainSettings,
+    Loss,
+    NodeArguments,
+    ResetArguments,
+)
+from kubefort.model.operations.reboot import RebootArguments
+from kubefort.model.reports.health import Reason
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.clients.kubernetes.client import Refusal
 from kubefort_coordinator.core.clients.kubernetes.large import SAFE_TO_EVICT

@@ -7,8 +7,8 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.model.cluster import HostEntry, Taint
-from kubefort.model.operation import DrainSettings, LabelArguments, NodeChange, ResetArguments
+from kubefort.model.operations.operation import DrainSettings, LabelArguments, NodeChange, ResetArguments
+from kubefort.model.settings.cluster import HostEntry, Taint
 
 from tests.support.coordinator.running import ENTRIES, Running
 

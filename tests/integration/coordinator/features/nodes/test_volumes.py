@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 from kubefort.errors import KubefortError
-from kubefort.model.operation import DrainSettings, ResetArguments
+from kubefort.model.operations.operation import DrainSettings, ResetArguments
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.core.operations.reset import RemoveEtcdMember
 from kubefort_coordinator.core.phases.detach import await_volumes

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.model.power import Bmc
+from kubefort.model.settings.power import Bmc
 from kubefort_coordinator.features.power.bmc.call import Action, Request, call
 from msgspec.structs import replace
 

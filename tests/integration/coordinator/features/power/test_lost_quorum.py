@@ -11,12 +11,12 @@ from uuid import uuid4
 
 import pytest
 from kubefort.model import document
-from kubefort.model.cluster import Cluster
-from kubefort.model.coordinators import Coordinators
-from kubefort.model.power import Bmc, Fencing
-from kubefort.model.power_record import Fence, PowerRecord
-from kubefort.model.spec import EtcdMembership
-from kubefort.model.status import Facts
+from kubefort.model.hosts.coordinators import Coordinators
+from kubefort.model.hosts.spec import EtcdMembership
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.power_record import Fence, PowerRecord
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.power import Bmc, Fencing
 from kubefort.system import files, paths
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord

@@ -13,10 +13,10 @@ import grpc.aio
 import pytest
 from kubefort.errors import Refused, Unavailable
 from kubefort.model import document
-from kubefort.model.cluster import Taint
-from kubefort.model.operation import LabelArguments, NodeChange, OperationState
-from kubefort.model.power import Bmc, PowerReading
-from kubefort.model.power_record import Fence, FenceArguments, PowerAction, PowerArguments, PowerRecord
+from kubefort.model.operations.operation import LabelArguments, NodeChange, OperationState
+from kubefort.model.operations.power_record import Fence, FenceArguments, PowerAction, PowerArguments, PowerRecord
+from kubefort.model.settings.cluster import Taint
+from kubefort.model.settings.power import Bmc, PowerReading
 from kubefort.system import reachability
 from kubefort.system.supervisor import Supervisor
 from kubefort.v1.control_pb2 import GetPowerRequest

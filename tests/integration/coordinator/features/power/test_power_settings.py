@@ -12,15 +12,15 @@ from typing import Any
 import grpc
 import psutil
 import pytest
-from kfctl.actions import apply as kfctl_apply
+from kfctl.actions.settings import apply as kfctl_apply
 from kfctl.api.client import Client
 from kfctl.api.credentials import Operator
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.cluster import HostEntry
-from kubefort.model.host_files import secret_name
-from kubefort.model.operation import Plan, ResetArguments
-from kubefort.model.power import Bmc, Fencing
+from kubefort.model.operations.operation import Plan, ResetArguments
+from kubefort.model.settings.cluster import HostEntry
+from kubefort.model.settings.host_files import secret_name
+from kubefort.model.settings.power import Bmc, Fencing
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.core.operations import reset
 from kubefort_coordinator.features.apply import view

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from kubefort.model.power import Bmc, Fencing
+from kubefort.model.settings.power import Bmc, Fencing
 from kubefort.system import reachability
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE

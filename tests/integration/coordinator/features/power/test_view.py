@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from kubefort.diagnosis.cluster import findings
 from kubefort.model import document
-from kubefort.model.health import Problem, Reason
-from kubefort.model.overview import Overview
-from kubefort.model.power import Bmc, Fencing, PowerReading
-from kubefort.model.power_record import Fence, PowerRecord
-from kubefort.model.power_refusal import Refusal
+from kubefort.model.operations.power_record import Fence, PowerRecord
+from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.overview import Overview
+from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.settings.power import Bmc, Fencing, PowerReading
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.features.power import view as power_view
 from kubefort_coordinator.features.power.memory import PowerMemory

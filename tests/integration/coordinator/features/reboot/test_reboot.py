@@ -9,12 +9,18 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.model import reasons
-from kubefort.model.cluster import RebootSchedule
-from kubefort.model.operation import ApplyArguments, ConfigureArguments, GateSettings, NodeArguments, OperationState
-from kubefort.model.reboot import RebootArguments
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import NodeStatus, Pending
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import NodeStatus, Pending
+from kubefort.model.operations.operation import (
+    ApplyArguments,
+    ConfigureArguments,
+    GateSettings,
+    NodeArguments,
+    OperationState,
+)
+from kubefort.model.operations.reboot import RebootArguments
+from kubefort.model.settings.cluster import RebootSchedule
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.features.apply.planner import PLANNER
 from kubefort_coordinator.features.reboot.schedule import due

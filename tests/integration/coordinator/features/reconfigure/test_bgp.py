@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.bgp import peers_of
-from kubefort.model.host_files import secret_name, sources
-from kubefort.model.operation import ApplyArguments, LabelArguments, NodeChange, OperationState
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, Check, NodeStatus
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import BgpFailure, BgpSession, BgpStatus, Check, NodeStatus
+from kubefort.model.network.bgp import peers_of
+from kubefort.model.operations.operation import ApplyArguments, LabelArguments, NodeChange, OperationState
+from kubefort.model.settings.host_files import secret_name, sources
 from kubefort_coordinator.core.checks import startup
 from kubefort_coordinator.core.engine.planner import Steps
 from kubefort_coordinator.features.apply import planner, view

@@ -7,8 +7,8 @@ from typing import Any
 import grpc.aio
 import pytest
 from kubefort.kubeadm.names import OWN_PROXY
-from kubefort.model.cluster import ComponentSettings, RunMode
-from kubefort.model.operation import ConvertArguments
+from kubefort.model.operations.operation import ConvertArguments
+from kubefort.model.settings.cluster import ComponentSettings, RunMode
 from kubefort_coordinator.core.desired.render import run_modes
 from kubefort_coordinator.features.reconfigure.convert import RecordRunModes
 

@@ -13,10 +13,9 @@ from kubefort.diagnosis.cluster import findings
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.kubeadm.certificates import certificate
-from kubefort.model.addons import API_HOST, Addon
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.health import Reason
-from kubefort.model.operation import (
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import BgpSession, BgpStatus, Check, Facts, NodeStatus
+from kubefort.model.operations.operation import (
     ApplyArguments,
     ConfigureArguments,
     LoadBalancerArguments,
@@ -25,8 +24,9 @@ from kubefort.model.operation import (
     Plan,
     ResetArguments,
 )
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import BgpSession, BgpStatus, Check, Facts, NodeStatus
+from kubefort.model.reports.health import Reason
+from kubefort.model.settings.addons import API_HOST, Addon
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort_coordinator.core.api import claims, fleet_view
 from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.operations import reset

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.host_files import secret_name, sources
-from kubefort.model.operation import ApplyArguments, ConfigureArguments
+from kubefort.model.operations.operation import ApplyArguments, ConfigureArguments
+from kubefort.model.settings.host_files import secret_name, sources
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.features.apply import planner
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import itertools
 
-from kubefort.model.cluster import LoadBalancer
-from kubefort.model.operation import LoadBalancerArguments
+from kubefort.model.operations.operation import LoadBalancerArguments
+from kubefort.model.settings.cluster import LoadBalancer
 
 from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
 

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from kubefort.config import loader
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.cluster import HostKubelet
-from kubefort.model.operation import ConfigureArguments
-from kubefort.model.status import Check, KubeletFiles
+from kubefort.model.hosts.status import Check, KubeletFiles
+from kubefort.model.operations.operation import ConfigureArguments
+from kubefort.model.settings.cluster import HostKubelet
 from kubefort_coordinator.core.engine.phase import Done
 from kubefort_coordinator.features.adopt.operation import CheckForLosses, KeepKubeletSettings
 from kubefort_coordinator.features.apply.diff import changes

@@ -7,9 +7,9 @@ from typing import Any
 import grpc.aio
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.operation import GateSettings, RestartArguments
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.operation import GateSettings, RestartArguments
 from kubefort_coordinator.core.checks import health_gates
 from kubefort_coordinator.core.checks.host_health import not_converged
 

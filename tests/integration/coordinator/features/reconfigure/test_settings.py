@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.model.cluster import ComponentSettings, HostEntry, Taint
-from kubefort.model.operation import ConfigureArguments, LabelArguments, NodeChange
+from kubefort.model.operations.operation import ConfigureArguments, LabelArguments, NodeChange
+from kubefort.model.settings.cluster import ComponentSettings, HostEntry, Taint
 from kubefort.model.versions import NO_BALANCERS, ROLE_KEY
 from kubefort_coordinator.features.reconfigure import load_balancer
 

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from kubefort.model.operation import ApplyArguments, GateSettings, OperationState
+from kubefort.model.operations.operation import ApplyArguments, GateSettings, OperationState
 from kubefort_coordinator.core.checks import startup
 from kubefort_coordinator.features.apply import planner
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import itertools
 import json
 
-from kubefort.model.bgp import peers_of
-from kubefort.model.operation import ApplyArguments
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import BgpSession, BgpStatus, NodeStatus
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import BgpSession, BgpStatus, NodeStatus
+from kubefort.model.network.bgp import peers_of
+from kubefort.model.operations.operation import ApplyArguments
 from kubefort_agent.core.components.network import pod_routes
 from kubefort_coordinator.features.apply import planner
 from msgspec.structs import replace

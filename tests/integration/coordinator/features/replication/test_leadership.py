@@ -17,17 +17,19 @@ import grpc
 import kubefort
 import msgspec
 import pytest
-from kfctl.actions import leaderless
-from kfctl.actions.shutdown import shut_down
+from kfctl.actions.hosts.shutdown import shut_down
+from kfctl.actions.recovery import leaderless
 from kfctl.api import credentials
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.etcd import rpc_pb2, rpc_pb2_grpc
-from kubefort.model import document, reasons
-from kubefort.model.cluster_shutdown import STEPS, Countdown
-from kubefort.model.coordinators import Coordinators
-from kubefort.model.etcd_operation import RestoreArguments, SnapshotArguments
-from kubefort.model.health import HostHealth
-from kubefort.model.operation import (
+from kubefort.model import document
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.cluster_shutdown import STEPS, Countdown
+from kubefort.model.hosts.coordinators import Coordinators
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Condition, NodeStatus, Pending
+from kubefort.model.operations.etcd_operation import RestoreArguments, SnapshotArguments
+from kubefort.model.operations.operation import (
     ConfirmRestoreArguments,
     OperationState,
     PowerSettingsArguments,
@@ -35,9 +37,8 @@ from kubefort.model.operation import (
     SelfUpgradeArguments,
     StoreArguments,
 )
-from kubefort.model.power import Bmc
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Condition, NodeStatus, Pending
+from kubefort.model.reports.health import HostHealth
+from kubefort.model.settings.power import Bmc
 from kubefort.system import files, paths, shutdown
 from kubefort.system.retry import within
 from kubefort_coordinator.core.context import Coordinator

@@ -7,11 +7,16 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.keys import SECRETS, Key, KeyStep
-from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments, RotateArguments, ServicePoolArguments
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.spec import EtcdMembership, NodeSpec, VipKey
+from kubefort.model.hosts.spec import EtcdMembership, NodeSpec, VipKey
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.operations.operation import (
+    ConfirmRestoreArguments,
+    ForceSyncArguments,
+    RotateArguments,
+    ServicePoolArguments,
+)
+from kubefort.model.settings.cluster import VirtualIP
+from kubefort.model.settings.keys import SECRETS, Key, KeyStep
 from kubefort.system import files
 from kubefort_coordinator.core.desired.render import changed_since
 from msgspec.structs import replace

@@ -11,12 +11,17 @@ from typing import Any
 import grpc.aio
 import pytest
 from kubefort.errors import Refused, Unavailable
-from kubefort.model import reasons
-from kubefort.model.cluster import HostEntry
-from kubefort.model.etcd_operation import STOP_PHASE, RebuildEtcdArguments, RestoreArguments, SnapshotArguments
-from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.spec import EtcdMembership, EtcdRestore, NodeSpec
-from kubefort.model.status import NodeStatus, Pending
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import EtcdMembership, EtcdRestore, NodeSpec
+from kubefort.model.hosts.status import NodeStatus, Pending
+from kubefort.model.operations.etcd_operation import (
+    STOP_PHASE,
+    RebuildEtcdArguments,
+    RestoreArguments,
+    SnapshotArguments,
+)
+from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.clients.etcd.client import Member

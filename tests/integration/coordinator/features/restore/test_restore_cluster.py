@@ -15,16 +15,16 @@ import pytest
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model import document
-from kubefort.model.bgp import Bgp, BgpPeer
-from kubefort.model.cluster import Cluster, EtcdSnapshots, VirtualIP
-from kubefort.model.etcd_operation import SnapshotArguments
-from kubefort.model.host_files import secret_name, sources
-from kubefort.model.operation import ConfigureArguments, StoreArguments
-from kubefort.model.overview import Overview
-from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.spec import RebootSpec
-from kubefort.model.status import Facts
+from kubefort.model.hosts.spec import RebootSpec
+from kubefort.model.hosts.status import Facts
+from kubefort.model.network.bgp import Bgp, BgpPeer
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.operations.etcd_operation import SnapshotArguments
+from kubefort.model.operations.operation import ConfigureArguments, StoreArguments
+from kubefort.model.operations.restore import RestoreClusterArguments, RestorePlan, RestoreRequest
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import Cluster, EtcdSnapshots, VirtualIP
+from kubefort.model.settings.host_files import secret_name, sources
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api.authorization import Caller, awaits_confirmation

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import grpc
-from kubefort.model.service_addresses import ServiceAddress
+from kubefort.model.network.service_addresses import ServiceAddress
 from kubefort.v1.fleet_pb2 import FetchSecretRequest
 from kubefort_coordinator.core.state.records.documents import ServicesRecord
 

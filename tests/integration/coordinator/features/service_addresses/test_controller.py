@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from kubefort.model.document import Object
-from kubefort.model.health import Reason
-from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, ServiceLoadBalancer
+from kubefort.model.network.service_addresses import ADDRESSES_ANNOTATION, ServiceLoadBalancer
+from kubefort.model.reports.health import Reason
 from kubefort.model.versions import NO_BALANCERS
 from kubefort_coordinator.core.clients.kubernetes import watch
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kubefort.model.operation import ServicePoolArguments
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.operations.operation import ServicePoolArguments
 from kubefort_coordinator.core.engine.phase import Done
 from kubefort_coordinator.features.service_addresses.pool import SetPool
 from msgspec.structs import replace

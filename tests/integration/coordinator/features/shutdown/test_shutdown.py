@@ -11,14 +11,14 @@ from pathlib import Path
 import grpc
 import grpc.aio
 import pytest
-from kfctl.actions import shutdown as action
+from kfctl.actions.hosts import shutdown as action
 from kfctl.api import credentials
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.access import OperatorRole
-from kubefort.model.cluster_shutdown import STEPS, TIERS
-from kubefort.model.etcd_operation import SnapshotArguments
-from kubefort.model.operation import OperationState, RestartArguments
-from kubefort.model.status import NodeStatus
+from kubefort.model.hosts.cluster_shutdown import STEPS, TIERS
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.etcd_operation import SnapshotArguments
+from kubefort.model.operations.operation import OperationState, RestartArguments
 from kubefort.pki.identity import Identity
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2

@@ -14,10 +14,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort.model.cluster import Cluster, ContainerRuntime, Proxy
-from kubefort.model.runtimes import BINARIES, CNI_PLUGINS
-from kubefort.model.spec import Artifact, NodeSpec, SmokeTestSpec, Upgrade
-from kubefort.model.status import RuntimeStatus
+from kubefort.model.hosts.spec import Artifact, NodeSpec, SmokeTestSpec, Upgrade
+from kubefort.model.hosts.status import RuntimeStatus
+from kubefort.model.releases.runtimes import BINARIES, CNI_PLUGINS
+from kubefort.model.settings.cluster import Cluster, ContainerRuntime, Proxy
 from kubefort.system import files
 from kubefort.system.paths import ARTIFACTS
 from kubefort.system.process import CommandFailed

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import ComponentSettings, Volume
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.settings.cluster import ComponentSettings, Volume
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Component, Context
 from kubefort_agent.system.facts import HostFacts

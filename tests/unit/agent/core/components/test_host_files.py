@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import ComponentSettings, HostFile, Proxy, Registry, Volume
-from kubefort.model.host_files import secret_name
+from kubefort.model.settings.cluster import ComponentSettings, HostFile, Proxy, Registry, Volume
+from kubefort.model.settings.host_files import secret_name
 from kubefort_agent.core.components import component, host_files
 from kubefort_agent.core.reconcile.converge import CLUSTER, own, remove_unwanted
 from kubefort_agent.core.reconcile.ledger import Ledger

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.model.cluster import ComponentSettings, Taint
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.settings.cluster import ComponentSettings, Taint
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import configuration, flags, kubelet
 from kubefort_agent.core.resources.file import File

@@ -8,8 +8,8 @@ import pytest
 import yaml
 from kubefort.kubeadm.certificates import KUBELET_SERVING, certificate
 from kubefort.kubeadm.ports import of_host
-from kubefort.model.cluster import ComponentSettings, VirtualIP
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.settings.cluster import ComponentSettings, VirtualIP
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.kubelet import configuration
 from kubefort_agent.core.components.probes import probes

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import ComponentSettings, Failover, LoadBalancer, RunMode
-from kubefort.model.spec import Artifact, Balancer, BalancerKind, Node, NodeSpec
+from kubefort.model.hosts.spec import Artifact, Balancer, BalancerKind, Node, NodeSpec
+from kubefort.model.settings.cluster import ComponentSettings, Failover, LoadBalancer, RunMode
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import api_server

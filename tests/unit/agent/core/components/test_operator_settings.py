@@ -12,8 +12,8 @@ from kubefort.kubeadm.certificates import certificates
 from kubefort.kubeadm.flags import HOST_ADDRESS
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, RUN_MODES
 from kubefort.kubeadm.ports import of_host
-from kubefort.model.cluster import ComponentSettings, RunMode, Volume
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.settings.cluster import ComponentSettings, RunMode, Volume
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.probes import probes

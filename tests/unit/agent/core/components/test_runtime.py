@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import ComponentSettings, Proxy
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.settings.cluster import ComponentSettings, Proxy
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import configuration
 from kubefort_agent.core.components.runtime import pod_network, runtime

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from kubefort.model import reasons
+from kubefort.model.hosts import reasons
 from kubefort_agent.core.components.self_upgrade import INSTALLER
 from kubefort_agent.core.resources.packages import Installed
 from kubefort_agent.system import Host

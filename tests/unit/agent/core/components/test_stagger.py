@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import msgspec
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
 from kubefort_agent.core.components.stagger import stagger
 from kubefort_agent.core.resources.file import File
 

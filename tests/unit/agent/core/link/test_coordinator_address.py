@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files, paths
 from kubefort_agent.core.link import coordinator_address
 from kubefort_agent.system import Host, facts

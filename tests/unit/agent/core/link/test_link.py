@@ -10,11 +10,11 @@ import grpc.aio
 import msgspec
 import pytest
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model import reasons
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import decode, encode
-from kubefort.model.spec import Artifact, Node, NodeSpec
-from kubefort.model.status import Event, NodeStatus
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact, Node, NodeSpec
+from kubefort.model.hosts.status import Event, NodeStatus
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2, fleet_pb2_grpc
 from kubefort_agent.agent import control_planes

@@ -7,7 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from kubefort.model.status import Facts, NodeStatus
+from kubefort.model.hosts.status import Facts, NodeStatus
 from kubefort.v1 import fleet_pb2
 from kubefort_agent.core.link import pace as module
 from kubefort_agent.core.link.pace import Pace

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from kubefort.model import reasons
+from kubefort.model.hosts import reasons
 from kubefort_agent.core.resources.link import Link
 from kubefort_agent.system import Host
 

@@ -7,10 +7,10 @@ from typing import ClassVar
 
 import pytest
 from kubefort.errors import Refused, Unavailable
-from kubefort.model import reasons
-from kubefort.model.spec import Artifact
-from kubefort.model.status import Check, Pending
-from kubefort.model.vip import VipReply, VipRequest
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.hosts.status import Check, Pending
+from kubefort.model.network.vip import VipReply, VipRequest
 from kubefort_agent.core.reconcile import converge
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.ledger import Ledger

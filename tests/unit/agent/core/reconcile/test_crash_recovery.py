@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.binary import Binary
 from kubefort_agent.core.resources.certificate import CertificateFiles

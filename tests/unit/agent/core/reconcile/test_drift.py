@@ -11,7 +11,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system.paths import CONTAINERD_RECORDS
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.certificate import CertificateFiles

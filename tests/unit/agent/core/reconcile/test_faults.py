@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import InvalidInput, Refused, Unavailable
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Artifact, NodeSpec, VipKey
-from kubefort.model.status import Condition
+from kubefort.model.hosts.spec import Artifact, NodeSpec, VipKey
+from kubefort.model.hosts.status import Condition
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files
 from kubefort.system.process import CommandFailed
 from kubefort_agent.core.reconcile.ledger import Ledger

@@ -3,7 +3,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort.model.health import BUSY_GRACE_S
+from kubefort.model.reports.health import BUSY_GRACE_S
 from kubefort.system import files
 from kubefort_agent.core.reconcile.grace import GracePeriods
 

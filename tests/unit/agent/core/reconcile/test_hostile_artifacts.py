@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.spec import (
+from kubefort.model.hosts.spec import (
     Artifact,
     EtcdMembership,
     EtcdRestore,

@@ -7,7 +7,7 @@ import threading
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.spec import Balancer, Node, NodeSpec
+from kubefort.model.hosts.spec import Balancer, Node, NodeSpec
 from kubefort_agent.core.components import haproxy, nginx
 from kubefort_agent.core.reconcile import missing_data
 from kubefort_agent.core.reconcile.converge import converge

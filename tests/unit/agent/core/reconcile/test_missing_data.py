@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from kubefort.disks import MARKER, WAITING, Directory, Disks
-from kubefort.model import reasons
-from kubefort.model.cluster import ComponentSettings, RunMode
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.settings.cluster import ComponentSettings, RunMode
 from kubefort.system.paths import (
     COORDINATOR,
     DATABASE,

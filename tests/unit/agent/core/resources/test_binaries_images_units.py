@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort.system.process import CommandFailed
 from kubefort_agent.core.resources.binary import Binary
 from kubefort_agent.core.resources.file import File

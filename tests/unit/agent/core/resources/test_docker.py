@@ -9,7 +9,7 @@ from typing import Any
 import docker as sdk
 import pytest
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort_agent.core.resources.container import Container
 from kubefort_agent.core.resources.docker_image import DockerImage
 from kubefort_agent.system import Host

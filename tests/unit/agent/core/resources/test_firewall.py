@@ -6,9 +6,9 @@ import msgspec
 import pytest
 from kubefort.firewall import firewalld, firewalls, rules, ufw
 from kubefort.kubeadm import ports
-from kubefort.model.cluster import ComponentSettings
 from kubefort.model.document import encode
-from kubefort.model.spec import Balancer, NodeSpec
+from kubefort.model.hosts.spec import Balancer, NodeSpec
+from kubefort.model.settings.cluster import ComponentSettings
 from kubefort.system import files, paths
 from kubefort.system.process import CommandFailed
 from kubefort_agent.core.components.network_managers import network_managers

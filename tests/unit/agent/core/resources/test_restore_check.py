@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort.model.spec import Artifact, RestoreCheck
+from kubefort.model.hosts.spec import Artifact, RestoreCheck
 from kubefort.system import files
 from kubefort_agent import desired
 from kubefort_agent.core.reconcile.report import Report

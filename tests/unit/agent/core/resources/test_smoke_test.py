@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from kubefort.model import reasons
-from kubefort.model.cluster import ComponentSettings
-from kubefort.model.spec import Artifact, SmokeTestSpec, Upgrade
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact, SmokeTestSpec, Upgrade
+from kubefort.model.settings.cluster import ComponentSettings
 from kubefort.system.process import CommandFailed
 from kubefort_agent import desired
 from kubefort_agent.core.resources import smoke_test

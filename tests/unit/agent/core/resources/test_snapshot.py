@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError, Refused
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 from kubefort_agent.core.resources.snapshot import Snapshot
 from kubefort_agent.system import Host
 from kubefort_agent.system.host import CoordinatorSource

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.model import reasons
+from kubefort.model.hosts import reasons
 from kubefort.system import files
 from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.core.reconcile.converge import observe

@@ -11,8 +11,8 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import components_of
-from kubefort.model.cluster import ComponentSettings, RunMode, VirtualIP, Volume
-from kubefort.model.spec import Artifact, Node
+from kubefort.model.hosts.spec import Artifact, Node
+from kubefort.model.settings.cluster import ComponentSettings, RunMode, VirtualIP, Volume
 from kubefort_agent.core.components import component, kubelet
 from kubefort_agent.core.components.component import Component, Context
 from kubefort_agent.core.resources.base import Resource

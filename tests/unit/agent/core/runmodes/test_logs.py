@@ -16,9 +16,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.cluster import Cluster, ComponentSettings, VirtualIP
-from kubefort.model.log import MAX_LINE_LENGTH, LogLine, LogQuery
-from kubefort.model.spec import Balancer, Node, NodeSpec
+from kubefort.model.hosts.log import MAX_LINE_LENGTH, LogLine, LogQuery
+from kubefort.model.hosts.spec import Balancer, Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, VirtualIP
 from kubefort.system.retry import within
 from kubefort_agent.core import runmodes
 from kubefort_agent.system import journal

@@ -6,7 +6,7 @@ import pytest
 import yaml
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS as COMPONENTS
 from kubefort.kubeadm.names import READ_AT_START
-from kubefort.model.cluster import ComponentSettings
+from kubefort.model.settings.cluster import ComponentSettings
 from kubefort_agent.core.components import component
 from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.core.runmodes.static_pod import resources

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from kubefort.model.cluster import Cluster, ComponentSettings, RunMode
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Condition
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import Condition
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, RunMode
 from kubefort_agent.core.reconcile.report import REPORT_INTERVAL_S, SLOW_S, Report
 from kubefort_agent.core.watchers.termination_log import TerminationLogs
 from kubefort_agent.system import Host

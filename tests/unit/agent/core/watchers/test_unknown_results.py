@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from kubefort.model.bgp import Bgp, BgpPeer
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.status import BgpStatus, CertificateState, Condition, ServiceAddressStatus
+from kubefort.model.hosts.status import BgpStatus, CertificateState, Condition, ServiceAddressStatus
+from kubefort.model.network.bgp import Bgp, BgpPeer
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.report import Report

@@ -13,9 +13,9 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm import adopted
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.kubelet import chosen, for_host, keeps_swap
-from kubefort.model.cluster import Cluster, HostKubelet
-from kubefort.model.health import Reason
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.reports.health import Reason
+from kubefort.model.settings.cluster import Cluster, HostKubelet
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority, csr_for
 from kubefort.system import tls

@@ -3,9 +3,9 @@ from __future__ import annotations
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.ports import reachable
-from kubefort.model import bgp
-from kubefort.model.bgp import Bgp, BgpPeer
-from kubefort.model.cluster import VirtualIP
+from kubefort.model.network import bgp
+from kubefort.model.network.bgp import Bgp, BgpPeer
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort_agent import desired
 from kubefort_agent.features.bgp import bird, source_address
 from kubefort_agent.features.bgp.bird_config import BINARY

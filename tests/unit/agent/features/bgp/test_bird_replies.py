@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort.model.bgp import BgpPeer, Preference
-from kubefort.model.status import BgpStatus
+from kubefort.model.hosts.status import BgpStatus
+from kubefort.model.network.bgp import BgpPeer, Preference
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.bgp import bird_socket, session_status

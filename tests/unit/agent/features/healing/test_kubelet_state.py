@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import new_key
 from kubefort.system import files

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.reasons import STATE_MOVED_ASIDE
+from kubefort.model.hosts.reasons import STATE_MOVED_ASIDE
 from kubefort_agent.features.healing import rebuildable
 from kubefort_agent.features.healing.rebuildable import Rebuildable
 from kubefort_agent.system import Host

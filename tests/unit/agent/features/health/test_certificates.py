@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 from kubefort.kubeadm.certificates import CA_FILES, certificates
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import CertificateState
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import CertificateState
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort_agent.core.reconcile.report import Report

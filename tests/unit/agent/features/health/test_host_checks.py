@@ -6,8 +6,8 @@ from http.client import BadStatusLine
 from unittest.mock import Mock
 
 import pytest
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster
 from kubefort_agent.core.watchers import probes
 from kubefort_agent.features.health import host_checks
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from kubefort.model.health import HostHealth
+from kubefort.model.reports.health import HostHealth
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health.host_health import AT_ONCE, HealthWatcher

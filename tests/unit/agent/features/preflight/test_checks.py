@@ -7,10 +7,10 @@ from typing import cast
 import msgspec
 import pytest
 from kubefort.findings import CATALOGUE
-from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.document import decode, encode
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Check, NodeStatus
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import Check, NodeStatus
+from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort.v1.fleet_pb2 import RunChecks
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.report import Report

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 from kubefort import findings
-from kubefort.model.crash_signatures import explain
-from kubefort.model.spec import Artifact, NodeSpec
+from kubefort.model.hosts.spec import Artifact, NodeSpec
+from kubefort.model.reports.crash_signatures import explain
 from kubefort_agent.features.preflight.registry import preflight
 from kubefort_agent.system import Host
 from msgspec.structs import replace

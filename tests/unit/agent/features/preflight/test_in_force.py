@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import ComponentSettings, HostFile
-from kubefort.model.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.settings.cluster import ComponentSettings, HostFile
 from kubefort_agent import desired
 from kubefort_agent.core.components.kubelet import pod_resolv_conf
 from kubefort_agent.core.reconcile.converge import Outcome

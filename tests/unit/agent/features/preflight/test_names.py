@@ -5,8 +5,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster
 from kubefort_agent.features.preflight.names import host_name
 from kubefort_agent.system import Host, facts
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.model.cluster import Cluster, ComponentSettings, VirtualIP
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.vip import ObservedRouter, VipProbe
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.network.vip import ObservedRouter, VipProbe
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, VirtualIP
 from kubefort_agent.features.preflight import firewall, network
 from kubefort_agent.features.virtual_ip import checks
 from kubefort_agent.system import Host, facts

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
-from kubefort.model.cluster import Cluster, ComponentSettings
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort_agent.features.preflight.runtime import cgroup_driver, docker
 from kubefort_agent.system import Host
 

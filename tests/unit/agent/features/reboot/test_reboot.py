@@ -10,9 +10,9 @@ from typing import cast
 
 import msgspec
 import pytest
-from kubefort.model import reasons
-from kubefort.model.cluster import ComponentSettings, RunMode
-from kubefort.model.spec import Artifact, Balancer, BalancerKind, NodeSpec, RebootSpec
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import Artifact, Balancer, BalancerKind, NodeSpec, RebootSpec
+from kubefort.model.settings.cluster import ComponentSettings, RunMode
 from kubefort.system import files
 from kubefort_agent.core.resources.base import Resource, ResourceError
 from kubefort_agent.desired import resources

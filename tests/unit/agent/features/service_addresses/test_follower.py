@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from kubefort.model import vip_services
-from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.service_addresses import ServiceAddress, ServiceLoadBalancer
-from kubefort.model.spec import Node, NodeSpec, VipKey
+from kubefort.model.hosts.spec import Node, NodeSpec, VipKey
+from kubefort.model.network import vip_services
+from kubefort.model.network.service_addresses import ServiceAddress, ServiceLoadBalancer
+from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort.system import files
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY

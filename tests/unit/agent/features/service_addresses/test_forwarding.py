@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 from kubefort import findings
-from kubefort.model import vip_services
-from kubefort.model.cluster import Failover
-from kubefort.model.service_addresses import ServiceAddress
-from kubefort.model.spec import Node, VipKey
-from kubefort.model.vip_services import Forwarding
+from kubefort.model.hosts.spec import Node, VipKey
+from kubefort.model.network import vip_services
+from kubefort.model.network.service_addresses import ServiceAddress
+from kubefort.model.network.vip_services import Forwarding
+from kubefort.model.settings.cluster import Failover
 from kubefort.system.process import Output
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.watchers.watcher import Scope

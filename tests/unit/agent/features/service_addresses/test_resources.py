@@ -8,9 +8,9 @@ import pytest
 from kubefort.firewall.rules import for_host
 from kubefort.kubeadm.proxy import proxy_configuration
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model import vip_services
-from kubefort.model.service_addresses import ALL_NETWORKS, AddressPool, ServiceAddress, ServiceLoadBalancer
-from kubefort.model.spec import Node, NodeSpec, VipKey
+from kubefort.model.hosts.spec import Node, NodeSpec, VipKey
+from kubefort.model.network import vip_services
+from kubefort.model.network.service_addresses import ALL_NETWORKS, AddressPool, ServiceAddress, ServiceLoadBalancer
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.features.service_addresses.resources import ServicesConfig, services_file, usable_networks
 from kubefort_agent.features.virtual_ip.resources import virtual_ip

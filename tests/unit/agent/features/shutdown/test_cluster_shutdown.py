@@ -15,10 +15,10 @@ import grpc.aio
 import pytest
 from kubefort.cri import api_pb2, api_pb2_grpc
 from kubefort.errors import InvalidInput, Unavailable
-from kubefort.model import cluster_shutdown
-from kubefort.model.cluster_shutdown import STEPS, TIERS, Countdown, Step
 from kubefort.model.document import encode
-from kubefort.model.status import ShutdownStatus
+from kubefort.model.hosts import cluster_shutdown
+from kubefort.model.hosts.cluster_shutdown import STEPS, TIERS, Countdown, Step
+from kubefort.model.hosts.status import ShutdownStatus
 from kubefort.system import files, paths
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import ShutDown

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.firewall.rules import for_host
-from kubefort.model import vip
-from kubefort.model.cluster import VirtualIP
+from kubefort.model.network import vip
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort.system import files
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.features.virtual_ip.resources import VipConfig, anycast_file, interfaces, vip_file, virtual_ip

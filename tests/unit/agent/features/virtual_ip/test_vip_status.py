@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.model.cluster import Cluster, Role, VirtualIP
 from kubefort.model.document import encode
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.settings.cluster import Cluster, Role, VirtualIP
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.virtual_ip.vip_status import VipWatcher, new_events

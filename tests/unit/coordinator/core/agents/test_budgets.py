@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from kubefort.model.status import Event
+from kubefort.model.hosts.status import Event
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store import sqlite
 from kubefort_coordinator.core.util.budget import MAX_DEBT_S, Budget

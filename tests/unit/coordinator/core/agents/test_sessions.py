@@ -9,9 +9,9 @@ import socket
 
 import msgspec
 import pytest
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Facts, NodeStatus
+from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.hosts.status import Facts, NodeStatus
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system import reachability
 from kubefort.system.reachability import is_reachable
 from kubefort_coordinator.core.agents.sessions import AgentSessions

@@ -7,7 +7,7 @@ from pathlib import Path
 import grpc
 import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.v1 import control_pb2, fleet_pb2

@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort.model.bgp import Bgp, BgpPeer
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import OperationState
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.network.bgp import Bgp, BgpPeer
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.settings.cluster import Cluster
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api.permissions import OPERATOR_TYPES, role_for_operation, role_for_request
 from kubefort_coordinator.core.context import Coordinator

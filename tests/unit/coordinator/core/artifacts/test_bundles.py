@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model.cluster import Cluster
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.context import Coordinator

@@ -12,7 +12,7 @@ from unittest import mock
 
 import msgspec
 import pytest
-from kubefort.model.operation import OperationState, OperationStatus, UpgradeArguments
+from kubefort.model.operations.operation import OperationState, OperationStatus, UpgradeArguments
 from kubefort_coordinator.core.artifacts.downloads import (
     OVERDUE,
     SLOTS,

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model.addons import Addon
-from kubefort.model.bundle import MANIFEST, MAX_MANIFEST_BYTES, SIGNATURE, read_manifest
-from kubefort.model.cluster import Cluster, ContainerRuntime
-from kubefort.model.operation import ComponentUpgradeArguments, SelfUpgradeArguments, UpgradeArguments
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import ComponentUpgradeArguments, SelfUpgradeArguments, UpgradeArguments
+from kubefort.model.releases.bundle import MANIFEST, MAX_MANIFEST_BYTES, SIGNATURE, read_manifest
+from kubefort.model.settings.addons import Addon
+from kubefort.model.settings.cluster import Cluster, ContainerRuntime
 from kubefort.system import files, paths, untrusted_files
 from kubefort_coordinator.core.api import bundle_admission
 from kubefort_coordinator.core.artifacts.bundles import Bundles

@@ -6,13 +6,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kfctl.actions.init_config import InitOptions, requested_cluster
+from kfctl.actions.setup.init_config import InitOptions, requested_cluster
 from kubefort.config.loader import ClusterFile
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.flags import default_flags
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, NodeCidrMaskSize
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, HostEntry, NodeCidrMaskSize
 from kubefort_coordinator.core.checks.pod_subnets import capacities
 from kubefort_coordinator.core.desired.render import pod_cidrs, pod_index_of
 

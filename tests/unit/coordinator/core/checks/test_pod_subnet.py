@@ -6,8 +6,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from kubefort.model.cluster import Cluster, ComponentSettings, FlagValue
-from kubefort.model.health import Reason
+from kubefort.model.reports.health import Reason
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, FlagValue
 from kubefort_coordinator.core.checks import preflight
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Done

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from kubefort.model import reasons
-from kubefort.model.status import Condition, Facts, NodeStatus, Pending
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.status import Condition, Facts, NodeStatus, Pending
 from kubefort_coordinator.core.checks.startup import STALLED_S, StartupWatch
 
 Reports = Callable[[int], NodeStatus | None]

@@ -11,10 +11,10 @@ from unittest import mock
 import msgspec
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.bgp import Bgp, BgpPeer, peers_of
-from kubefort.model.cluster import Cluster, Role
-from kubefort.model.routes import RouteTable, decode_update, updated
-from kubefort.model.status import Facts, NodeStatus
+from kubefort.model.hosts.status import Facts, NodeStatus
+from kubefort.model.network.bgp import Bgp, BgpPeer, peers_of
+from kubefort.model.network.routes import RouteTable, decode_update, updated
+from kubefort.model.settings.cluster import Cluster, Role
 from kubefort.system.retry import within
 from kubefort_coordinator.core.api.generations import ObservedGenerations
 from kubefort_coordinator.core.context import Coordinator

@@ -9,9 +9,9 @@ import pytest
 import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
-from kubefort.model.cluster import Cluster
-from kubefort.model.keys import READERS, SECRETS, SIGNING, STEPS, KeyStep, restarted_for
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.keys import READERS, SECRETS, SIGNING, STEPS, KeyStep, restarted_for
 from kubefort_coordinator.core.desired.key_versions import rotated_secrets, rotating_keys, versions
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Rotation

@@ -9,10 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, Taint, VirtualIP
-from kubefort.model.power import Bmc
-from kubefort.model.power_record import PowerRecord
-from kubefort.model.spec import (
+from kubefort.model.hosts.spec import (
     Artifact,
     EtcdMembership,
     RebootSpec,
@@ -23,7 +20,10 @@ from kubefort.model.spec import (
     Upgrade,
     VipKey,
 )
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.power_record import PowerRecord
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, Taint, VirtualIP
+from kubefort.model.settings.power import Bmc
 from kubefort_coordinator.core.desired.render import free_pod_index, next_spec, pod_cidrs, render, run_modes
 from kubefort_coordinator.core.state.records.documents import (
     Attempt,

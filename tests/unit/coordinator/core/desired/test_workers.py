@@ -6,11 +6,20 @@ import json
 
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.kubeadm.ports import node_ports
-from kubefort.model.addons import Addon
-from kubefort.model.cluster import S3, Cluster, ComponentSettings, EtcdSnapshots, HostFile, ProvidedCA, Role, Volume
 from kubefort.model.document import encode
-from kubefort.model.spec import NodeSpec, VipKey
-from kubefort.model.status import Facts
+from kubefort.model.hosts.spec import NodeSpec, VipKey
+from kubefort.model.hosts.status import Facts
+from kubefort.model.settings.addons import Addon
+from kubefort.model.settings.cluster import (
+    S3,
+    Cluster,
+    ComponentSettings,
+    EtcdSnapshots,
+    HostFile,
+    ProvidedCA,
+    Role,
+    Volume,
+)
 from kubefort_coordinator.core.desired.render import render
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from msgspec.structs import replace

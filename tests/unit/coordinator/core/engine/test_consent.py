@@ -6,15 +6,15 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model import document
-from kubefort.model.cluster import RebootSchedule
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     ApplyArguments,
     DrainSettings,
     GateSettings,
     UpgradePlanArguments,
     without_confirmation,
 )
-from kubefort.model.reboot import drain_settings, gate_settings
+from kubefort.model.operations.reboot import drain_settings, gate_settings
+from kubefort.model.settings.cluster import RebootSchedule
 from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.engine.phase import Outcome, Wait
 from kubefort_coordinator.core.engine.planner import Planner, Steps

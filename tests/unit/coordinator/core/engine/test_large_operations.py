@@ -8,9 +8,9 @@ import time
 
 import pytest
 from kubefort.model.document import encode
-from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.phases import summarized, with_phases
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.operations.phases import summarized, with_phases
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.phase import Outcome, Wait
 from kubefort_coordinator.core.engine.progress import differences

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 import pytest
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.state.records.documents import HostRecord

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import KubefortError, Refused
-from kubefort.model.cluster import Cluster
-from kubefort.model.overview import Overview
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Wait
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord

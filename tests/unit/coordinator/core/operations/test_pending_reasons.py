@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.model import reasons
-from kubefort.model.cluster import Cluster
-from kubefort.model.status import Facts, NodeStatus, Pending
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.status import Facts, NodeStatus, Pending
+from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Done, Wait
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings

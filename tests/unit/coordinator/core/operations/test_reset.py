@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.operation import ApplyArguments, LoadBalancerArguments, ResetArguments
-from kubefort.model.spec import EtcdMembership
+from kubefort.model.hosts.spec import EtcdMembership
+from kubefort.model.operations.operation import ApplyArguments, LoadBalancerArguments, ResetArguments
 from kubefort_coordinator.core.checks import etcd_members, vip
 from kubefort_coordinator.core.clients.etcd.client import Member
 from kubefort_coordinator.core.engine.phase import DONE

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.phases.drain import vacate
 from kubefort_coordinator.core.phases.evict import RETRY_S, Eviction

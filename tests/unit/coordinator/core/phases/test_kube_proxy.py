@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.model.health import HostHealth
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.reports.health import HostHealth
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.kube_proxy import UpdateKubeProxy, WaitForKubeProxy
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort.model.cluster import Cluster
-from kubefort.model.status import Facts
+from kubefort.model.hosts.status import Facts
+from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.phases.nodes import StartNodes

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.model.spec import EtcdMembership
+from kubefort.model.hosts.spec import EtcdMembership
 from kubefort_coordinator.core.engine.phase import DONE, Wait
 from kubefort_coordinator.core.operations.reset import RemoveEtcdMember
 from kubefort_coordinator.core.phases.shift_traffic import HandOverVirtualIP

@@ -7,8 +7,8 @@ import datetime
 import pytest
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificates
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Node
+from kubefort.model.hosts.spec import Node
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import ca, identity
 from kubefort_coordinator.core.desired.credentials import COMMON_NAME
 from kubefort_coordinator.core.pki import users

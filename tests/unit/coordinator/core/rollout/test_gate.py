@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.operation import GateSettings, OperationState, PhaseState, RolloutOptions
+from kubefort.model.operations.operation import GateSettings, OperationState, PhaseState, RolloutOptions
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import health_gates
 from kubefort_coordinator.core.clients.kubernetes.metrics import Requests
@@ -132,7 +132,7 @@ def test_tolerated_error_ratio(failed: int, failing: float, fine: bool) -> None:
 def test_every_condition_can_be_ignored_by_name() -> None:
     from typing import get_args
 
-    from kubefort.model.rollout_defaults import GateName
+    from kubefort.model.settings.rollout_defaults import GateName
 
     assert {*get_args(GateName)} == {*health_gates.CONDITIONS, "pods", "errors", "connectivity"}
 

@@ -6,9 +6,8 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import ComponentSettings
 from kubefort.model.document import Document
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     ComponentUpgradeArguments,
     ConfigureArguments,
     ConvertArguments,
@@ -18,6 +17,7 @@ from kubefort.model.operation import (
     RotateArguments,
     UpgradeArguments,
 )
+from kubefort.model.settings.cluster import ComponentSettings
 from kubefort_coordinator.core.rollout.order import in_journalled_order, rollout_order
 
 from tests.support.coordinator.kinds import OPERATION_TYPES

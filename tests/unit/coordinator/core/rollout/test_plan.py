@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from kubefort.model.operation import GateSettings, RolloutOptions
+from kubefort.model.operations.operation import GateSettings, RolloutOptions
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations.upgrade.node_phases import UpgradeNodes

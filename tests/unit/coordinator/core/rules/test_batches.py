@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from kubefort.model.document import Object
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
 from kubefort_coordinator.core.rules import batches
 from kubefort_coordinator.core.rules.placement import Placement
 from kubefort_coordinator.core.rules.view import Pod

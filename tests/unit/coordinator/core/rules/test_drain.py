@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
 from kubefort_coordinator.core.rules import drain
 from kubefort_coordinator.core.rules.drain import NodeDrain
 from kubefort_coordinator.core.rules.view import OwnerState, Pod, View

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from kubefort.model.document import Object
-from kubefort.model.operation import DrainSettings, GateSettings
+from kubefort.model.operations.operation import DrainSettings, GateSettings
 from kubefort_coordinator.core.rules import drain, forecast
 from kubefort_coordinator.core.rules.forecast import HostGroup, PlannedDrains
 from kubefort_coordinator.core.rules.view import OwnerState, Pod, View

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from kubefort.model.document import encode
-from kubefort.model.operation import GateSettings
+from kubefort.model.operations.operation import GateSettings
 from kubefort_coordinator.core.rules import health
 from kubefort_coordinator.core.rules.health import BatchStakes, WorkloadBaseline
 from kubefort_coordinator.core.rules.view import LastRun, OwnerState, Pod, View

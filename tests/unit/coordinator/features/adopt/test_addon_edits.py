@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from kubefort.errors import Refused
 from kubefort.kubeadm.documents import merged
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import encode
-from kubefort.model.operation import AdoptArguments
+from kubefort.model.operations.operation import AdoptArguments
+from kubefort.model.settings.cluster import Cluster
 from kubefort.redaction import sources
 from kubefort.v1.control_pb2 import StartOperationRequest
 from kubefort_coordinator.core.api.auditing import describe_request

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from kubefort.config import loader
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, ComponentSettings, LoadBalancer, Role, Taint, VirtualIP
-from kubefort.model.operation import (
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import (
     ConfigureArguments,
     ConvertArguments,
     LoadBalancerArguments,
@@ -18,7 +18,7 @@ from kubefort.model.operation import (
     SetAddressArguments,
     StoreArguments,
 )
-from kubefort.model.status import Facts
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, LoadBalancer, Role, Taint, VirtualIP
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.apply.diff import Changes, changes
 

@@ -15,12 +15,11 @@ from unittest.mock import ANY
 
 import msgspec
 import pytest
-from kfctl.actions.validate import validate
+from kfctl.actions.settings.validate import validate
 from kubefort.config import addon_files, fields, kubectl_yaml, loader
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model import host_files
-from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry, HostKubelet
-from kubefort.model.operation import (
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import (
     ApplyArguments,
     ConfigureArguments,
     ConvertArguments,
@@ -31,7 +30,8 @@ from kubefort.model.operation import (
     StoreArguments,
     UpgradeArguments,
 )
-from kubefort.model.status import Facts
+from kubefort.model.settings import host_files
+from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry, HostKubelet
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import with_run_modes
 from kubefort_coordinator.core.engine.planner import Steps, start

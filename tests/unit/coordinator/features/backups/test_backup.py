@@ -9,11 +9,11 @@ from pathlib import Path
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import OperationState
-from kubefort.model.power_record import PowerRecord
-from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec, SelfUpgradeSpec
-from kubefort.model.status import Facts
+from kubefort.model.hosts.spec import Artifact, EtcdMembership, NodeSpec, SelfUpgradeSpec
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.operations.power_record import PowerRecord
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
 from kubefort.system import files
 from kubefort_coordinator.core.api import authorization

@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 import pytest
 from kubefort.errors import Refused, Unavailable
-from kubefort.model import reasons
-from kubefort.model.disks import MissingData
-from kubefort.model.etcd_operation import RebuildEtcdArguments
-from kubefort.model.operation import AcceptDataArguments, VipMoveArguments
-from kubefort.model.spec import EtcdMembership, NodeSpec
-from kubefort.model.status import Check, Condition, Pending
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.disks import MissingData
+from kubefort.model.hosts.spec import EtcdMembership, NodeSpec
+from kubefort.model.hosts.status import Check, Condition, Pending
+from kubefort.model.operations.etcd_operation import RebuildEtcdArguments
+from kubefort.model.operations.operation import AcceptDataArguments, VipMoveArguments
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.core.engine.phase import DONE, Wait

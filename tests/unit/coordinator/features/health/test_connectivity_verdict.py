@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 from kubefort.diagnosis.causes import CAUSES
-from kubefort.model.connectivity import Answer, Failure, Target
+from kubefort.model.hosts.connectivity import Answer, Failure, Target
 from kubefort_coordinator.features.health.connectivity.verdict import Evidence, blamed, judge
 
 

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 from kubefort.errors import TimedOut
-from kubefort.model.health import Reason
+from kubefort.model.reports.health import Reason
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, Refusal
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.features.certificates.rotate_workloads import PublishCABundle, RestartPods

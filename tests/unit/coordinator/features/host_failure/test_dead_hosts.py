@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from kubefort.model.health import Life
+from kubefort.model.reports.health import Life
 from kubefort_coordinator.features.host_failure.dead_hosts import blocker, is_agreed
 from kubefort_coordinator.features.host_failure.endpoints import removable
 from kubefort_coordinator.features.host_failure.witnesses import Statement

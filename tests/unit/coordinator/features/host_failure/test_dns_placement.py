@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from kubefort.model.health import Reason
+from kubefort.model.reports.health import Reason
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import missing_placement
 from kubefort_coordinator.features.health import single_points
 from kubefort_coordinator.features.host_failure import dns_placement

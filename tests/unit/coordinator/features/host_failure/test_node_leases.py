@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from kubefort.model.status import Condition, NodeStatus
+from kubefort.model.hosts.status import Condition, NodeStatus
 from kubefort_coordinator.features.host_failure.node_leases import MAX_RENEWAL_S, NodeLeases
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet

@@ -10,10 +10,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.service_addresses import ServiceAddress
-from kubefort.model.status import CertificateState, Check, Condition, NodeStatus, ServiceAddressStatus
+from kubefort.model.hosts.status import CertificateState, Check, Condition, NodeStatus, ServiceAddressStatus
+from kubefort.model.network.service_addresses import ServiceAddress
+from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort.system import files
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import OperationRecord, ServicesRecord

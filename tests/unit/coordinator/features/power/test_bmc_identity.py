@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from kubefort.model.power import Bmc
+from kubefort.model.settings.power import Bmc
 from kubefort_coordinator.features.power.bmc.call import Request
 from kubefort_coordinator.features.power.bmc.child import judge
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from kubefort.model.power import PowerReading
+from kubefort.model.settings.power import PowerReading
 from kubefort_coordinator.features.power.decision import Evidence, decide
 
 ON, OFF = PowerReading("on", "matches", trusted=True), PowerReading("off", "matches", trusted=True)

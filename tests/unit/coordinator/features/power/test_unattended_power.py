@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.cluster import Cluster, RebootSchedule
-from kubefort.model.health import Life
-from kubefort.model.operation import OperationState
-from kubefort.model.power import Bmc, Fencing, PowerReading
-from kubefort.model.power_record import Fence, PowerArguments, PowerRecord
-from kubefort.model.reboot import RebootArguments
-from kubefort.model.spec import EtcdMembership
-from kubefort.model.status import Facts, NodeStatus
+from kubefort.model.hosts.spec import EtcdMembership
+from kubefort.model.hosts.status import Facts, NodeStatus
+from kubefort.model.operations.operation import OperationState
+from kubefort.model.operations.power_record import Fence, PowerArguments, PowerRecord
+from kubefort.model.operations.reboot import RebootArguments
+from kubefort.model.reports.health import Life
+from kubefort.model.settings.cluster import Cluster, RebootSchedule
+from kubefort.model.settings.power import Bmc, Fencing, PowerReading
 from kubefort.system import reachability
 from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.context import Coordinator

@@ -12,10 +12,10 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.cluster import Cluster, LoadBalancer, Role
-from kubefort.model.operation import GateSettings, LoadBalancerArguments
-from kubefort.model.spec import Balancer, NodeSpec
-from kubefort.model.status import Facts
+from kubefort.model.hosts.spec import Balancer, NodeSpec
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import GateSettings, LoadBalancerArguments
+from kubefort.model.settings.cluster import Cluster, LoadBalancer, Role
 from kubefort.pki import identity
 from kubefort.system import files
 from kubefort_coordinator.core.desired.render import render

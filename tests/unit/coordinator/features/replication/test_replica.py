@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from kubefort.model.cluster import Cluster, HostFile
+from kubefort.model.settings.cluster import Cluster, HostFile
 from kubefort.pki import fleet_ca
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state.records.access import Records

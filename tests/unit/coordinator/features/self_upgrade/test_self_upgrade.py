@@ -8,10 +8,11 @@ from pathlib import Path
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model import document, reasons
-from kubefort.model.cluster import Cluster
-from kubefort.model.operation import SelfUpgradeArguments
-from kubefort.model.status import Condition, Facts, NodeStatus, Pending
+from kubefort.model import document
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.status import Condition, Facts, NodeStatus, Pending
+from kubefort.model.operations.operation import SelfUpgradeArguments
+from kubefort.model.settings.cluster import Cluster
 from kubefort_agent.core.components.self_upgrade import self_upgrade_resources
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE

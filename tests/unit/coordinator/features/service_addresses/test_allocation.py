@@ -9,8 +9,8 @@ from unittest import mock
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kubefort.model.health import Reason
-from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, DEFAULT_CLASS, ServiceLoadBalancer
+from kubefort.model.network.service_addresses import ADDRESSES_ANNOTATION, DEFAULT_CLASS, ServiceLoadBalancer
+from kubefort.model.reports.health import Reason
 from kubefort_coordinator.features.service_addresses import allocation
 from kubefort_coordinator.features.service_addresses.allocation import allocate
 from kubefort_coordinator.features.service_addresses.client import Service, service_of

@@ -11,11 +11,16 @@ import pytest
 from kfctl.output import vip
 from kubefort.diagnosis.cluster import findings, healthy
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.health import Reason
-from kubefort.model.operation import ApplyArguments, DrainSettings, ServicePoolArguments, VipRotateKeyArguments
-from kubefort.model.overview import Overview
-from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.operations.operation import (
+    ApplyArguments,
+    DrainSettings,
+    ServicePoolArguments,
+    VipRotateKeyArguments,
+)
+from kubefort.model.reports.health import Reason
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import key_names

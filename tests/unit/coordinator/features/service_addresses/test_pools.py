@@ -13,11 +13,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kubefort.errors import InvalidInput
-from kubefort.model.bgp import Bgp, BgpPeer
-from kubefort.model.health import Reason
-from kubefort.model.operation import ApplyArguments, ServicePoolArguments
-from kubefort.model.service_addresses import MAX_ANNOUNCERS, POOL_ANNOTATION, AddressPool, ServiceLoadBalancer
-from kubefort.model.status import BgpStatus, NodeStatus
+from kubefort.model.hosts.status import BgpStatus, NodeStatus
+from kubefort.model.network.bgp import Bgp, BgpPeer
+from kubefort.model.network.service_addresses import MAX_ANNOUNCERS, POOL_ANNOTATION, AddressPool, ServiceLoadBalancer
+from kubefort.model.operations.operation import ApplyArguments, ServicePoolArguments
+from kubefort.model.reports.health import Reason
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import Cordon
 from kubefort_coordinator.features.apply import planner

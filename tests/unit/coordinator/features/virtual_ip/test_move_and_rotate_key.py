@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.operation import ResetArguments, VipMoveArguments, VipRotateKeyArguments
-from kubefort.model.spec import VipKey
+from kubefort.model.hosts.spec import VipKey
+from kubefort.model.operations.operation import ResetArguments, VipMoveArguments, VipRotateKeyArguments
 from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.checks import vip as virtualip
 from kubefort_coordinator.core.daemon import scheduler

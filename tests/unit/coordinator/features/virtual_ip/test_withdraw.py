@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.cluster import VirtualIP
-from kubefort.model.operation import LoadBalancerArguments, VipMoveArguments, VipRotateKeyArguments
-from kubefort.model.status import BgpStatus, NodeStatus
+from kubefort.model.hosts.status import BgpStatus, NodeStatus
+from kubefort.model.operations.operation import LoadBalancerArguments, VipMoveArguments, VipRotateKeyArguments
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.engine.phase import DONE, Wait
 from kubefort_coordinator.core.phases.shift_traffic import HandOverVirtualIP

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
-from kubefort.model.removed_flags import in_version
-from kubefort.model.spec import Artifact, Node
+from kubefort.model.hosts.spec import Artifact, Node
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.removed_flags import in_version
 from kubefort.model.versions import parse, rules
 
 from kubefort_coordinator.core.clients.kubernetes.objects.configuration import (

@@ -16,9 +16,9 @@ from kubefort.kubeadm.flags import HOST_ADDRESS, mask_flags
 from kubefort.kubeadm.kubelet import configuration
 from kubefort.kubeadm.names import COORDINATORS_KEY
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model.cluster import Cluster, arguments
 from kubefort.model.document import Object
-from kubefort.model.spec import Artifact, Node
+from kubefort.model.hosts.spec import Artifact, Node
+from kubefort.model.settings.cluster import Cluster, arguments
 from kubefort.model.versions import Rules
 from kubefort.system.paths import ETCD_DATA, PKI
 

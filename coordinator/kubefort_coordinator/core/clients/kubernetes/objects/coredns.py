@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 from kubefort.kubeadm.kubelet import dns_servers
 from kubefort.kubeadm.names import ZONE
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import ROLE_KEY, Rules, image_version
 
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (

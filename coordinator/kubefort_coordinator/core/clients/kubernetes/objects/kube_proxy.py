@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from kubefort.kubeadm.addresses import node_api
 from kubefort.kubeadm.names import OWN_PROXY, PROXY, READ_AT_START
 from kubefort.kubeadm.proxy import needs_strict_arp, proxy_configuration
-from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object, encode
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.settings.cluster import Cluster
 
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
     BOOTSTRAPPERS,

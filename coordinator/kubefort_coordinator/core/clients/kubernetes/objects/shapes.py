@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from kubefort.config import kubectl_yaml
 from kubefort.errors import InvalidInput
 from kubefort.model.document import Object
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
 
 RBAC_GROUP = "rbac.authorization.k8s.io"
 RBAC = f"{RBAC_GROUP}/v1"

@@ -9,18 +9,18 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.model import reasons
-from kubefort.model.cluster import ComponentSettings
-from kubefort.model.operation import (
+from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Pending
+from kubefort.model.operations.operation import (
     ComponentUpgradeArguments,
     ConfigureArguments,
     ConvertArguments,
     GateSettings,
     OperationState,
 )
-from kubefort.model.overview import SigningRequest
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Pending
+from kubefort.model.reports.overview import SigningRequest
+from kubefort.model.settings.cluster import ComponentSettings
 from kubefort_coordinator.core.checks import startup
 from kubefort_coordinator.core.operations.upgrade import smoke_test_phases
 from kubefort_coordinator.core.state.records.documents import CSRRecord

@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.model.cluster import ComponentSettings
-from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments
+from kubefort.model.operations.operation import DrainSettings, GateSettings, NodeArguments
+from kubefort.model.settings.cluster import ComponentSettings
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE

@@ -7,8 +7,8 @@ import time
 
 import msgspec
 import pytest
-from kubefort.model.operation import GateSettings
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
+from kubefort.model.operations.operation import GateSettings
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.clients.etcd.client import MemberStatus
 from kubefort_coordinator.core.operations.upgrade.cluster import live_warnings

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from kubefort.model.operation import GateSettings, UpgradeArguments
+from kubefort.model.operations.operation import GateSettings, UpgradeArguments
 from kubefort_coordinator.core.context import Coordinator
 
 from tests.support.coordinator.running import Running

@@ -18,9 +18,9 @@ from kubefort.config import loader
 from kubefort.errors import Refused, Unavailable
 from kubefort.model import document
 from kubefort.model.access import OperatorRole
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostFile
-from kubefort.model.health import Reason
-from kubefort.model.operation import (
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.operations.operation import (
     ApplyArguments,
     ComponentUpgradeArguments,
     GateSettings,
@@ -29,9 +29,9 @@ from kubefort.model.operation import (
     UpgradePlanArguments,
     etcd_questions,
 )
-from kubefort.model.removed_flags import unknown
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import NodeStatus
+from kubefort.model.reports.health import Reason
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, HostEntry, HostFile
+from kubefort.model.settings.removed_flags import unknown
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api import bundle_admission

@@ -9,8 +9,8 @@ import grpc.aio
 import msgspec
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.cluster import ComponentSettings, HostEntry
-from kubefort.model.operation import ComponentUpgradeArguments
+from kubefort.model.operations.operation import ComponentUpgradeArguments
+from kubefort.model.settings.cluster import ComponentSettings, HostEntry
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2
 

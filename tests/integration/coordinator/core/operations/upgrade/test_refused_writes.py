@@ -12,8 +12,7 @@ from unittest import mock
 import pytest
 from kubefort.errors import Refused, Unavailable
 from kubefort.model import document
-from kubefort.model.cluster import HostEntry
-from kubefort.model.operation import (
+from kubefort.model.operations.operation import (
     ApplyArguments,
     ComponentUpgradeArguments,
     ConfigureArguments,
@@ -24,7 +23,8 @@ from kubefort.model.operation import (
     Plan,
     ResetArguments,
 )
-from kubefort.model.reboot import RebootArguments
+from kubefort.model.operations.reboot import RebootArguments
+from kubefort.model.settings.cluster import HostEntry
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.engine.phase import DONE

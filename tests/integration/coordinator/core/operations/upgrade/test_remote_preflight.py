@@ -9,11 +9,11 @@ import pytest
 from kubefort import findings
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.bgp import Bgp, BgpPeer
-from kubefort.model.operation import OperationState
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.spec import NodeSpec, Upgrade
-from kubefort.model.status import Check
+from kubefort.model.hosts.spec import NodeSpec, Upgrade
+from kubefort.model.hosts.status import Check
+from kubefort.model.network.bgp import Bgp, BgpPeer
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
+from kubefort.model.operations.operation import OperationState
 from kubefort.v1 import control_pb2
 from kubefort_agent.features.virtual_ip import checks as virtualip
 from kubefort_coordinator.core.checks import preflight, unchecked

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc.aio
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.status import Check
+from kubefort.model.hosts.status import Check
 
 from tests.support.coordinator.faults import crashing, runs
 from tests.support.coordinator.running import Running

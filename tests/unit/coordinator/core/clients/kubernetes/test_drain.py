@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 from kubefort.errors import TimedOut, Unavailable
-from kubefort.model.named_addons import KNOWN, METRICS_SERVER
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
+from kubefort.model.settings.named_addons import KNOWN, METRICS_SERVER
 from kubefort_coordinator.core.clients.kubernetes import drain, http
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.rules.drain import refusals_of

@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl
 
 import pytest
 from kubefort.errors import TimedOut
-from kubefort.model.operation import DrainSettings
+from kubefort.model.operations.operation import DrainSettings
 from kubefort_coordinator.core.clients.kubernetes import client, drain, http, large, workloads
 from kubefort_coordinator.core.rules.drain import refusals_of
 from kubefort_coordinator.core.rules.view import parse_pod

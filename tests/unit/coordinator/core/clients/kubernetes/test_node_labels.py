@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from kubefort.model.cluster import Cluster, Role, Taint
-from kubefort.model.operation import NodeChange
-from kubefort.model.spec import Node
-from kubefort.model.status import Facts, NodeStatus
+from kubefort.model.hosts.spec import Node
+from kubefort.model.hosts.status import Facts, NodeStatus
+from kubefort.model.operations.operation import NodeChange
+from kubefort.model.settings.cluster import Cluster, Role, Taint
 from kubefort_coordinator.core.clients.kubernetes.node_labels import (
     CRI_SOCKET,
     apply_label_change,

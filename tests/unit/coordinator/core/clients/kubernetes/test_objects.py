@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import yaml
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, ComponentSettings, Volume
-from kubefort.model.spec import Artifact, Node
+from kubefort.model.hosts.spec import Artifact, Node
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, Volume
 from kubefort.model.versions import NEWEST, OLDEST
 from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, cluster_objects
 from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.status import Condition, NodeStatus
+from kubefort.model.hosts.status import Condition, NodeStatus
 from kubefort_coordinator.core.operations.upgrade.compatibility import check_compatibility
 
 from tests.support.coordinator.simulated_hosts import Fleet

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.health import HostHealth
-from kubefort.model.spec import Artifact
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.reports.health import HostHealth
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.engine.phase import DONE, Done, Wait
 from kubefort_coordinator.core.operations.upgrade import leases

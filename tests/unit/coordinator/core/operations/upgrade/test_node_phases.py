@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 from kubefort.errors import Refused, Unavailable
-from kubefort.model.bundle import Manifest
-from kubefort.model.operation import GateSettings, UpgradeArguments
-from kubefort.model.spec import Artifact, EtcdMembership, UpgradeStep
+from kubefort.model.hosts.spec import Artifact, EtcdMembership, UpgradeStep
+from kubefort.model.operations.operation import GateSettings, UpgradeArguments
+from kubefort.model.releases.bundle import Manifest
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import etcd_members as membership
 from kubefort_coordinator.core.checks.host_health import kubelet_blocker, not_converged, stability_blocker

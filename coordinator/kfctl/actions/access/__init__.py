@@ -1,0 +1,1 @@
+"""Create credentials for operators, kubectl and Prometheus."""

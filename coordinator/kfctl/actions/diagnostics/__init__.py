@@ -1,0 +1,1 @@
+"""Show what a cluster does, and what is wrong with it."""

@@ -1,0 +1,1 @@
+"""Remove, reboot, power, readdress and reset hosts."""

@@ -1,0 +1,94 @@
+"""Drain or remove a host, replace it with another one, or readmit it with a new key."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+from kubefort.errors import Refused
+from kubefort.model.operations.operation import NodeArguments, Plan, ResetArguments
+from kubefort.model.reports.fleet import HostQuery
+
+from kfctl.actions.operation import ask_once, assume_yes, perform, preview
+from kfctl.actions.setup.init import join_command
+from kfctl.api.client import Client, connect
+from kfctl.cli.options import Output
+from kfctl.local import enrolment, this_host
+from kfctl.output import losses
+from kfctl.output.formatting import print_result
+from kfctl.output.progress import follow, raise_unless_succeeded, reporter
+
+
+async def drain(config: Path, arguments: NodeArguments, timeout: float, output: Output, *, yes: bool) -> None:
+    """Drain a node. Unless `yes` is set, ask first if there is something to lose."""
+    async with connect(config) as client:
+        plan = await preview(client, "drain", arguments, yes=yes)
+    lost = losses.of(plan.operations)
+    if yes:
+        arguments = assume_yes(arguments, lost)
+    elif lost:
+        arguments = ask_once(arguments, f"Drain {arguments.host}?", lost)
+    await perform(config, "drain", arguments, timeout, False, output, shown=plan.warnings)
+
+
+def _question(arguments: ResetArguments) -> str:
+    """Return the prompt for a removal, which says what it deletes."""
+    host = arguments.host
+    if arguments.successor:
+        return f"Remove {host} from the cluster? It must be powered off and must not be started again."
+    what = f"Remove {host} without draining it?" if arguments.drain is None else f"Drain {host} and remove it?"
+    return f"{what} Its containers and pod data will be deleted."
+
+
+async def remove(config: Path, arguments: ResetArguments, timeout: float, output: Output, *, yes: bool) -> None:
+    """Remove or replace a host. Unless `yes` is set, ask first."""
+    plan = Plan()
+    # With --yes, only a drain needs a plan. A host that is not trusted must lose its access without waiting for one.
+    if not yes or arguments.drain is not None:
+        async with connect(config) as client:
+            plan = await preview(client, "reset", arguments, yes=yes)
+    lost = losses.of(plan.operations)
+    if yes:
+        arguments = assume_yes(arguments, lost)
+    else:
+        question = _question(arguments)
+        arguments = ask_once(arguments, question, lost)
+    if arguments.successor:
+        await _replace(config, arguments, timeout, output)
+        return
+    await perform(config, "reset", arguments, timeout, False, output, shown=plan.warnings)
+    if arguments.force and arguments.host == this_host.hostname():  # the operation has not waited for the cleanup
+        await enrolment.wait_for_cleanup(lambda text: click.echo(text, err=True), timeout)
+
+
+async def _replace(config: Path, arguments: ResetArguments, timeout: float, output: Output) -> None:
+    """Remove the failed host, then print the join command for its replacement, with a token for the same role."""
+    dead, successor = arguments.host, arguments.successor
+    async with connect(config) as client:
+        role = await _role(client, dead)
+        operation, report = await client.start("reset", arguments), reporter(output)
+        try:
+            raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
+            command = await join_command(client, role, host=successor)
+            text = f"{dead} was removed. To replace it, run on {successor}:\n\n    {command}"
+            report.result(text, id=operation.id, status="succeeded", host=successor, joinCommand=command)
+        finally:
+            report.close()
+
+
+async def readmit(config: Path, host: str, dry_run: bool, output: Output) -> None:
+    """Print the join command that gives a member a new client certificate, with a token bound to its name."""
+    async with connect(config) as client:
+        role = await _role(client, host)
+        if dry_run:
+            print_result(output, f"would create a {role} token to readmit {host}", "dry-run", host=host)
+            return
+        command = await join_command(client, role, host=host)
+    print_result(output, f"Run on {host}, as root:\n\n    {command}", "succeeded", host=host, joinCommand=command)
+
+
+async def _role(client: Client, name: str) -> str:
+    role = next((host.role for host in (await client.overview(HostQuery(names=(name,)))).hosts), "")
+    if not role:
+        raise Refused(f"host {name} not found", "run `kfctl nodes` to list the hosts")
+    return role

@@ -1,0 +1,109 @@
+"""Request a shutdown of the cluster and follow it, through a change of leader or without one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from pathlib import Path
+
+import click
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.model.operations.operation import OperationState
+from kubefort.system import files, paths
+
+from kfctl.actions.operation import print_dry_run
+from kfctl.actions.recovery import leaderless
+from kfctl.api import credentials
+from kfctl.api.client import Client, connect
+from kfctl.cli.options import Output
+from kfctl.output.progress import Reporter, reporter
+
+ANSWER_S = 10.0
+RETRY_S = 0.5
+
+
+async def preview(config: Path, deadline_s: float, output: Output) -> None:
+    """Print the phases of a shutdown, and change nothing."""
+    async with connect(config) as client:
+        async for state in client.shut_down(deadline_s, deadline_s, dry_run=True):
+            print_dry_run(state, output)
+    if output == "text":
+        click.echo("If no pod has the priority of a step, the other steps that stop pods share its time.")
+
+
+async def shut_down(config: Path, deadline_s: float, output: Output) -> None:
+    """Shut the cluster down within `deadline_s` seconds from now. Raises KubefortError if that cannot be confirmed."""
+    report = reporter(output)
+    try:
+        state = await _Request(config, deadline_s, report).follow()
+        for warning in state.warnings:
+            report.note(f"warning: {warning}")
+        text = "The hosts are powering off. Power them on to start the cluster again."
+        report.result(text, status="succeeded", warnings=state.warnings)
+    finally:
+        report.close()
+
+
+class _Request:
+    """One request, which is repeated with the time that is left until a coordinator has carried it out."""
+
+    def __init__(self, config: Path, deadline_s: float, report: Reporter) -> None:
+        self._config, self._total_s, self._report = config, deadline_s, report
+        self._began = self._heard = time.monotonic()
+        self._last: OperationState | None = None
+        self._asked_replica = False
+
+    async def follow(self) -> OperationState:
+        """Return the last state. Without any answer, give up early enough for the caller to stop its own host."""
+        reported = ""
+        try:
+            while True:
+                try:
+                    await self._attempt()
+                    why = "the coordinator closed the stream"
+                except (Unavailable, TimeoutError) as error:
+                    why = error.message if isinstance(error, Unavailable) else "no coordinator answers"
+                if self._last is not None and self._last.phases[-1].status != "pending":
+                    return self._last  # the coordinator stops in the last phase
+                if time.monotonic() - self._began >= self._total_s / (1 if self._last else 2):
+                    raise self._failure(why)
+                if why != reported:
+                    self._report.note(f"{(reported := why)}; retrying")
+                self._ask_replica()
+                await asyncio.sleep(RETRY_S)
+        finally:
+            if self._asked_replica:
+                files.remove(paths.SHUTDOWN_REQUEST)
+
+    async def _attempt(self) -> None:
+        """Send the request. Unlike `connect`, this renews no certificate, because that needs a leader and time."""
+        left_s = max(0.0, self._began + self._total_s - time.monotonic())
+        async with (
+            Client(credentials.load(self._config)) as client,
+            asyncio.timeout(min(ANSWER_S, self._total_s / 10)) as limit,
+            contextlib.aclosing(client.shut_down(self._total_s, left_s)) as states,
+        ):
+            async for state in states:
+                limit.reschedule(self._began + self._total_s)
+                for warning in state.warnings if self._last is None and state.status == "running" else ():
+                    self._report.note(f"warning: {warning}")
+                self._last, self._heard = state, time.monotonic()
+                self._report.state(state)
+
+    def _ask_replica(self) -> None:
+        """Have this host's coordinator serve without a leader, once an election has had its time."""
+        if leaderless.is_replica() and time.monotonic() - self._heard >= min(leaderless.ELECTION_S, self._total_s / 10):
+            if not self._asked_replica:
+                self._report.note("no coordinator is the leader; asking the one on this host to stop the cluster")
+            self._asked_replica = True
+            files.write(paths.SHUTDOWN_REQUEST, "", 0o600)
+
+    def _failure(self, why: str) -> KubefortError:
+        if self._last is not None:
+            hint = "check that the hosts are off: each one that has heard of the shutdown stops by the deadline"
+            return Unavailable(f"cannot follow the shutdown to its end: {why}", hint)
+        hint = (
+            "run the command as root on a control-plane host, or run `systemctl poweroff` on each host, workers first"
+        )
+        return Unavailable(f"cannot shut the cluster down: {why}", hint)

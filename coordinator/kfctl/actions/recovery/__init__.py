@@ -1,0 +1,1 @@
+"""Back up and restore a cluster, and act on one that has no leading coordinator."""

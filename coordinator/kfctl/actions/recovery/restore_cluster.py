@@ -1,0 +1,268 @@
+"""Restore a whole cluster from a backup on this new host.
+
+The coordinator's whole directory is prepared and verified under another name. Renaming it is the first change to the
+host. The directory then holds the plan, from which a second run continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import os
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from kubefort.errors import KubefortError, Refused, describe
+from kubefort.kubeadm.addresses import canonical
+from kubefort.model import document
+from kubefort.model.hosts.status import Check
+from kubefort.model.operations.restore import PLAN, RestorePlan, RestoreRequest
+from kubefort.model.reports.fleet import NO_HOSTS
+from kubefort.model.settings.cluster import Cluster
+from kubefort.system import files, paths
+from msgspec.structs import replace
+
+from kfctl.actions.recovery import backup
+from kfctl.actions.setup.init import check_host, join_first
+from kfctl.actions.upgrades import bundles
+from kfctl.api.client import Client
+from kfctl.cli.options import confirm
+from kfctl.cli.source_options import Sources
+from kfctl.local import coordinator_setup, disks, enrolment, kubectl, probes, staging, this_host
+from kfctl.output.progress import Reporter, follow, raise_unless_succeeded
+
+CLEAN = f"run `kfctl reset`, `systemctl stop kubefort-coordinator` and `mv {paths.COORDINATOR} {paths.COORDINATOR}.old`"
+
+
+@dataclasses.dataclass(frozen=True)
+class RestoreOptions:
+    """The backup, and the settings of this host. See RestoreRequest. An empty `address` is autodetected."""
+
+    operator_config: Path
+    source: str
+    bundles: tuple[Path, ...] = ()
+    identity: Path | None = None
+    address: str = ""
+    vip: str = ""
+    endpoint: str = ""
+    service_addresses: tuple[str, ...] = ()
+    s3_endpoint: str = ""
+    ignored: tuple[str, ...] = ()
+    downloads: str = ""
+    ca_cert_hashes: tuple[str, ...] = ()
+
+    @property
+    def trust_flags(self) -> list[str]:
+        """The flags with which `kubefort-coordinator` verifies the backup."""
+        return [f"--ca-cert-hash={each}" for each in self.ca_cert_hashes]
+
+
+def is_unfinished() -> bool:
+    """Return whether an earlier run has changed this host and has not finished. Only root can tell."""
+    plan = _earlier()
+    return plan is not None and not plan.finished and not coordinator_setup.is_replica()
+
+
+def begin(
+    options: RestoreOptions, sources: Sources, secret: Callable[[], str], report: Reporter, *, yes: bool, dry_run: bool
+) -> RestorePlan | None:
+    """Check, ask and put the state in place, unless an earlier run has. Return the plan to finish; None in a dry run.
+
+    Call this outside the event loop, as for a download.
+    """
+    disks.require_data()
+    if (plan := _earlier()) is not None:
+        _require_same(plan, options)
+        if dry_run:
+            report.result("Dry run. The unfinished restore on this host would continue.", status="dry-run")
+        return None if dry_run else plan
+    with workspace() as work:
+        plan = _prepare(options, sources, secret(), work, report, dry_run=dry_run)
+        if dry_run:
+            _print_dry_run(plan, report)
+            return None
+        report.note("\n  ".join(("all checks have passed; note that:", *plan.consequences)))
+        if not yes:
+            confirm(f"Restore cluster {plan.spec.cluster.name} on {plan.request.facts.hostname}?")
+        _commit(work, plan)
+    return plan
+
+
+def _earlier() -> RestorePlan | None:
+    file = paths.COORDINATOR / PLAN
+    has_state = os.path.exists(paths.DATABASE) or os.path.exists(paths.REPLICA)
+    return document.decode(file.read_bytes(), RestorePlan, PLAN) if has_state and os.path.exists(file) else None
+
+
+def _require_same(plan: RestorePlan, options: RestoreOptions) -> None:
+    was = plan.request
+    given = (options.source, options.address, options.vip, options.endpoint, options.service_addresses)
+    earlier = (was.source, was.facts.address, was.vip, was.endpoint, was.service_addresses)
+    if any(new != old for new, old in zip(given, earlier, strict=True) if new):
+        raise Refused(
+            "this host has an unfinished restore with another backup or other addresses",
+            f"to continue it, run `kfctl restore` without arguments; to start over, {CLEAN}",
+        )
+
+
+@contextlib.contextmanager
+def workspace(purpose: str = "restore") -> Iterator[Path]:
+    """Yield a new directory. Its name is unique, because the child of a killed kfctl may still write to an old one."""
+    for leftover in [*paths.INCOMING.glob(f"{purpose}-*")]:
+        staging.discard(leftover)
+    files.make_directory(paths.INCOMING, 0o700)
+    work = Path(tempfile.mkdtemp(dir=paths.INCOMING, prefix=f"{purpose}-"))
+    try:
+        yield work
+    finally:
+        staging.discard(work)
+
+
+def _prepare(
+    options: RestoreOptions, sources: Sources, secret: str, work: Path, report: Reporter, *, dry_run: bool
+) -> RestorePlan:
+    """Fill `work` and run all checks. A dry run downloads no bundle, and so skips the checks that need one."""
+    bundles.require_for_this_host(options.bundles)
+    request = asyncio.run(_request(options))
+    report.note(f"verifying {options.source}")
+    plan = asyncio.run(_call(work, request, secret))
+    vip = plan.spec.cluster.vip  # only the backup tells on which of this host's networks the cluster is
+    nearer = asyncio.run(_request(options, (*plan.lost, vip.address if vip else "")))
+    if nearer.facts.address != request.facts.address:
+        staging.discard(work)
+        plan = asyncio.run(_call(work, request := nearer, secret))
+    if plan.missing_bundles and options.bundles:
+        version = plan.missing_bundles[0]
+        raise Refused(
+            f"the cluster needs the bundle for Kubernetes {version}, and --bundle names another version",
+            f"pass that bundle with --bundle, or omit --bundle to download it; see `kfctl bundle create {version}`",
+        )
+    asyncio.run(_check(plan))
+    if not plan.missing_bundles:
+        return plan
+    bundles.require_download_allowed(replace(plan.spec.cluster, trusted_keys=plan.trusted_keys))
+    if dry_run:
+        return plan
+    bundles.use_proxy(plan.spec.cluster.proxy, work)
+    for version in plan.missing_bundles:
+        found = bundles.download(
+            replace(plan.spec.cluster, kubernetes_version=version), sources, report, keep=request.bundles
+        )
+        request = replace(request, bundles=(*request.bundles, str(found)))
+    staging.discard(work)
+    plan = asyncio.run(_call(work, request, secret))
+    asyncio.run(_check(plan))
+    return plan
+
+
+async def own_address(options: RestoreOptions, near: Iterable[str] = ()) -> str:
+    """Return the address at which the other hosts reach this one, such as those at `near`. Raises InvalidInput."""
+    if options.address:
+        return await this_host.check_address(options.address)
+    spec = enrolment.stored_spec()
+    return await this_host.advertise_address(near=(options.vip, spec.node.address if spec else "", *near))
+
+
+async def _request(options: RestoreOptions, near: Iterable[str] = ()) -> RestoreRequest:
+    return RestoreRequest(
+        source=options.source,
+        facts=await this_host.facts(await own_address(options, near)),
+        networks=await this_host.networks(),
+        bundles=tuple(map(str, options.bundles)),
+        vip=options.vip,
+        endpoint=options.endpoint,
+        service_addresses=options.service_addresses,
+        ignored_checks=options.ignored,
+        s3_endpoint=options.s3_endpoint,
+        downloads=options.downloads,
+        ca_cert_hashes=options.ca_cert_hashes,
+    )
+
+
+async def _call(work: Path, request: RestoreRequest, secret: str) -> RestorePlan:
+    answer = await coordinator_setup.call(
+        "cannot restore the cluster",
+        *("--state-dir", str(work), "--log-level", "error", "prepare-restore"),
+        stdin=f"{secret}\n{document.encode(request).decode()}\n",
+        timeout=backup.TIMEOUT_S,
+    )
+    return document.decode(answer, RestorePlan, "the output of `kubefort-coordinator prepare-restore`")
+
+
+async def _check(plan: RestorePlan) -> None:
+    """Raise Refused if a preflight check fails, the old control plane still runs, or an external etcd does not."""
+    await check_host(plan.spec, _old_control_plane(plan), _external_etcd(plan.spec.cluster))
+
+
+async def _old_control_plane(plan: RestorePlan) -> list[Check]:
+    facts = plan.request.facts
+    own = {*map(canonical, (facts.address, *facts.addresses))}
+    targets = ((each, port) for each in plan.lost if canonical(each) not in own for port in probes.PORTS)
+    found = await probes.listening(targets, probes.trusting(plan.cas))
+    message = f"the old control plane still responds at {', '.join(found)}; a restore would create a second cluster"
+    hint = "power those hosts off, or run `kfctl restore` on one of them, which keeps their data"
+    return [Check("OldControlPlane", "error", message, hint)] if found else []
+
+
+async def _external_etcd(cluster: Cluster) -> list[Check]:
+    urls = [urlsplit(each) for each in cluster.external_etcd]
+    if not urls or await probes.listening((each.hostname or "", each.port or 443) for each in urls):
+        return []
+    message = f"the external etcd does not respond at {', '.join(cluster.external_etcd)}"
+    return [Check("ExternalEtcd", "error", message, "start or restore it first; Kubefort does not change it")]
+
+
+def _print_dry_run(plan: RestorePlan, report: Reporter) -> None:
+    steps = [f"Download Kubernetes {each}, and run the remaining checks" for each in plan.missing_bundles]
+    steps += [f"Set up the coordinator on {plan.request.facts.hostname}", *plan.steps]
+    lines = ("\n  ".join(("Dry run. These steps would run:", *steps)), "\n  ".join(("Note that:", *plan.consequences)))
+    report.result("\n".join(lines), status="dry-run", steps=steps, warnings=plan.consequences)
+
+
+def _commit(work: Path, plan: RestorePlan) -> None:
+    files.write(work / PLAN, document.encode(plan), 0o600)
+    try:
+        if paths.COORDINATOR.is_dir() and any(paths.COORDINATOR.iterdir()):  # it has no state, but may have keys
+            files.set_aside(paths.COORDINATOR, f"{paths.COORDINATOR.name}.before-restore")
+        work.replace(paths.COORDINATOR)
+    except OSError as error:
+        hint = f"if it is a mount point, mount that file system at {paths.STATE} instead"
+        raise KubefortError(f"cannot replace {paths.COORDINATOR}: {describe(error)}", hint) from error
+    files.sync_directory(paths.STATE)
+
+
+async def finish(plan: RestorePlan, options: RestoreOptions, timeout: float, report: Reporter) -> bool:
+    """Start the coordinator, enrol this host, and follow the operation. Every step can be repeated.
+
+    Returns False, and prints no result, if the operation had already succeeded without the command that began it.
+    """
+    host, address = plan.request.facts.hostname, plan.request.facts.address
+    for directory in map(Path, plan.request.bundles):
+        if directory.parent == paths.INCOMING:
+            staging.discard(directory)
+    report.note(f"setting up the coordinator on {host} at {address}")
+    async with Client(await coordinator_setup.coordinator(address, options.operator_config)) as client:
+        known = (await client.overview(NO_HOSTS)).operations  # an old one is no longer listed
+        if is_open := any(each.id == plan.operation and each.status != "succeeded" for each in known):
+            await client.resume(plan.operation, options.ignored)
+            await join_first(client, host, address, options.ignored, report)
+            raise_unless_succeeded(await follow(lambda: client.states(plan.operation), report, timeout))
+    await kubectl.set_up(report)
+    files.write(paths.COORDINATOR / PLAN, document.encode(replace(plan, finished=True)), 0o600)
+    lines = [f"The cluster is restored, with {host} as its only control-plane host.", ""]
+    if plan.workers and canonical(address) in map(canonical, plan.lost):
+        lines += ["Surviving workers return by themselves within a few minutes."]
+    elif plan.workers:
+        lines += [f"On each surviving worker:   kfctl address reconnect {address}"]
+    lines += ["For each lost worker:       kfctl node remove HOST --force --no-drain"] if plan.workers else []
+    lines += ["Confirm who has access:     kfctl restore"]
+    lines += ["Add hosts:                  kfctl token create --role control-plane|worker"]
+    lines += ["Then save a new backup:     kfctl backup FILE"]
+    if is_open:
+        report.result("\n".join(lines), status="restored", host=host, address=address, workers=plan.workers)
+    else:
+        report.note("\n".join(("an earlier restore on this host has already ended", *lines[2:])))
+    return is_open

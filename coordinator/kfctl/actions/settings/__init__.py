@@ -1,0 +1,1 @@
+"""Validate, edit and apply the cluster's settings."""

@@ -1,0 +1,1 @@
+"""Create a cluster and join hosts to it."""

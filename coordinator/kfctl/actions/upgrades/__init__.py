@@ -1,0 +1,1 @@
+"""Choose a release, get its bundles, and upgrade to it."""

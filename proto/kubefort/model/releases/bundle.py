@@ -1,0 +1,158 @@
+"""Bundles: directories with a manifest and the binaries and images of one Kubernetes version."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model import document
+from kubefort.model.document import Document
+from kubefort.model.hosts.spec import Artifact
+from kubefort.model.releases import artifact_rules
+from kubefort.model.releases.runtimes import numbers
+from kubefort.model.settings.addons import HELM
+from kubefort.model.versions import DEFAULT, not_supported, parse
+from kubefort.system import signatures
+from kubefort.system.signatures import SignedFile
+
+MANIFEST = "manifest.json"
+SIGNATURE = MANIFEST + signatures.SUFFIX
+MAX_MANIFEST_BYTES = 1 << 20
+MAX_ARTIFACTS = 1000
+SIGN_HINT = "get the signed bundle, or sign it with `kfctl sign DIR --key FILE`; then add it"
+
+Architecture = Literal["amd64", "arm64"]
+ARCHITECTURES: dict[str, Architecture] = {"x86_64": "amd64", "aarch64": "arm64"}
+"""The output of `uname -m` → the name that Kubernetes releases use."""
+
+
+class BundleArtifact(Document, frozen=True):
+    """A file in a bundle. `file` is relative to the bundle, `size` is in bytes, and `ref` is an image reference.
+
+    The kind "runtime" is containerd, containerd-shim-runc-v2, ctr or runc, and the kind "cni" is a CNI plugin. For
+    these two kinds, `version` is the release that the file is from, such as "2.1.4". The kind "chart" is the
+    archive of a Helm chart, or the manifest of an add-on by name; see
+    kubefort.model.settings.addons.Addon.artifact_name.
+    `addons` names the add-ons that need a chart or an image.
+    """
+
+    kind: Literal["binary", "image", "runtime", "cni", "chart"]
+    name: str
+    file: str
+    sha256: str
+    size: int
+    ref: str = ""
+    version: str = ""
+    addons: tuple[str, ...] = ()
+
+    @property
+    def artifact(self) -> Artifact:
+        """Return the artifact as it appears in a NodeSpec."""
+        return Artifact(
+            kind="file" if self.kind == "chart" else self.kind,
+            name=self.name,
+            sha256=self.sha256,
+            size=self.size,
+            ref=self.ref,
+            version=self.version,
+        )
+
+    @property
+    def is_for_hosts(self) -> bool:
+        """Return whether hosts install the artifact. Only the coordinator uses helm and charts."""
+        return self.kind != "chart" and (self.kind, self.name) != ("binary", HELM)
+
+
+class Manifest(Document, frozen=True):
+    """The content of manifest.json."""
+
+    kubernetes_version: str
+    etcd_version: str
+    artifacts: tuple[BundleArtifact, ...]
+    architecture: Architecture = "amd64"
+
+    @property
+    def size(self) -> int:
+        """Return the total size of the artifacts in bytes."""
+        return sum(each.size for each in self.artifacts)
+
+    def lacks(self, other: Manifest, addons: Collection[str]) -> list[BundleArtifact]:
+        """Return the charts and images that `other` has for any of these add-ons, and that this bundle does not."""
+        found = {(each.kind, each.ref or each.name) for each in self.artifacts}
+        needed = (each for each in other.artifacts if any(name in addons for name in each.addons))
+        return [each for each in needed if (each.kind, each.ref or each.name) not in found]
+
+    def require_architecture(self, host: str, machine: str) -> None:
+        """Raise Refused unless the bundle runs on `machine`, the host's `uname -m`. An empty `machine` is unknown."""
+        found = ARCHITECTURES.get(machine, machine)
+        if found and found != self.architecture:
+            raise Refused(
+                f"the bundle for {self.kubernetes_version} is for {self.architecture}, but {host} is {found}",
+                "all hosts of a cluster must have the same architecture; to create a bundle for this one, run "
+                f"`kfctl bundle create {self.kubernetes_version} --architecture {found}`",
+            )
+
+
+@dataclass(frozen=True)
+class Bundle:
+    """A valid manifest, and the bytes that it was decoded from."""
+
+    manifest: Manifest
+    file: SignedFile
+
+    def require_signed(self, keys: Sequence[str]) -> str:
+        """Return the signer's fingerprint, or "" without `keys`. Raises Refused if none of them signed the bundle."""
+        return self.file.verify(keys, SIGN_HINT)
+
+
+def read_manifest(directory: Path) -> Manifest:
+    """Read a bundle's manifest. Raises InvalidInput if it is missing, invalid, or points outside the bundle."""
+    return read_bundle(directory).manifest
+
+
+def read_bundle(directory: Path, keys: Sequence[str] = ()) -> Bundle:
+    """Read a manifest and its signature. Raises InvalidInput, or Refused if there are `keys` and none signed it."""
+    path = directory / MANIFEST
+    try:
+        file = SignedFile.read(path, MAX_MANIFEST_BYTES)
+    except PermissionError as error:
+        raise InvalidInput(f"cannot read {path}: permission denied", "run kfctl as root (sudo kfctl ...)") from error
+    except OSError as error:
+        name = SIGNATURE if str(error.filename).endswith(SIGNATURE) else MANIFEST
+        raise InvalidInput(
+            f"{directory} is not a bundle: {name}: {error.strerror}",
+            f"run `kfctl bundle create {DEFAULT}` to create one",
+        ) from error
+    file.verify(keys, SIGN_HINT)
+    manifest = document.decode(file.content, Manifest, str(path))
+    if problem := next(filter(None, _problems(manifest)), ""):
+        raise InvalidInput(f"{path}: {problem}", "recreate the bundle with `kfctl bundle create`")
+    return Bundle(manifest, file)
+
+
+def _problems(manifest: Manifest) -> Iterator[str]:
+    """Yield the result of each check, or "" if it passed. A check assumes that the earlier ones passed."""
+    yield artifact_rules.name_problem("Kubernetes version", manifest.kubernetes_version)
+    yield not_supported(manifest.kubernetes_version)
+    if (version := str(parse(manifest.kubernetes_version))) != manifest.kubernetes_version:
+        yield f"invalid Kubernetes version {manifest.kubernetes_version} (expected {version})"
+    yield artifact_rules.name_problem("etcd version", manifest.etcd_version)
+    if not re.match(r"\d+\.\d+(\.|$)", manifest.etcd_version):
+        yield f"invalid etcd version {manifest.etcd_version} (expected X.Y.Z)"
+    if len(manifest.artifacts) > MAX_ARTIFACTS:
+        yield f"{len(manifest.artifacts)} artifacts (expected at most {MAX_ARTIFACTS})"
+    claimed = Counter({f"file {MANIFEST}": 1, f"file {SIGNATURE}": 1})
+    for each in manifest.artifacts:
+        yield artifact_rules.path_problem(each.file)
+        yield artifact_rules.problem(each.artifact)
+        yield from (artifact_rules.name_problem("add-on", name) for name in each.addons)
+        if each.kind == "runtime" and not numbers(each.version):
+            yield f'{each.name} has the version "{each.version}" (expected X.Y.Z)'
+        kind = "binary" if each.kind == "runtime" else each.kind  # they share a directory on the hosts
+        claimed.update([f"file {each.file}", f"{kind} {each.name}", *([f"reference {each.ref}"] if each.ref else [])])
+    yield from (f"the {what} is used more than once" for what, count in claimed.items() if count > 1)

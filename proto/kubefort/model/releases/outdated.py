@@ -1,0 +1,73 @@
+"""The releases of Kubernetes and containerd that are out of support or have a known serious fault.
+
+Last checked on 2027-01-01. A version that the tables do not cover gets no warning.
+"""
+
+from __future__ import annotations
+
+import datetime
+from typing import Literal, NamedTuple
+
+from kubefort.model.releases.runtimes import numbers
+
+Product = Literal["Kubernetes", "containerd"]
+
+END_OF_LIFE: dict[Product, dict[str, str]] = {
+    "Kubernetes": {  # kubernetes.io/releases
+        "1.29": "2025-02-28",
+        "1.30": "2025-07-15",
+        "1.31": "2025-11-11",
+        "1.32": "2026-02-28",
+        "1.33": "2026-06-28",
+        "1.34": "2026-10-27",
+        "1.35": "2027-02-28",
+        "1.36": "2027-06-28",
+        "1.37": "2027-10-28",
+        "1.38": "2028-02-28",
+    },
+    "containerd": {  # containerd's RELEASES.md, including extended support
+        "1.6": "2025-08-23",
+        "1.7": "2026-09",
+        "2.0": "2027-03",
+        "2.1": "2026-07-03",
+        "2.2": "2026-11-06",
+        "2.3": "2028-04-30",
+    },
+}
+"""Minor version → the last day of its support, or the last month if the project names no day."""
+
+
+class Fault(NamedTuple):
+    """A fault in the patches of a minor version before `fixed`. `known` is the date of the fix or the advisory."""
+
+    product: Product
+    fixed: str
+    known: str
+    what: str
+
+
+FAULTS = (
+    Fault("Kubernetes", "1.36.3", "2026-07-14", "a memory leak in the kubelet (kubernetes#139823)"),
+    Fault("containerd", "2.3.7", "2026-10-13", "known vulnerabilities, such as CVE-2026-95839"),
+    Fault("containerd", "2.4.2", "2026-10-13", "known vulnerabilities, such as CVE-2026-95839"),
+)
+
+
+BACKPORTS = "a distribution's package can include later fixes"
+
+
+def today() -> str:
+    return datetime.datetime.now(datetime.UTC).date().isoformat()
+
+
+def warning(product: Product, version: str) -> str:
+    """Return why `version` should be replaced, or "". A distribution's suffix, as in 1.7.24~ds1, is ignored."""
+    found, now = numbers(version), today()
+    minor = ".".join(map(str, found[:2]))
+    if (end := END_OF_LIFE[product].get(minor)) and now[: len(end)] > end:
+        return f"{product} {version} is out of support (end of life: {end}), and gets no more upstream fixes"
+    for fault in FAULTS:
+        fixed = numbers(fault.fixed)
+        if fault.product == product and found[:2] == fixed[:2] and found < fixed and now >= fault.known:
+            return f"{product} {version} has {fault.what}, fixed in {fault.fixed}"
+    return ""

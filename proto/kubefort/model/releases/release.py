@@ -1,0 +1,69 @@
+"""Releases: directories with the packages of one version of Kubefort and their SHA256SUMS."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.errors import InvalidInput
+from kubefort.model.hosts.spec import Artifact
+from kubefort.system import untrusted_files
+from kubefort.system.signatures import SignedFile
+
+SUMS = "SHA256SUMS"
+MAX_SUMS_BYTES = 64 << 10
+HINT = f"specify a directory that contains the packages of one release and their {SUMS}"
+SIGN_HINT = "get the signed packages, or sign them with `kfctl sign DIR --key FILE`; then pass them with --packages"
+_LINE = re.compile(
+    r"(?P<sha256>[0-9a-f]{64}) [ *]"
+    r"(?P<file>kubefort[-_](?P<version>[0-9][0-9A-Za-z.+~]{0,63})(?:_\w{1,32}\.deb|-\d{1,8}\.\w{1,32}\.rpm))",
+    re.ASCII,
+)
+
+
+@dataclass(frozen=True)
+class Release:
+    """The packages that `sums` lists and that exist. `signer` is the fingerprint of the key, if one was required."""
+
+    version: str
+    packages: tuple[Artifact, ...]
+    sums: SignedFile
+    signer: str
+
+    def verify_package(self, package: Artifact, copy: Path | None = None) -> None:
+        """Raise InvalidInput unless a package has its listed checksum. The verified bytes are written to `copy`."""
+        directory = self.sums.path.parent
+        try:
+            untrusted_files.verify(directory, package.name, package.sha256, package.size, copy)
+        except OSError as error:
+            raise InvalidInput(f"cannot read or copy {directory / package.name}: {error.strerror}", HINT) from error
+        except InvalidInput as error:
+            message = f"{directory / package.name} does not match its checksum in {SUMS}"
+            raise InvalidInput(message, "copy the file again") from error
+
+
+def listed(sums: SignedFile) -> list[re.Match[str]]:
+    """Return the lines that name a package, with the groups sha256, file and version."""
+    return [line for line in map(_LINE.fullmatch, sums.content.decode(errors="replace").splitlines()) if line]
+
+
+def read_release(directory: Path, keys: Sequence[str] = ()) -> Release:
+    """Read a release's SHA256SUMS. Raises InvalidInput, or Refused if there are `keys` and none of them signed it."""
+    try:
+        sums = SignedFile.read(directory / SUMS, MAX_SUMS_BYTES)
+        signer = sums.verify(keys, SIGN_HINT)
+        found = [line for line in listed(sums) if os.path.lexists(directory / line["file"])]
+        sizes = [(directory / line["file"]).lstat().st_size for line in found]
+    except OSError as error:
+        raise InvalidInput(f"{directory / SUMS}: {error.strerror}", HINT) from error
+    versions = sorted({line["version"] for line in found})
+    if len(versions) != 1:
+        found_versions = " and ".join(versions) or "no version"
+        raise InvalidInput(f"{directory} has Kubefort packages of {found_versions} (expected one version)", HINT)
+    packages = (
+        Artifact("package", line["file"], line["sha256"], size) for line, size in zip(found, sizes, strict=True)
+    )
+    return Release(versions[0], tuple(dict.fromkeys(packages)), sums, signer)

@@ -1,0 +1,1 @@
+"""What the coordinator reports to kfctl about hosts, etcd and health."""

@@ -1,0 +1,123 @@
+"""The add-ons that need only a name in cluster.yaml: upstream's releases, with the values that suit Kubefort. No I/O.
+
+The cluster's settings hold such an entry with its version, so a new version in KNOWN takes effect only through
+`kfctl apply`, whose plan shows it. New `defaults` take effect with the next change of the add-on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import asdict, replace
+
+from kubefort.model.settings.addons import Addon, Chart
+
+METRICS_SERVER, LOCAL_PATH, ENFORCER = "metrics-server", "local-path", "kube-network-policies"
+BASIC = (METRICS_SERVER, LOCAL_PATH)
+"""What `kfctl init --basic-addons` installs."""
+
+RETRY = "kfctl config view >current.yaml && kfctl apply -f current.yaml"
+"""The command that finishes the installation of add-ons, with or without a cluster.yaml."""
+
+
+class Named(Addon, frozen=True):
+    """An entry that has only a name, with its source. It is never stored.
+
+    Attributes:
+        url: The manifest, if there is no chart. In KNOWN, `{}` stands for the version.
+        defaults: The values over which the operator's are merged.
+        arguments: The value `args`, which follows from the cluster's settings.
+        modules: The kernel modules that every host needs.
+    """
+
+    url: str = ""
+    defaults: dict[str, object] = {}
+    arguments: tuple[str, ...] = ()
+    modules: tuple[str, ...] = ()
+
+    @property
+    def source(self) -> str:
+        return super().source if self.chart else f"manifest {self.version}"
+
+    @property
+    def artifact_name(self) -> str:
+        return super().artifact_name or f"{self.name}-{self.version.removeprefix('v')}-{self.sha256[:16]}"
+
+    @property
+    def base_values(self) -> dict[str, object]:
+        return self.defaults | ({"args": self.arguments} if self.arguments else {})
+
+
+_WITHOUT_WORKERS = [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists", "effect": "NoSchedule"}]
+_BUSYBOX, _BUSYBOX_TAG = "docker.io/library/busybox", "1.37.0"
+KNOWN = {
+    METRICS_SERVER: Named(
+        METRICS_SERVER,
+        chart=Chart(repository="https://kubernetes-sigs.github.io/metrics-server", name="metrics-server"),
+        version="3.13.1",
+        defaults={
+            "tolerations": _WITHOUT_WORKERS,
+            # Its emptyDir, which holds a certificate that it generates, would stop every scheduled reboot.
+            "podAnnotations": {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"},
+        },
+    ),
+    LOCAL_PATH: Named(
+        LOCAL_PATH,
+        chart=Chart(repository="oci://ghcr.io/rancher/local-path-provisioner/charts", name="local-path-provisioner"),
+        version="0.0.37",
+        defaults={
+            "storageClass": {"name": LOCAL_PATH, "defaultClass": True},
+            "nodePathMap": [{"node": "DEFAULT_PATH_FOR_NON_LISTED_NODES", "paths": ["/var/lib/local-path"]}],
+            "helperImage": {"repository": _BUSYBOX, "tag": _BUSYBOX_TAG},
+            "tolerations": _WITHOUT_WORKERS,
+        },
+        images=(f"{_BUSYBOX}:{_BUSYBOX_TAG}",),  # only a ConfigMap names the helper pod's image
+    ),
+    ENFORCER: Named(
+        ENFORCER,
+        url="https://raw.githubusercontent.com/kubernetes-sigs/kube-network-policies/{}/install.yaml",
+        version="v1.1.1",
+        sha256="5491e0364d32e74807bc80abcf4264a2e9b9a98c6d4a96cf55dc7770fae1aa19",
+        modules=("nft_queue", "nfnetlink_queue"),
+    ),
+}
+
+
+def known(addon: Addon) -> Named | None:
+    """Return what an entry's name stands for, unless the entry has a source of its own."""
+    return None if addon.manifests or addon.chart else KNOWN.get(addon.name)
+
+
+def pinned(addon: Addon) -> Addon:
+    """Return an entry as the cluster stores it: with the version and the namespace that its name stands for."""
+    if (found := known(addon)) is None:
+        return addon
+    namespace = "kube-system" if addon.namespace == "default" else addon.namespace  # `profile: cis` exempts it
+    return replace(
+        addon, namespace=namespace, version=addon.version or found.version, sha256=addon.sha256 or found.sha256
+    )
+
+
+def resolve(addon: Addon, *, self_signed_kubelets: bool, has_network: bool) -> Addon:
+    """Return an entry with the source that its name stands for. Without `has_network`, its pods may not start yet."""
+    if (found := known(addon)) is None:
+        return addon
+    addon = pinned(addon)
+    return replace(
+        replace(found, **asdict(addon)),
+        chart=found.chart and replace(found.chart, version=addon.version),
+        url=found.url.format(f"v{addon.version.removeprefix('v')}"),
+        wait=addon.wait and has_network,
+        images=(*found.images, *addon.images),
+        arguments=("--kubelet-insecure-tls",) if self_signed_kubelets and addon.name == METRICS_SERVER else (),
+    )
+
+
+def modules(addons: Iterable[Addon]) -> tuple[str, ...]:
+    """Return the kernel modules that these entries of `addons` need on every host."""
+    return tuple(name for found in map(known, addons) if found for name in found.modules)
+
+
+def is_enforcer(addon: Addon) -> bool:
+    """Return whether a resolved add-on is the NetworkPolicy enforcer, chosen by its name."""
+    return isinstance(addon, Named) and addon.name == ENFORCER
