@@ -39,7 +39,7 @@ from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.power import PowerReading
 from kubefort_agent.core.link.coordinator_address import AgentConfig
 from kubefort_agent.core.link.pace import SavedPace
-from kubefort_agent.core.reconcile.ledger import Entry
+from kubefort_agent.core.reconcile.ledger import LedgerEntry
 from kubefort_agent.features.shutdown import pod_stop
 from kubefort_agent.system import config_edits
 from kubefort_agent.vip.sequence_store import _Saved
@@ -51,7 +51,7 @@ from kubefort_coordinator.features.addons.records import AddonRecord
 from kubefort_coordinator.features.backups.backup_coverage import Receipt
 from kubefort_coordinator.features.backups.records import SnapshotRecord
 from kubefort_coordinator.features.backups.snapshots_s3 import Found, LastUpload
-from kubefort_coordinator.features.power.bmc.call import Request as BmcRequest
+from kubefort_coordinator.features.power.bmc.call import BmcRequest
 from kubefort_coordinator.features.power.outage import BootRecord
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.replication.etcd_store import Change, Head
@@ -71,8 +71,8 @@ DOCUMENTS: dict[str, Any] = {
     "wire/checks": tuple[Check, ...],
     "wire/upgrade": Upgrade,
     "wire/host-health": HostHealth,
-    "wire/connectivity-request": connectivity.Request,
-    "wire/connectivity-answer": connectivity.Answer,
+    "wire/connectivity-request": connectivity.ConnectivityRequest,
+    "wire/connectivity-answer": connectivity.ConnectivityAnswer,
     "wire/support-part": SupportPart,
     "wire/log-query": LogQuery,
     "wire/log-lines": tuple[LogLine, ...],
@@ -87,7 +87,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/operator-grant": Grant,
     **{f"plans/{name}": planner.arguments for name, planner in planners(FEATURES).items()},
     **{f"operations/{name}": kind.arguments for name, kind in operation_types(FEATURES).items()},
-    "store/settings": documents.Settings,
+    "store/settings": documents.CoordinatorSettings,
     "store/cluster": documents.ClusterRecord,
     "store/fleet-ca": documents.FleetCARecord,
     "store/services": documents.ServicesRecord,
@@ -108,13 +108,13 @@ DOCUMENTS: dict[str, Any] = {
     "store/etcd-head": Head,
     "store/etcd-entry": list[Change],
     "files/agent-config": AgentConfig,
-    "files/disk-record": disks.Record,
+    "files/disk-record": disks.DirectoryRecord,
     "files/agent-shutdown": Countdown,
     "files/agent-shutdown-pods": dict[str, pod_stop.StopOrder],
     "files/agent-pace": SavedPace,
     "files/agent-routes": RouteTable,
-    "files/agent-edit": config_edits.Record,
-    "files/agent-ledger": tuple[Entry, ...],
+    "files/agent-edit": config_edits.ConfigEditRecord,
+    "files/agent-ledger": tuple[LedgerEntry, ...],
     "files/backup-receipt": Receipt,
     "files/restore-plan": RestorePlan,
     "files/stored-state": StoredState,

@@ -19,16 +19,16 @@ from kubefort.v1 import fleet_pb2
 from kubefort_agent.core.link import answers, coordinator_address
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_agent.core.link.identity import common_name, follow, validity_error
-from kubefort_agent.core.link.pace import Pace
-from kubefort_agent.core.link.stream import Coordinators, Link
+from kubefort_agent.core.link.pace import StatusPace
+from kubefort_agent.core.link.stream import CoordinatorAddresses, CoordinatorLink
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.reconciler import Desired, Preflight, Reconciler
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.reconcile.spec_file import SpecFile, repair_records
 from kubefort_agent.core.watchers.supervision import Watchers
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.adopt import running_kubelet
-from kubefort_agent.features.health.answers import HealthAnswers
+from kubefort_agent.features.health.answers import HealthResponder
 from kubefort_agent.features.health.host_health import HealthWatcher
 from kubefort_agent.features.logs import streaming
 from kubefort_agent.features.power import signs_of_life
@@ -60,7 +60,7 @@ class Agent:
         self._specs = SpecFile(host.path(paths.SPEC))
         spec = self._specs.spec  # with a damaged certificate, the agent cannot connect but still manages the host
         self.name = spec.node.name if spec and files.is_torn(certificate.read_bytes()) else common_name(certificate)
-        self._report = Report(self.name, root)
+        self._report = StatusReporter(self.name, root)
         self._report.running_kubelet = running_kubelet.files
         for path in repaired:
             self._report.event(RESTORED_AT_START, f"{path}: was damaged, and restored from its copy", kind="Warning")
@@ -79,12 +79,12 @@ class Agent:
             host, self._specs, self._ledger, desired, preflight, self._report, self.watchers.after_pass
         )
         self._shutdown = ClusterShutdown(host, self._report, scope.spec)
-        coordinators = Coordinators(
+        coordinators = CoordinatorAddresses(
             known=lambda: coordinator_address.known(host, self._specs.spec),
             elsewhere=lambda: control_planes(self._specs.spec),
             announced=lambda: coordinator_address.announced(host, self._specs.spec),
         )
-        self._link: Link = Link(
+        self._link: CoordinatorLink = CoordinatorLink(
             coordinators,
             self._identity,
             self._report,
@@ -92,7 +92,7 @@ class Agent:
             accept=self._accept,
             answers={
                 "checks": partial(preflight_answers.answer, scope, preflight),
-                "health": HealthAnswers(scope, self.watchers[HealthWatcher]).answer,
+                "health": HealthResponder(scope, self.watchers[HealthWatcher]).answer,
                 "hold": answers.hold_etcd_requests,
                 "keys": partial(answers.send_keys, host),
                 "log": partial(streaming.answer, read=partial(streaming.read_log, scope)),
@@ -102,7 +102,7 @@ class Agent:
             },
             refused=self._refused,
             routes=self._reconciler.routes,
-            pace=Pace(host.path(paths.PACE)),
+            pace=StatusPace(host.path(paths.PACE)),
         )
         host.current_spec = self._link.current_spec
 

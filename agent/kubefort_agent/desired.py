@@ -55,9 +55,9 @@ from kubefort_agent.core.resources.module import Module
 from kubefort_agent.core.resources.package_version import PackageVersion
 from kubefort_agent.core.resources.peer_redirect import PeerRedirect
 from kubefort_agent.core.resources.proxy_mode import ProxyMode
-from kubefort_agent.core.resources.restore_check import RestoreCheck
+from kubefort_agent.core.resources.restore_check import RestoreVerification
 from kubefort_agent.core.resources.secret import Secret
-from kubefort_agent.core.resources.snapshot import Snapshot
+from kubefort_agent.core.resources.snapshot import SnapshotCopy
 from kubefort_agent.core.resources.stop_barrier import StopBarrier
 from kubefort_agent.core.resources.swap import NoSwap
 from kubefort_agent.core.runmodes import run
@@ -237,7 +237,7 @@ def _member(context: Context) -> Iterator[Resource]:
 
 def _restore_check(context: Context) -> Iterator[Resource]:
     if (check := context.spec.restore_check) is not None:
-        yield RestoreCheck(check.token, check.snapshot, _restore_tool(context))
+        yield RestoreVerification(check.token, check.snapshot, _restore_tool(context))
 
 
 def _origin(context: Context) -> Iterator[Resource]:
@@ -318,7 +318,7 @@ def _node(context: Context) -> Iterator[Resource]:
     if spec.is_control_plane:
         yield KubectlConfig(f"https://{spec.cluster.endpoint}")
         yield from stagger(spec)
-        yield from map(Snapshot, spec.snapshots)
+        yield from map(SnapshotCopy, spec.snapshots)
     if spec.is_control_plane and spec.store_epoch:
         yield from coordinator(spec)
     if spec.containerd:

@@ -8,7 +8,7 @@ import sys
 import time
 from pathlib import Path
 
-from kubefort.disks import WAITING, Directory, Disks, etcd_would_found
+from kubefort.disks import WAITING, DataDirectory, Disks, etcd_would_found
 from kubefort.system import paths
 
 TIMEOUT_S = 60.0
@@ -51,7 +51,9 @@ def _would_forget_containers(root: Path, home: Path) -> bool:
     from kubefort_agent.system import Host
     from kubefort_agent.system.runtimes import containerd_store
 
-    return containerd_store.Store(Host(root), "2.0").has_pod_tasks()  # the version only selects the snapshotter
+    return containerd_store.ContainerdStore(
+        Host(root), "2.0"
+    ).has_pod_tasks()  # the version only selects the snapshotter
 
 
 def _remember_coordinator(root: Path) -> None:
@@ -61,7 +63,7 @@ def _remember_coordinator(root: Path) -> None:
         host = next((each.host for each in disks.records.values()), socket.gethostname())
         with contextlib.suppress(OSError):
             _below(root, paths.COORDINATOR).mkdir(0o700, exist_ok=True)
-            disks.remember(host, Directory("coordinator", paths.COORDINATOR, ("coordinator",)))
+            disks.remember(host, DataDirectory("coordinator", paths.COORDINATOR, ("coordinator",)))
 
 
 def _below(root: Path, path: Path) -> Path:

@@ -32,7 +32,7 @@ from kubefort_coordinator.core.pki import operators
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.records.access import Records
-from kubefort_coordinator.core.state.records.documents import Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.features.backups import backup, backup_file, backup_origin, snapshots
 from kubefort_coordinator.features.etcd_repair import etcd_status
@@ -232,7 +232,7 @@ def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path
         except KubefortError:
             is_known = False
         if not is_known:  # otherwise the record may also say that the coordinator has moved
-            coordinator.records.put_settings(Settings(address))
+            coordinator.records.put_settings(CoordinatorSettings(address))
         if csr is not None and certificate_out is not None:
             text = csr.read_text()
             name = identity.subject_names(load_csr(text))[1] or "admin"

@@ -48,7 +48,7 @@ _REPLACEABLE = ("binaries", "kubelet", "containerd", "docker")
 
 
 @dataclass(frozen=True)
-class Directory:
+class DataDirectory:
     """A directory to wait for. `users` are the services that must not start without its data."""
 
     name: str
@@ -56,7 +56,7 @@ class Directory:
     users: tuple[str, ...] = ()
 
 
-class Record(Document, frozen=True):
+class DirectoryRecord(Document, frozen=True):
     """What a host remembers of a directory.
 
     Attributes:
@@ -79,23 +79,23 @@ class Disks:
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._root, self._mounts = root, Mounts(root)
-        self.records: dict[str, Record] = {}
+        self.records: dict[str, DirectoryRecord] = {}
         for name in _CONTENT:
             with contextlib.suppress(OSError, InvalidInput):  # a damaged record is written again
-                self.records[name] = decode(self._local(DISK_RECORDS / name).read_bytes(), Record, name)
+                self.records[name] = decode(self._local(DISK_RECORDS / name).read_bytes(), DirectoryRecord, name)
         self._scratch: set[str] = set()
         with contextlib.suppress(OSError):
             self._scratch = {os.path.normpath(each) for (each,) in table(self._local(SCRATCH_DISKS), 1)}
 
-    def recorded(self) -> tuple[Directory, ...]:
-        return tuple(Directory(name, Path(each.path), each.users) for name, each in self.records.items())
+    def recorded(self) -> tuple[DataDirectory, ...]:
+        return tuple(DataDirectory(name, Path(each.path), each.users) for name, each in self.records.items())
 
-    def missing(self, directories: Iterable[Directory] | None = None) -> dict[str, MissingData]:
+    def missing(self, directories: Iterable[DataDirectory] | None = None) -> dict[str, MissingData]:
         """Return, by name, those of the directories whose data is not there. The default is all recorded ones."""
         found = {each.name: self._check(each) for each in (self.recorded() if directories is None else directories)}
         return {name: each for name, each in found.items() if each is not None}
 
-    def _check(self, directory: Directory) -> MissingData | None:
+    def _check(self, directory: DataDirectory) -> MissingData | None:
         path, record = str(directory.path), self._record(directory)
         real = self._mounts.resolve(path)
         if expected := self._mounts.expected(real):
@@ -133,11 +133,11 @@ class Disks:
             if self._is_scratch(name, self._mounts.holding(real)):
                 self._local(real).mkdir(0o711, parents=True, exist_ok=True)
 
-    def _record(self, directory: Directory) -> Record | None:
+    def _record(self, directory: DataDirectory) -> DirectoryRecord | None:
         record = self.records.get(directory.name)
         return record if record is not None and record.path == str(directory.path) else None
 
-    def _number(self, record: Record) -> int | None:
+    def _number(self, record: DirectoryRecord) -> int | None:
         """Return the number in the directory's marker: 0 if it marks other data, None if there is no valid marker."""
         try:
             with self._local(Path(record.path) / MARKER).open(errors="replace") as file:
@@ -155,7 +155,7 @@ class Disks:
             for each in self.records.values()
         )
 
-    def remember(self, host: str, directory: Directory) -> None:
+    def remember(self, host: str, directory: DataDirectory) -> None:
         """Mark and record a directory if it exists and its data is not missing. Safe to interrupt. Raises OSError."""
         local, old = self._local(directory.path), self._record(directory)
         if not local.is_dir() or self._check(directory):
@@ -166,7 +166,7 @@ class Disks:
         if old is None or found != number or place != (old.real, old.mount):
             number = max(number, found or 0) + 1
             files.write(local / MARKER, f"{id} {number}\n")  # first: a marker may be ahead of its record, never behind
-        new = Record(host, str(directory.path), directory.users, id, number, *place)
+        new = DirectoryRecord(host, str(directory.path), directory.users, id, number, *place)
         if new != old:
             files.write(self._local(DISK_RECORDS / directory.name), encode(new))
             self.records[directory.name] = new

@@ -208,7 +208,7 @@ class Agent:
         elif kind == "checks":
             await stub.ReportChecks(wire.ReportChecksRequest(id=answer.checks.id, checks=b"[]"))
         elif kind == "health" and answer.health.connectivity:
-            found = document.encode(connectivity.Answer(connectivity.HOST_PORTS[0], ()))
+            found = document.encode(connectivity.ConnectivityAnswer(connectivity.HOST_PORTS[0], ()))
             await stub.ReportHealth(wire.ReportHealthRequest(id=answer.health.id, connectivity=found))
         elif kind == "health":
             found = document.encode(HostHealth(self.conditions(), self._vip_status()))

@@ -8,8 +8,8 @@ from typing import Any
 from unittest.mock import patch
 
 from click.testing import CliRunner, Result
-from kfctl.local.enrolment import Member
-from kfctl.local.probes import Answer
+from kfctl.local.enrolment import EnrolledHost
+from kfctl.local.probes import AddressResponse
 from kfctl.main import cli
 from kubefort.errors import KubefortError, Refused
 from kubefort.model import document
@@ -43,7 +43,9 @@ class Shell(HostProcess):
         async def addresses(*_: object) -> tuple[str]:
             return (self.host.address,)
 
-        member = Member(Identity("", self.host.certificate, "simulated"), "", True) if self.host.certificate else None
+        member = (
+            EnrolledHost(Identity("", self.host.certificate, "simulated"), "", True) if self.host.certificate else None
+        )
         return {
             "kfctl.actions.diagnostics.doctor.examine_host": nothing,
             "kfctl.actions.diagnostics.doctor.run": self._inspect,
@@ -78,15 +80,15 @@ class Shell(HostProcess):
             self.simulation.kill_coordinator(self.host)
         self.simulation.start_coordinator(self.host)
 
-    async def _ask(self, address: str, cas: str) -> Answer:
+    async def _ask(self, address: str, cas: str) -> AddressResponse:
         if (host := self.simulation.at(address)) is None:
-            return Answer()
+            return AddressResponse()
         process = self.simulation.processes.get(host)
         if process is None or process.is_killed or process.election is None or not self.host.certificate:
-            return Answer(True, bool(host.running))
+            return AddressResponse(True, bool(host.running))
         trust, serving = Trust(process.election), process.server is not None
         try:
             trust.authorize(ssl.PEM_cert_to_DER_cert(self.host.certificate), self.host.address, STATUS_PATH)
-            return Answer(True, True, serving, trust.status())
+            return AddressResponse(True, True, serving, trust.status())
         except KubefortError as error:
-            return Answer(True, True, serving, rejects=isinstance(error, Refused))
+            return AddressResponse(True, True, serving, rejects=isinstance(error, Refused))

@@ -42,7 +42,7 @@ from kubefort.model.operations.operation import BootstrapArguments, OperationSta
 from kubefort.model.settings.cluster import Cluster, HostEntry, StoreSetting, VirtualIP
 from kubefort.pki import identity
 from kubefort.system import files, paths
-from kubefort.system.etcdutl import Content
+from kubefort.system.etcdutl import DatabaseSummary
 from kubefort.system.paths import ENROLMENT_PORT, FLEET_PORT
 from kubefort.v1 import fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub
@@ -186,8 +186,8 @@ class Simulation:
         self._kept.close()
 
     def _replacements(self) -> Iterator[contextlib.AbstractContextManager[Any]]:
-        async def verified(*_: object) -> Content:
-            return Content(1, 1)
+        async def verified(*_: object) -> DatabaseSummary:
+            return DatabaseSummary(1, 1)
 
         def read(path: str) -> bytes:
             return b"" if path.startswith(f"{paths.PKI}/") else HERE.get().path(path).read_bytes()
@@ -217,14 +217,14 @@ class Simulation:
             f"{replication}.replica._read": read,
             f"{replication}.leadership.Server": self._server_class(),
             "kubefort_coordinator.features.backups.snapshots.SNAPSHOTS": _OnEachHost(self, paths.SNAPSHOTS),
-            "kubefort.config.flag_probe.judge": lambda *_: flag_probe.Verdict(),
+            "kubefort.config.flag_probe.judge": lambda *_: flag_probe.FlagProbeResult(),
             "kubefort_coordinator.features.backups.snapshots.check": verified,
             "kubefort_coordinator.core.daemon.server.Port": rpc.Port,
             "kubefort_coordinator.core.daemon.server.ServerCertificate.credentials": lambda *_, **__: None,
         }
         yield from (patch(name, value) for name, value in {**replaced, **_SHORTCUTS}.items())
         yield patch.multiple(http, request=self._request, lines=self._lines, client_context=lambda *_: None)
-        for each in (budget.Budget, sampled_log.SampledLog, tokens.RateLimit):  # their default is the real clock
+        for each in (budget.TokenBucket, sampled_log.SampledLog, tokens.RateLimit):  # their default is the real clock
             yield patch.object(each.__init__, "__defaults__", (clock,))
         yield self._logged_errors()
 

@@ -237,7 +237,7 @@ def _rules(data: bytes) -> None:
     now = 1.8e9
 
     for size in (1, 2):
-        plan = forecast.PlannedDrains([forecast.HostGroup(_HOSTS, size)], DrainSettings(), GateSettings())
+        plan = forecast.PlannedDrains([forecast.InterchangeableHosts(_HOSTS, size)], DrainSettings(), GateSettings())
         list(forecast.predict(view, plan, now))
     baseline = decode(encode(health.take_baseline(view, "reboot", now)), health.WorkloadBaseline, "baseline")
     stakes = health.take_stakes(view, health.BatchStakes("reboot", batch=_HOSTS, visited=_HOSTS), now)

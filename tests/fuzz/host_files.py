@@ -23,7 +23,7 @@ from kubefort_agent.system import Host, etcd_wal, facts, journal, logind, mounts
 from kubefort_agent.system.kubelet import manifests, pod_logs
 from kubefort_agent.system.network import attachments, dns, pod_networks
 from kubefort_agent.system.runtimes import bolt, containerd_config, docker
-from kubefort_agent.system.runtimes.containerd_store import TASKS, Store
+from kubefort_agent.system.runtimes.containerd_store import TASKS, ContainerdStore
 
 from tests.fuzz.inputs import Inputs
 from tests.support.agent.processes import process
@@ -67,7 +67,7 @@ def _files(host: Host) -> dict[str, tuple[bytes, Callable[[Path], object]]]:
         "proc/7/cmdline": (b"/bin/etcd\0--data-dir=/a\0", lambda _: processes.masters("etcd", "", root)),
         "proc/7/cgroup": (
             b"0::/kubepods/pod1/" + b"a" * 64,
-            lambda _: (Store(host, "").in_pods(), processes.named("a", root)),
+            lambda _: (ContainerdStore(host, "").in_pods(), processes.named("a", root)),
         ),
         "var/lib/cni/results/kubefort-a-eth0": (json.dumps(CNI_RESULT).encode(), cni_result),
         "layer.tar": (gzip.decompress(archive).rstrip(b"\0") + bytes(1024), layer),
@@ -116,7 +116,7 @@ def cases(inputs: Inputs, directory: Path) -> Iterator[tuple[bytes, Parse]]:
     host = Host(directory)
     process(directory, 7)
     host.path(f"/run/containerd/{TASKS}/k8s.io/a").mkdir(parents=True)
-    store = Store(host, "")
+    store = ContainerdStore(host, "")
 
     def from_file(path: Path, read: Callable[[Path], object], data: bytes) -> object:
         path.parent.mkdir(parents=True, exist_ok=True)

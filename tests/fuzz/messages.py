@@ -10,7 +10,7 @@ from typing import Any
 from google.protobuf import message_factory
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError
-from kubefort.model.hosts.connectivity import Answer
+from kubefort.model.hosts.connectivity import ConnectivityAnswer
 from kubefort.model.hosts.log import LogLine, LogQuery
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check, Event, Facts, NodeStatus
@@ -37,7 +37,7 @@ DOCUMENTS: dict[str, Any] = {
     "spec": NodeSpec,
     "checks": tuple[Check, ...],
     "health": HostHealth,
-    "connectivity": Answer,
+    "connectivity": ConnectivityAnswer,
     "receipt": Receipt,
     "lines": tuple[LogLine, ...],
     "query": LogQuery,

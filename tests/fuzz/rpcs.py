@@ -34,7 +34,7 @@ from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api.transport.limits import Limits
 from kubefort_coordinator.core.state.records.documents import OperatorRecord
-from kubefort_coordinator.core.util.budget import Budget
+from kubefort_coordinator.core.util.budget import TokenBucket
 
 from tests.fuzz import messages
 from tests.fuzz.inputs import VALID, Inputs
@@ -280,7 +280,7 @@ async def run(seed: str, count: int, directory: Path) -> Result:
     with (
         _recording_exceptions(result),
         mock.patch("kubefort_coordinator.core.checks.health_gates.run", run_gate),
-        mock.patch.object(Budget, "delay", return_value=0.0),  # see UNTHROTTLED
+        mock.patch.object(TokenBucket, "delay", return_value=0.0),  # see UNTHROTTLED
     ):
         async with serving(directory, UNTHROTTLED) as running:
             await _bootstrap(running)

@@ -17,7 +17,7 @@ ON_HOST = {
 }
 
 
-def judged(cluster: Cluster, content: str = "") -> flag_probe.Verdict:
+def judged(cluster: Cluster, content: str = "") -> flag_probe.FlagProbeResult:
     probes = flag_probe.probes(cluster, {SOURCE: content.encode()}.__getitem__)
     return flag_probe.judge(probes, lambda name: fetch_binaries(cluster.kubernetes_version) / name)
 
@@ -46,5 +46,5 @@ def test_scheduler(
 @pytest.mark.parametrize("version", [OLDEST, CURRENT])
 def test_kube_proxy(version: str) -> None:
     valid = Cluster(version, kube_proxy={"mode": "ipvs", "featureGates": {"Gone": True}})
-    assert judged(valid) == flag_probe.Verdict({"Gone"})
+    assert judged(valid) == flag_probe.FlagProbeResult({"Gone"})
     assert [*judged(Cluster(version, kube_proxy={"iptables": {"masqueradeBit": 99}})).rejected] == ["kube-proxy"]

@@ -33,7 +33,7 @@ from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Phase
-from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
 from kubefort_coordinator.features.certificates import old_keys, rotate
 from kubefort_coordinator.features.certificates import rotate_workloads as readers
 from kubefort_coordinator.features.certificates.rotate import CompleteRotation, RecordKeyStep
@@ -74,7 +74,7 @@ class ControlPlane:
         (self.root / "tmp").mkdir(parents=True)
         self.coordinator = Coordinator(directory / "coordinator", features=FEATURES)
         records = self.coordinator.records
-        records.put_settings(Settings(ADDRESS))
+        records.put_settings(CoordinatorSettings(ADDRESS))
         self.coordinator.pki.ensure_cluster_keys("ECDSA-P256")
         cluster = Cluster(VERSION, endpoint=f"{ADDRESS}:6443", encryption_at_rest=True)
         records.put_cluster(ClusterRecord(cluster, NAME, bootstrapped=True))

@@ -45,6 +45,6 @@ async def test_a_snapshot_from_before_two_key_rotations(tmp_path: Path) -> None:
                 await save(etcd.snapshot(server.etcd_url), file)
                 stored, cas = await etcd.get(key) or b"", snapshot_contents.ca_digests(server.ca.certificate)
     assert len(cas) == 1
-    assert snapshot_contents.read(file) == snapshot_contents.Contents(
+    assert snapshot_contents.read(file) == snapshot_contents.SnapshotContents(
         "v1.32.1", 1_800_000_000, (*pki.encryption_key_names((1,)),), cas
     )

@@ -81,7 +81,7 @@ async def test_health_check_reads_many_nodes_and_pods_as_tables(
         (not_ready,) = await nodes.check_nodes(api, [*states, "missing"], states)
         assert not_ready.hosts == ("broken", "lost", "new", "missing")
         assert "because broken" in not_ready.detail
-        problem = (await addons.check(api, addons.Addon("DaemonSet", NAMESPACE, "table"))).problem
+        problem = (await addons.check(api, addons.AddonWorkload("DaemonSet", NAMESPACE, "table"))).problem
         assert problem is not None
         assert (problem.reason, "table-11" in problem.detail) == ("AddonCannotStart", True)
 

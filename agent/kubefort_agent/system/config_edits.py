@@ -94,7 +94,7 @@ def read(root: Path, path: str) -> bytes | None:
     return text
 
 
-class Record(msgspec.Struct, frozen=True):
+class ConfigEditRecord(msgspec.Struct, frozen=True):
     """The last edit of a file.
 
     Attributes:
@@ -122,7 +122,7 @@ class Edits:
         self._root, self._syntax = root, syntax
         self.path = root / str(EDITS / f"{name}.json").lstrip("/")
         stored = self.path.read_bytes() if self.path.exists() else b"{}"
-        self.records = decode(stored, dict[str, Record], str(self.path))
+        self.records = decode(stored, dict[str, ConfigEditRecord], str(self.path))
 
     def original(self, path: str) -> bytes | None:
         """Return the file as it would be without Kubefort's keys. See `original_content`."""
@@ -174,7 +174,7 @@ class Edits:
         mode = file.stat().st_mode & 0o7777 if file.exists() and not was_private else earlier.mode if earlier else 0o644
         missing = tuple(str(each) for each in Path(path).parents if not local(self._root, str(each)).exists())
         created = earlier.created if earlier else missing
-        self.records[path] = Record(self.original(path), text, read(self._root, path), mode, created, private)
+        self.records[path] = ConfigEditRecord(self.original(path), text, read(self._root, path), mode, created, private)
         files.write_twice(self.path, encode(self.records), 0o600)
         if private and file.exists():
             file.chmod(mode & 0o700)

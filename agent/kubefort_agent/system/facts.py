@@ -57,7 +57,7 @@ class HostFacts:
     os_family: str = "debian"
     cni_bin_dir: str = "/opt/cni/bin"
     oom_restricted: bool = False
-    runtime: installations.Installed = field(default_factory=installations.Installed)
+    runtime: installations.InstalledParts = field(default_factory=installations.InstalledParts)
     cpus: int = 2
     memory: int = 2**31
     selinux: bool = False

@@ -16,7 +16,7 @@ from kubefort.system.paths import ROUTED_NEIGHBORS, ROUTES
 from kubefort_agent.system.network.neighbors import Neighbors
 from kubefort_agent.system.network.route_file import RouteFile
 from kubefort_agent.system.network.routes import Routes
-from kubefort_agent.system.pki import Pki
+from kubefort_agent.system.pki import PkiClient
 from kubefort_agent.system.runtimes.containerd import Containerd
 from kubefort_agent.system.systemd import Systemd
 
@@ -69,7 +69,7 @@ class Host:
     systemd: Systemd = field(default_factory=Systemd)
     containerd: Containerd = field(default_factory=Containerd)
     routes: Routes = field(default_factory=Routes)
-    pki: Pki = field(default_factory=Pki)
+    pki: PkiClient = field(default_factory=PkiClient)
     check_cache: dict[str, object] = field(default_factory=dict)
     current_spec: Callable[[], NodeSpec | None] = field(default=lambda: None)
     event: Callable[[str, str, tuple[str, ...]], None] = field(default=lambda *_: None)

@@ -34,7 +34,7 @@ class Run:
     lines: tuple[str, ...] = ()
 
 
-class _Entry(msgspec.Struct):
+class _JournalEntry(msgspec.Struct):
     """An entry of `journalctl --output=json`. A message that is not valid UTF-8 is a list of bytes."""
 
     cursor: str = msgspec.field(name="__CURSOR")
@@ -73,7 +73,7 @@ async def last_run(unit: str) -> Run:
 
     The lines are systemd's only if the processes logged nothing. Raises KubefortError or OSError.
     """
-    runs: dict[str, list[_Entry]] = {}
+    runs: dict[str, list[_JournalEntry]] = {}
     current = ""
     async for batch in _entries(unit, "--boot", lines=str(RUN_ENTRIES)):
         for entry in batch:
@@ -83,7 +83,7 @@ async def last_run(unit: str) -> Run:
     return next((each for each in newest if each.failed), newest[0] if newest else Run())
 
 
-def _run(id: str, entries: list[_Entry]) -> Run:
+def _run(id: str, entries: list[_JournalEntry]) -> Run:
     own = [entry for entry in entries if entry.pid != "1"] or entries
     return Run(id, any(entry.failure for entry in entries), tuple(line.text for entry in own for line in entry.lines))
 
@@ -101,7 +101,7 @@ async def _tail(unit: str, count: int, until: list[str]) -> str:
     return begin
 
 
-async def _entries(unit: str, *options: str, lines: str = "all") -> AsyncGenerator[list[_Entry], None]:
+async def _entries(unit: str, *options: str, lines: str = "all") -> AsyncGenerator[list[_JournalEntry], None]:
     """Yield batches of entries as journalctl prints them."""
     source = "_TRANSPORT=kernel" if unit == KERNEL else f"--unit={unit}"
     arguments = ("--quiet", "--all", "--output=json", f"--output-fields={_FIELDS}", source, f"--lines={lines}")
@@ -114,10 +114,10 @@ async def _entries(unit: str, *options: str, lines: str = "all") -> AsyncGenerat
                 yield entries
 
 
-def _decoded(entry: bytes) -> _Entry | None:
+def _decoded(entry: bytes) -> _JournalEntry | None:
     """Decode an entry. Return None for the remainder of an oversized entry."""
     try:
-        return msgspec.json.decode(entry, type=_Entry)
+        return msgspec.json.decode(entry, type=_JournalEntry)
     except msgspec.MsgspecError:
         return None
 

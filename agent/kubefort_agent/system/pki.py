@@ -22,7 +22,7 @@ def renewal_share(certificate: Certificate, pem: bytes) -> float:
     return 1 / 3 + SPREAD * int.from_bytes(hashlib.sha256(pem).digest()[:4], "big") / 2**32
 
 
-class Pki:
+class PkiClient:
     """A client of the PKI child process. Concurrent requests are batched."""
 
     def __init__(self) -> None:

@@ -29,7 +29,7 @@ _BLACKHOLE = 6
 _ROUTE, _NUMBER = struct.Struct("=8BI"), struct.Struct("=I")
 
 
-class Owner(IntEnum):
+class RouteOwner(IntEnum):
     """The `proto` of a route. Each writer sees and changes only its own routes."""
 
     API = 201
@@ -42,7 +42,7 @@ class Announcements:
     The methods raise Unavailable if the kernel rejects a request. They can be repeated. Repeat `write` at `deadline`.
     """
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: RouteOwner) -> None:
         self._owner = owner
         self._yielding_until: dict[str, float] = {}
 

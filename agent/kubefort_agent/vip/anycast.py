@@ -28,7 +28,7 @@ from kubefort.model.network.bgp import Preference
 from kubefort.model.network.vip import AnycastFile, VipHealth, VipReply, VipRequest, VipStatus
 
 from kubefort_agent.vip import rerouted, tcp_table
-from kubefort_agent.vip.announce import Announcements, Owner
+from kubefort_agent.vip.announce import Announcements, RouteOwner
 from kubefort_agent.vip.codec import pack, text
 from kubefort_agent.vip.drain import hide_from_arp
 from kubefort_agent.vip.health import Eligibility
@@ -36,8 +36,8 @@ from kubefort_agent.vip.machine import State
 from kubefort_agent.vip.netlink import Kernel, on_loopback
 from kubefort_agent.vip.realtime import file_stamp, log, monotonic
 from kubefort_agent.vip.report import Events
-from kubefort_agent.vip.services.rules import Rules
-from kubefort_agent.vip.status import Client, StatusServer
+from kubefort_agent.vip.services.rules import NftRunner
+from kubefort_agent.vip.status import StatusConnection, StatusServer
 
 LEAVING_S = 2.5
 """The time for routers to prefer other hosts, and for open requests to end. The agent waits 3 s for a "move"."""
@@ -55,8 +55,8 @@ class Anycast:
     def __init__(self, path: Path, config: AnycastFile, run_dir: Path) -> None:
         now = monotonic()
         self._path, self._file_stamp, self._config = path, file_stamp(path), config
-        self._kernel, self._announcements = Kernel(), Announcements(Owner.API)
-        self._rules = Rules(run_dir, _RULES_FILE, "open requests fail when the routers choose another host")
+        self._kernel, self._announcements = Kernel(), Announcements(RouteOwner.API)
+        self._rules = NftRunner(run_dir, _RULES_FILE, "open requests fail when the routers choose another host")
         self._status = StatusServer(run_dir / vip.SOCKET_PATH.name, self._command)
         self._events = Events()
         self._health = Eligibility()
@@ -69,7 +69,7 @@ class Anycast:
         self._slow_since = self._leaving_since = math.inf
         self._hold_until = self._finish_until = self._others_since = self._poll_at = self._repair_at = 0.0
         self._needed = self._stopping = False
-        self._movers: list[Client] = []
+        self._movers: list[StatusConnection] = []
         self._reason, self._since, self._transitions = "", now, 0
         self._denied: list[str] = []
         self._warnings: dict[str, str] = {}
@@ -227,7 +227,7 @@ class Anycast:
             log(4, warning)
         self._warnings[subject] = warning
 
-    def _command(self, client: Client, request: VipRequest) -> VipReply | None:
+    def _command(self, client: StatusConnection, request: VipRequest) -> VipReply | None:
         now = monotonic()
         if request.command == "status":
             return VipReply(ok=True, status=self._document(now))
@@ -274,12 +274,12 @@ class Anycast:
 
 def clean(run_dir: Path) -> None:
     """Withdraw what a killed process has left announced, if anything. Raises Unavailable."""
-    announcements = Announcements(Owner.API)
+    announcements = Announcements(RouteOwner.API)
     if found := announcements.read():
         with contextlib.closing(Kernel()) as kernel:
             for address in found:
                 remove_address(kernel, address)
-        Rules(run_dir, _RULES_FILE).run(rerouted.NO_RULES)
+        NftRunner(run_dir, _RULES_FILE).run(rerouted.NO_RULES)
         announcements.write({})
 
 

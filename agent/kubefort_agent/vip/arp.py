@@ -85,7 +85,7 @@ def _icmpv6(mac: bytes, source: bytes, target_mac: bytes, target: bytes, body: b
     return target_mac + mac + _ETH_IPV6.to_bytes(2, "big") + header + body
 
 
-class Announcer:
+class ArpAnnouncer:
     """Announces addresses on one interface.
 
     Sends one announcement immediately, then `repeat` more at `interval` seconds, then one every `refresh` seconds.

@@ -23,7 +23,7 @@ from kubefort.model.network.vip import CONNECTIONS_PORT, ConnectionStatus, VipFi
 
 from kubefort_agent.vip import tcp_table, tickle
 from kubefort_agent.vip.codec import pack, text
-from kubefort_agent.vip.drain import Drain
+from kubefort_agent.vip.drain import ConnectionDrain
 from kubefort_agent.vip.flow_channel import FlowChannel
 from kubefort_agent.vip.flow_messages import (
     FLOWS,
@@ -66,10 +66,10 @@ class _Subscriber(msgspec.Struct, frozen=True):
     heard: float
 
 
-class Connections:
+class RouterConnections:
     """The connections of one virtual router. Tell it what the router does, and call `timer` whenever the loop wakes."""
 
-    def __init__(self, config: VipFile, drain: Drain, sequence: Callable[[], int]) -> None:
+    def __init__(self, config: VipFile, drain: ConnectionDrain, sequence: Callable[[], int]) -> None:
         self._channel = FlowChannel(config, sequence)
         self._known = KnownFlows()
         self._tickler = tickle.Tickler()
@@ -91,7 +91,7 @@ class Connections:
         self._shared = self._added = self._tickles = self._resets = 0
         self.configure(config, drain)
 
-    def configure(self, config: VipFile, drain: Drain) -> None:
+    def configure(self, config: VipFile, drain: ConnectionDrain) -> None:
         self._config = self._channel.config = config
         self._drain = drain
         everything = map(pack, (*config.addresses, *config.extra_addresses))

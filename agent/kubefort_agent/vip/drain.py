@@ -87,7 +87,7 @@ def hide_from_arp(interface: str) -> None:
             path.write_text(f"{value}\n")
 
 
-class Drain:
+class ConnectionDrain:
     """Implements both sides of a drain: serving on the old master, and forwarding on the new master.
 
     `fileno` (-1 if idle) becomes readable when the child process of `prepare` exits. Call `finish` before continuing.

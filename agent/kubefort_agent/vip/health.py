@@ -31,7 +31,7 @@ k8s.io/apiserver). So a backup's passed checks prove nothing until the holder's 
 """
 
 
-class Result(msgspec.Struct, frozen=True):
+class HealthCheckResult(msgspec.Struct, frozen=True):
     """The result of one check. `cause` is a HealthStatus.cause, and is empty if the check passed.
 
     `serving` means that the server failed the check, but can still answer requests: it and its etcd have responded.
@@ -52,13 +52,13 @@ class HealthState:
     def __init__(self, settings: VipHealth) -> None:
         self.settings = settings
         self.down = True
-        self.last = Result("unknown", "not checked yet")
+        self.last = HealthCheckResult("unknown", "not checked yet")
         self.checks = self.failures = 0
         self._streak = 0
         self._passed_at = self._served_at = self._steady_since = 0.0
         self._running = False
 
-    def add(self, now: float, result: Result) -> None:
+    def add(self, now: float, result: HealthCheckResult) -> None:
         passed = not result.cause
         self.checks += 1
         self.failures += not passed
@@ -113,7 +113,7 @@ class HealthState:
         )
 
 
-class Probe:
+class HealthChecker:
     """Runs the HTTP check periodically. Call `step` at `deadline`, or when `fileno` (-1 if idle) is ready.
 
     Wait for `fileno` to be writable if `wants_write` is true, otherwise readable. The constructor raises ValueError
@@ -150,7 +150,7 @@ class Probe:
     def close(self) -> None:
         self._disconnect()
 
-    def step(self, now: float, ready: bool) -> Result | None:
+    def step(self, now: float, ready: bool) -> HealthCheckResult | None:
         """Advance without blocking, and return a Result if a check finished. `ready` means that `fileno` is ready."""
         if self._phase == "idle":
             if now < self.deadline:
@@ -158,7 +158,7 @@ class Probe:
             self._begin(now)
         elif now >= self.deadline and not ready:
             what = "connection" if self._phase == "connecting" else "connected, but the response"
-            return self._end(now, Result("hung", f"{what} timed out after {self._timeout * 1000:.0f} ms"))
+            return self._end(now, HealthCheckResult("hung", f"{what} timed out after {self._timeout * 1000:.0f} ms"))
         elif not ready:
             return None
         try:
@@ -169,9 +169,11 @@ class Probe:
             self.wants_write = True
         except ssl.SSLCertVerificationError as error:
             reason = f"cannot verify the server certificate: {error.verify_message}"
-            return self._end(now, Result("tls", reason, conclusive=True))
+            return self._end(now, HealthCheckResult("tls", reason, conclusive=True))
         except ConnectionRefusedError:
-            return self._end(now, Result("refused", f"connection refused on port {self._port}", conclusive=True))
+            return self._end(
+                now, HealthCheckResult("refused", f"connection refused on port {self._port}", conclusive=True)
+            )
         except OSError as error:
             return self._on_disconnect(now, error.strerror or str(error))
         return None
@@ -189,7 +191,7 @@ class Probe:
         else:
             self._phase = "sending"
 
-    def _advance(self, now: float) -> Result | None:
+    def _advance(self, now: float) -> HealthCheckResult | None:
         assert self._socket is not None
         if self._phase == "connecting":
             error = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -227,19 +229,19 @@ class Probe:
                 # Reconnect after a failure: a load balancer may route the new connection to a healthy server.
                 return self._end(now, result, keep=response[2] and not result.cause)
             if len(self._received) > _MAX_BYTES:
-                return self._end(now, Result("http", f"the response exceeds {_MAX_BYTES} bytes"))
+                return self._end(now, HealthCheckResult("http", f"the response exceeds {_MAX_BYTES} bytes"))
         return None
 
-    def _on_disconnect(self, now: float, why: str) -> Result | None:
+    def _on_disconnect(self, now: float, why: str) -> HealthCheckResult | None:
         if self._reused and not self._received:
             # A server may close an idle connection at any time, so retry instead of counting a failure.
             self._disconnect()
             self._phase, self.deadline = "idle", now
             return None
         cause = "tls" if self._phase == "handshake" else "error"
-        return self._end(now, Result(cause, why, conclusive=True))
+        return self._end(now, HealthCheckResult(cause, why, conclusive=True))
 
-    def _end(self, now: float, result: Result, keep: bool = False) -> Result:
+    def _end(self, now: float, result: HealthCheckResult, keep: bool = False) -> HealthCheckResult:
         if not keep:
             self._disconnect()
         self._phase = "idle"
@@ -250,7 +252,9 @@ class Probe:
         elif not result.conclusive and self._settings.etcd is not None and _refuses(*self._settings.etcd):
             # The API server would take seconds to say so again, and etcd has already been asked.
             self._timeout = self._interval
-            return Result("refused", f"etcd refuses connections on port {self._settings.etcd[1]}", conclusive=True)
+            return HealthCheckResult(
+                "refused", f"etcd refuses connections on port {self._settings.etcd[1]}", conclusive=True
+            )
         return result
 
     def _disconnect(self) -> None:
@@ -278,18 +282,18 @@ def parse_response(data: bytes) -> tuple[int, str, bool] | None:
     return code, body.decode(errors="replace"), False
 
 
-def interpret_response(code: int, body: str) -> Result:
+def interpret_response(code: int, body: str) -> HealthCheckResult:
     """Convert a /readyz response to a Result that names the failed checks."""
     if code == 200:
-        return Result("", "HTTP 200")
+        return HealthCheckResult("", "HTTP 200")
     failed = _FAILED_CHECK.findall(body)
     if failed:
         conclusive = any(name.startswith(_STOPPING_OR_STARTING) for name in failed)
         # There are two checks of etcd. If etcd is only slow, one of them often passes.
         serving = "[+]etcd" in body
-        return Result("http", f"HTTP {code}, failed checks: {', '.join(failed[:5])}", conclusive, serving)
+        return HealthCheckResult("http", f"HTTP {code}, failed checks: {', '.join(failed[:5])}", conclusive, serving)
     hint = " (anonymous requests are not allowed)" if code in (401, 403) else ""
-    return Result("http", f"HTTP {code}{hint}", serving=code == 429)
+    return HealthCheckResult("http", f"HTTP {code}{hint}", serving=code == 429)
 
 
 def _refuses(address: str, port: int) -> bool:
@@ -320,7 +324,7 @@ class Eligibility:
     """
 
     def __init__(self) -> None:
-        self._probe: Probe | None = None
+        self._probe: HealthChecker | None = None
         self._state: HealthState | None = None
         self._status = HealthStatus(healthy=True, reason="not checked")
         self.warning = ""
@@ -355,7 +359,7 @@ class Eligibility:
         self._state = self._state or HealthState(settings)
         self._state.settings = settings
         try:
-            self._probe = Probe(settings, now)
+            self._probe = HealthChecker(settings, now)
         except (OSError, ssl.SSLError, ValueError) as error:
             self.warning = f"cannot run the health check: {error}"
             log(4, self.warning)

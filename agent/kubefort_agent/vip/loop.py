@@ -11,18 +11,28 @@ from kubefort.model.network.vip import VipFile, VipReply, VipRequest, VipStatus
 
 from kubefort_agent.vip import codec, realtime
 from kubefort_agent.vip.arp import ConflictDetector
-from kubefort_agent.vip.connections import Connections
-from kubefort_agent.vip.drain import Drain
+from kubefort_agent.vip.connections import RouterConnections
+from kubefort_agent.vip.drain import ConnectionDrain
 from kubefort_agent.vip.group import REJOIN_FIELDS, Group
 from kubefort_agent.vip.health import Eligibility
-from kubefort_agent.vip.machine import Action, Announce, Claim, Prepare, Release, Send, State, StateMachine, settings
-from kubefort_agent.vip.netlink import AddressRemoved, Kernel, Link, LinkEvent
+from kubefort_agent.vip.machine import (
+    Action,
+    AnnounceVip,
+    Claim,
+    Prepare,
+    ReleaseVip,
+    Send,
+    State,
+    StateMachine,
+    settings,
+)
+from kubefort_agent.vip.netlink import AddressRemoved, Kernel, LinkEvent, NetworkLink
 from kubefort_agent.vip.ownership import Ownership
 from kubefort_agent.vip.realtime import file_stamp, log, monotonic
 from kubefort_agent.vip.report import Counters, Events, document
 from kubefort_agent.vip.sequence_store import SequenceStore
 from kubefort_agent.vip.sockets import VrrpSockets
-from kubefort_agent.vip.status import Client, StatusServer
+from kubefort_agent.vip.status import StatusConnection, StatusServer
 
 _PACKET_BATCH = 256
 # Enough to empty a full receive buffer, plus the packets that arrive while it is read.
@@ -45,13 +55,15 @@ class Loop:
         self._machine = StateMachine(settings(self._config), healthy=self._config.health is None)
         self._sockets: VrrpSockets | None = None
         self._ownership: Ownership | None = None
-        self._drain = Drain(self._kernel, self._config)
-        self._connections = Connections(self._config, self._drain, lambda: self._sequences.next(self._group.sequence))
+        self._drain = ConnectionDrain(self._kernel, self._config)
+        self._connections = RouterConnections(
+            self._config, self._drain, lambda: self._sequences.next(self._group.sequence)
+        )
         self._detector: ConflictDetector | None = None
         self._links: dict[int, str] = {}
         self._eligibility = Eligibility()
         self._status = StatusServer(run_dir / "vip.sock", self._command)
-        self._move_client: Client | None = None
+        self._move_client: StatusConnection | None = None
         self._events = Events()
         self._warnings: list[str] = []
         self._denied: list[str] = []
@@ -251,7 +263,7 @@ class Loop:
         self._retry_at = None
         self._perform(now, self._machine.startup(now))
 
-    def _open(self, vrrp: Link) -> VrrpSockets:
+    def _open(self, vrrp: NetworkLink) -> VrrpSockets:
         only = None if self._config.other_vrids else self._config.vrid
         return VrrpSockets(vrrp.name, vrrp.index, self._group.source, only)
 
@@ -282,7 +294,7 @@ class Loop:
         self._links = {link.index: link.name, vrrp.index: vrrp.name}
         return True
 
-    def _usable(self, name: str) -> Link | None:
+    def _usable(self, name: str) -> NetworkLink | None:
         link = self._kernel.link(name)
         if link is None or not link.up:
             self._report_waiting(f"{name} {'does not exist' if link is None else 'is down'}")
@@ -333,10 +345,10 @@ class Loop:
                 except Unavailable as error:
                     self._leave_and_retry(now, f"cannot add the VIP: {error.message}")
                     return
-            elif isinstance(action, Announce):
+            elif isinstance(action, AnnounceVip):
                 self._ownership.announce(now)
                 self._connections.contested(now)
-            elif isinstance(action, Release):
+            elif isinstance(action, ReleaseVip):
                 self._connections.released(reset=contested and not action.drain)
                 if action.drain:
                     open_ended = (self._machine.slow or self._machine.relieved) and not self._machine.stopping
@@ -384,7 +396,7 @@ class Loop:
             self._leave("configuration changed")
             self._retry_at = now
             self._drain.clean()
-            self._drain = Drain(self._kernel, config)
+            self._drain = ConnectionDrain(self._kernel, config)
         self._group.configure(config)
         self._connections.configure(config, self._drain)
         self._perform(now, self._machine.reconfigure(now, settings(config)))
@@ -404,7 +416,7 @@ class Loop:
                 # The TLS connection is kept alive, so the handshake code is not needed again soon.
                 realtime.drop_file_pages()
 
-    def _command(self, client: Client, request: VipRequest) -> VipReply | None:
+    def _command(self, client: StatusConnection, request: VipRequest) -> VipReply | None:
         now = monotonic()
         machine, config = self._machine, self._config
         if request.command == "status":

@@ -76,20 +76,20 @@ class Claim(msgspec.Struct, frozen=True):
     """Add the VIP to the interface and announce it."""
 
 
-class Release(msgspec.Struct, frozen=True):
+class ReleaseVip(msgspec.Struct, frozen=True):
     """Remove the VIP. With `drain`, another router has taken it over: keep serving the existing connections."""
 
     drain: bool = False
 
 
-class Announce(msgspec.Struct, frozen=True):
+class AnnounceVip(msgspec.Struct, frozen=True):
     """Announce the VIP again, because another router has claimed it in the meantime."""
 
 
-Action = Send | Prepare | Claim | Release | Announce
+Action = Send | Prepare | Claim | ReleaseVip | AnnounceVip
 
 
-class Settings(msgspec.Struct, frozen=True):
+class RouterSettings(msgspec.Struct, frozen=True):
     """The settings of the state machine. All times are in seconds.
 
     `source` is this router's packed address, and `interval` is the advertisement interval. `hold` is how long the
@@ -106,9 +106,9 @@ class Settings(msgspec.Struct, frozen=True):
     drain: bool
 
 
-def settings(config: VipFile) -> Settings:
+def settings(config: VipFile) -> RouterSettings:
     """Extract the settings of the state machine from the configuration file."""
-    return Settings(
+    return RouterSettings(
         priority=config.priority,
         source=pack(config.source),
         interval=config.interval_ms / 1000,
@@ -143,7 +143,7 @@ class StateMachine:
     _offer_until: float
     _offer: Send
 
-    def __init__(self, settings: Settings, healthy: bool) -> None:
+    def __init__(self, settings: RouterSettings, healthy: bool) -> None:
         self.settings = settings
         self.healthy = healthy
         self.slow = False
@@ -195,7 +195,7 @@ class StateMachine:
         held = self.state is State.MASTER
         self._become(State.INITIALIZE, reason)
         self.deadline = None
-        return [Release()] if held else []
+        return [ReleaseVip()] if held else []
 
     def shutdown(self, now: float) -> list[Action]:
         """Leave the group. A master first waits for a successor or a timeout. Done when the state is INITIALIZE."""
@@ -216,7 +216,7 @@ class StateMachine:
             self._take_until = now + RELIEF_TAKE_S
         return self._become_master(now, self._preparing[1])
 
-    def reconfigure(self, now: float, settings: Settings) -> list[Action]:
+    def reconfigure(self, now: float, settings: RouterSettings) -> list[Action]:
         """Apply settings that can change without leaving the group: priority, interval and preemption."""
         self.settings = settings
         return self._advertise_if_master(now)
@@ -341,7 +341,7 @@ class StateMachine:
             self._hold_until = now + self.settings.hold
             if self.stopping:
                 self.leave("stopped, handed over")
-                return [Release(drain=True)]
+                return [ReleaseVip(drain=True)]
             return self._become_backup(now, "handed over", interval, drain=True)
         if higher and source == self.predecessor and now - self._claimed_at < 2 * self.settings.interval:
             return []  # It crossed this router's first advertisement, on which the predecessor lets go.
@@ -360,7 +360,7 @@ class StateMachine:
         actions: list[Action] = []
         if now - self._announced_at >= self.settings.interval:
             self._announced_at = now
-            actions.append(Announce())
+            actions.append(AnnounceVip())
         if now - self._sent_at >= self.settings.interval / 4:
             actions += self._advertise(now)
         return actions
@@ -434,7 +434,7 @@ class StateMachine:
         self._become(State.BACKUP, reason)
         self.master_interval = interval or self.settings.interval
         self.deadline = now + self.master_down_interval(now)
-        return [Release(drain)]
+        return [ReleaseVip(drain)]
 
     def _hand_over(self, now: float, to: bytes | None) -> list[Action]:
         """Advertise priority 0 and wait for a successor. A backup that does not support offers waits its skew time."""

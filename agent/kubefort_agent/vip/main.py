@@ -15,14 +15,14 @@ from kubefort.errors import KubefortError
 from kubefort.model.network import vip, vip_services
 
 from kubefort_agent.vip import client, metrics
-from kubefort_agent.vip.drain import Drain
+from kubefort_agent.vip.drain import ConnectionDrain
 from kubefort_agent.vip.netlink import Kernel
 from kubefort_agent.vip.ownership import remove_all
 from kubefort_agent.vip.probe import PROBE_DURATION_S, probe
 from kubefort_agent.vip.process import Process
 from kubefort_agent.vip.realtime import log
 from kubefort_agent.vip.services.announcer import left_over
-from kubefort_agent.vip.services.rules import Rules
+from kubefort_agent.vip.services.rules import NftRunner
 
 USAGE = """usage: kubefort-vip COMMAND [--config FILE] [--services FILE] [--run-dir DIR] [--state-dir DIR]
 
@@ -69,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                     cleanup(paths["--config"])
             finally:
                 if paths["--services"].exists():
-                    Rules(paths["--run-dir"]).remove(left_over())
+                    NftRunner(paths["--run-dir"]).remove(left_over())
         elif command == "probe":
             print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_DURATION_S)).decode())
         elif command == "metrics":
@@ -95,7 +95,7 @@ def cleanup(path: Path) -> None:
     link = kernel.link(config.interface)
     if link is not None and remove_all(kernel, link.index, config):
         log(6, f"removed {', '.join(config.addresses)} from {config.interface}")
-    Drain(kernel, config).clean()
+    ConnectionDrain(kernel, config).clean()
     kernel.close()
 
 

@@ -31,7 +31,7 @@ _EVENTS_PER_STEP = 4
 """pyroute2 needs 0.2 ms to decode an event, and an advertisement may be due at any time."""
 
 
-class Link(msgspec.Struct, frozen=True):
+class NetworkLink(msgspec.Struct, frozen=True):
     """A network interface. `up` means administratively up and with carrier. Only Ethernet has a `mac`."""
 
     index: int
@@ -44,7 +44,7 @@ class LinkEvent(msgspec.Struct, frozen=True):
     """An interface changed. `link` is None if the interface was deleted."""
 
     index: int
-    link: Link | None
+    link: NetworkLink | None
 
 
 class AddressRemoved(msgspec.Struct, frozen=True):
@@ -76,7 +76,7 @@ class Kernel:
         self._requests.close()
         self._events.close()
 
-    def link(self, name: str) -> Link | None:
+    def link(self, name: str) -> NetworkLink | None:
         """Return the interface with this name, or None if it does not exist. Report its events from now on."""
         reply = _request(lambda: _get("link", ifname=name), (errno.ENODEV,))
         if reply is not None and self._watched.get(name) != reply["index"]:
@@ -223,10 +223,10 @@ def _event(message: Any) -> LinkEvent | AddressRemoved:
     return LinkEvent(message["index"], _link(message) if kind == rtnl.RTM_NEWLINK else None)
 
 
-def _link(message: Any) -> Link:
+def _link(message: Any) -> NetworkLink:
     # pyroute2 decodes every hardware address as six bytes, even that of a tunnel or of InfiniBand.
     is_ethernet = message["ifi_type"] in (ARPHRD_ETHER, ARPHRD_LOOPBACK)
     address = message.get_attr("IFLA_ADDRESS", "") if is_ethernet else ""  # The events of Wi-Fi drivers have none.
     mac = bytes.fromhex(address.replace(":", ""))
     up = bool(message["flags"] & IFF_UP and message["flags"] & IFF_RUNNING)
-    return Link(message["index"], message.get_attr("IFLA_IFNAME"), mac, up)
+    return NetworkLink(message["index"], message.get_attr("IFLA_IFNAME"), mac, up)

@@ -11,9 +11,9 @@ from kubefort.errors import Unavailable
 from kubefort.model.network.vip import VipFile
 
 from kubefort_agent import raw_netlink
-from kubefort_agent.vip.arp import Announcer
+from kubefort_agent.vip.arp import ArpAnnouncer
 from kubefort_agent.vip.codec import pack
-from kubefort_agent.vip.netlink import Kernel, Link, rejected, renewal_requests
+from kubefort_agent.vip.netlink import Kernel, NetworkLink, rejected, renewal_requests
 from kubefort_agent.vip.realtime import log, schedule
 
 # Renewals per lifetime. This allows for one late renewal, and for the kernel's rounding by some hundredths of a second.
@@ -25,7 +25,7 @@ _DONE, _FAILED = b".", b"!"
 class Ownership:
     """Manages the VIP on one interface. Call `timer` at `deadline`, which is None while the VIP is not held."""
 
-    def __init__(self, kernel: Kernel, config: VipFile, link: Link) -> None:
+    def __init__(self, kernel: Kernel, config: VipFile, link: NetworkLink) -> None:
         self._kernel, self._config, self._link = kernel, config, link
         self._cidrs = (*config.addresses, *config.extra_addresses)
         self._lifetime = config.lifetime_s or (2 if config.interval_ms >= 1000 else 1)
@@ -34,7 +34,7 @@ class Ownership:
         announce = config.announce
         interval = announce.interval_ms / 1000
         self._renewing = Renewal(link.index, self._cidrs, self._lifetime)
-        self._announcer = Announcer(link.name, link.mac, announce.repeat, interval, announce.refresh_s)
+        self._announcer = ArpAnnouncer(link.name, link.mac, announce.repeat, interval, announce.refresh_s)
 
     @property
     def deadline(self) -> float | None:

@@ -11,7 +11,7 @@ from kubefort.model.network.vip import ObservedRouter, VipFile, VipProbe
 from kubefort_agent.vip import codec
 from kubefort_agent.vip.arp import ConflictDetector
 from kubefort_agent.vip.codec import CodecError
-from kubefort_agent.vip.netlink import Kernel, Link
+from kubefort_agent.vip.netlink import Kernel, NetworkLink
 from kubefort_agent.vip.sockets import Packet, VrrpSockets
 
 # Long enough for three advertisements at the common interval of one second.
@@ -51,7 +51,7 @@ def probe(config: VipFile, seconds: float) -> VipProbe:
     return VipProbe(speakers=tuple(speakers.values()), in_use=in_use)
 
 
-def _link(name: str) -> Link:
+def _link(name: str) -> NetworkLink:
     kernel = Kernel()
     try:
         link = kernel.link(name)

@@ -10,8 +10,8 @@ import msgspec
 from kubefort.model.network.vip import VipEvent, VipEventReason, VipFile, VipStatus
 
 from kubefort_agent.vip import codec
-from kubefort_agent.vip.connections import Connections
-from kubefort_agent.vip.drain import Drain
+from kubefort_agent.vip.connections import RouterConnections
+from kubefort_agent.vip.drain import ConnectionDrain
 from kubefort_agent.vip.group import Group
 from kubefort_agent.vip.health import Eligibility
 from kubefort_agent.vip.machine import State, StateMachine
@@ -58,8 +58,8 @@ def document(
     *,
     holder: bool,
     eligibility: Eligibility,
-    drain: Drain,
-    connections: Connections,
+    drain: ConnectionDrain,
+    connections: RouterConnections,
     denied: list[str],
     warnings: list[str],
     events: Iterable[VipEvent],

@@ -15,10 +15,10 @@ _MAX_CLIENTS = 16
 _MAX_BYTES = 4096
 _CLIENT_TIMEOUT_S = 5.0
 
-Handler = Callable[["Client", VipRequest], "VipReply | None"]
+Handler = Callable[["StatusConnection", VipRequest], "VipReply | None"]
 
 
-class Client:
+class StatusConnection:
     """One client connection. A handler that returns None must call `reply` later."""
 
     def __init__(self, connection: socket.socket, deadline: float) -> None:
@@ -39,7 +39,7 @@ class StatusServer:
 
     def __init__(self, path: Path, handler: Handler) -> None:
         self._path, self._handler = path, handler
-        self._clients: dict[int, Client] = {}
+        self._clients: dict[int, StatusConnection] = {}
         # Listen under a temporary name and then rename, so that a client can connect as soon as the path exists.
         unready = path.with_name(f".{path.name}.new")
         with contextlib.suppress(FileNotFoundError):
@@ -84,10 +84,10 @@ class StatusServer:
             if len(self._clients) >= _MAX_CLIENTS:
                 connection.close()
                 return
-            client = self._clients[connection.fileno()] = Client(connection, now + _CLIENT_TIMEOUT_S)
+            client = self._clients[connection.fileno()] = StatusConnection(connection, now + _CLIENT_TIMEOUT_S)
             self._read(client)
 
-    def _read(self, client: Client) -> None:
+    def _read(self, client: StatusConnection) -> None:
         try:
             data = client.connection.recv(_MAX_BYTES)
         except BlockingIOError:

@@ -49,7 +49,7 @@ _NAMES = 1000
 _BATCH = bounds.Limit(items=1 << 16)
 
 
-class UnknownCA(Unavailable):
+class UntrustedServer(Unavailable):
     """The server's certificate is not signed by a CA that this client trusts."""
 
 
@@ -60,7 +60,7 @@ def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
         why = details.rpartition(": ")[2]  # gRPC puts the system's reason last
         if "CERTIFICATE_VERIFY" in details:
             if "has expired" not in details and "not yet valid" not in details:
-                return UnknownCA(
+                return UntrustedServer(
                     f"cannot verify the coordinator at {address}: its certificate is not signed by the expected CA",
                     "if the fleet CA was rotated or the cluster was recreated, get new credentials: run `kfctl init` "
                     "on the coordinator's host, or `kfctl operator request` with a new KUBEFORT_CONFIG elsewhere; "

@@ -45,7 +45,7 @@ _BUILT_IN = {
 
 
 @dataclass(frozen=True)
-class Config:
+class ClusterConfigFile:
     """A cluster.yaml, and the directory at which its relative paths start.
 
     `api_versions` are the APIs that the cluster has although no add-on defines them.
@@ -56,7 +56,7 @@ class Config:
     api_versions: tuple[str, ...] = ()
 
     @classmethod
-    def load(cls, path: Path, api_versions: tuple[str, ...] = ()) -> Config:
+    def load(cls, path: Path, api_versions: tuple[str, ...] = ()) -> ClusterConfigFile:
         """Read and validate cluster.yaml. Raises InvalidInput."""
         return cls(loader.load(path)[0], path.absolute().parent, api_versions)
 
@@ -74,7 +74,7 @@ class Config:
 
 
 @dataclass
-class Needs:
+class AddonArtifacts:
     """Chart archives by artifact name, images, and for each such name or reference the add-ons that use it."""
 
     charts: dict[str, Path] = field(default_factory=dict)
@@ -89,16 +89,16 @@ class Needs:
 class Collector:
     """Renders the add-ons for a Kubernetes `version`, and saves their charts in the directory `bundle`."""
 
-    config: Config
+    config: ClusterConfigFile
     version: Version
     helm: Path
     bundle: Path
     mirrors: Mapping[str, str]
     note: Callable[[str], None]
 
-    def collect(self, present: Mapping[str, Path]) -> Needs:
+    def collect(self, present: Mapping[str, Path]) -> AddonArtifacts:
         """Return what the add-ons need. Charts that are `present` are not downloaded again. Raises KubefortError."""
-        needs, addons = Needs(dict(present)), self.config.cluster.all_addons
+        needs, addons = AddonArtifacts(dict(present)), self.config.cluster.all_addons
         apis = {f"{version}/{kind}" for version, kinds in _BUILT_IN.items() for kind in kinds.split()}
         apis |= {*_BUILT_IN, *self.config.api_versions}
         first: dict[str, list[Use]] = {}
@@ -113,7 +113,7 @@ class Collector:
                 self._add(addon, use, needs)
         return needs
 
-    def _add(self, addon: Addon, use: Use, needs: Needs) -> None:
+    def _add(self, addon: Addon, use: Use, needs: AddonArtifacts) -> None:
         if use.reference not in needs.images:
             needs.images.append(use.reference)
         needs.add_user(str(use.reference), addon)
@@ -125,7 +125,7 @@ class Collector:
         elif use.reference.version == "latest":
             self.note(f"warning: add-on {addon.name}: {use.reference} can differ in the next bundle; pin a version")
 
-    def _install(self, addon: Addon, needs: Needs, apis: set[str]) -> list[Use]:
+    def _install(self, addon: Addon, needs: AddonArtifacts, apis: set[str]) -> list[Use]:
         """Return the images of an installation, and add the APIs that it defines to `apis`."""
         if isinstance(addon, Named) and addon.url:
             if (name := addon.artifact_name) not in needs.charts:
@@ -144,7 +144,7 @@ class Collector:
         apis.update(api for text in texts for api in _defined(text))
         return [each for text in texts for each in pod_images.find(text)]
 
-    def _change(self, addon: Addon, needs: Needs, apis: set[str], installed: list[Use] | None) -> list[Use]:
+    def _change(self, addon: Addon, needs: AddonArtifacts, apis: set[str], installed: list[Use] | None) -> list[Use]:
         """Return the images of an installation and of an upgrade. `installed` is None if they are not known yet."""
         try:
             uses = self._install(addon, needs, apis) if installed is None else installed
@@ -176,7 +176,7 @@ class Collector:
             command += [f"--api-versions={each}" for each in sorted(apis)]
             return asyncio.run(run(*command, timeout=charts.TIMEOUT_S)).stdout
 
-    def _chart(self, addon: Addon, chart: Chart, needs: Needs) -> Path:
+    def _chart(self, addon: Addon, chart: Chart, needs: AddonArtifacts) -> Path:
         if chart.path:
             path = self.config.directory / chart.path
             for name in asyncio.run(charts.add_dependencies(self.helm, path, self.mirrors)):

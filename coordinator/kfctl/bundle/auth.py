@@ -12,7 +12,7 @@ import oras.auth
 import requests
 from kubefort.errors import InvalidInput, Refused
 
-from kfctl.bundle.credentials import Credentials
+from kfctl.bundle.credentials import RegistryCredentials
 from kfctl.bundle.download import HttpError, fetch
 
 
@@ -42,7 +42,7 @@ class _RefreshTokenAuth(oras.auth.TokenAuth):  # type: ignore[misc]
         return self.session.post(challenge.realm, data=form).json()["access_token"]
 
 
-def answer(challenge: HttpError, login: Credentials | None) -> str:
+def answer(challenge: HttpError, login: RegistryCredentials | None) -> str:
     """Return the Authorization header for a 401 response. Raises `challenge` if there is none."""
     scheme = challenge.headers.get("www-authenticate", "").partition(" ")[0].lower()
     if scheme != "bearer" and not (scheme == "basic" and login):

@@ -34,7 +34,7 @@ from kubefort.system.process import run
 
 from kfctl.bundle import addons
 from kfctl.bundle.download import download, text
-from kfctl.bundle.registry import HUB, Reference, Registry
+from kfctl.bundle.registry import HUB, Reference, RegistryClient
 from kfctl.bundle.verify import verify
 from kfctl.cli.source_options import Sources
 
@@ -52,7 +52,7 @@ _DIRECTORIES: dict[Kind, str] = {"binary": "bin", "image": "images", "runtime": 
 
 
 @dataclass(frozen=True)
-class Contents:
+class BundleContents:
     """What goes into a bundle. An empty version is the default for the Kubernetes version, and "none" omits it.
 
     Attributes:
@@ -69,7 +69,7 @@ class Contents:
     cni_plugins: str = ""
     helm: str = ""
     base: Path | None = None
-    config: addons.Config | None = None
+    config: addons.ClusterConfigFile | None = None
     etcd: str = ""
 
     def releases(self) -> dict[str, str]:
@@ -105,7 +105,7 @@ def own_architecture() -> Architecture:
     return ARCHITECTURES[machine]
 
 
-def create(contents: Contents, directory: Path, sources: Sources, note: Callable[[str], None]) -> Manifest:
+def create(contents: BundleContents, directory: Path, sources: Sources, note: Callable[[str], None]) -> Manifest:
     """Create a bundle in `directory`, or continue one. The manifest is written last. `note` reports each download."""
     version, releases = parse(contents.version), contents.releases()
     extra = [Reference.parse(each) for each in contents.images]
@@ -153,7 +153,7 @@ def _download(
     ]
 
 
-def _read_base(contents: Contents, directory: Path) -> Manifest | None:
+def _read_base(contents: BundleContents, directory: Path) -> Manifest | None:
     if contents.base is None:
         return None
     if contents.base.resolve() == directory.resolve():
@@ -192,7 +192,7 @@ def _with_addons_of(
 
 
 def _with_addons(
-    bundle: _Bundle, config: addons.Config, version: Version, helm: str, artifacts: list[BundleArtifact]
+    bundle: _Bundle, config: addons.ClusterConfigFile, version: Version, helm: str, artifacts: list[BundleArtifact]
 ) -> list[BundleArtifact]:
     """Return `artifacts` and the charts and images that they lack, each with the names of the add-ons that need it.
 
@@ -338,7 +338,7 @@ class _Bundle:
         path.parent.mkdir(exist_ok=True)
         known = {"docker.io": HUB, REGISTRY: self.sources.registry, **dict(self.sources.mirrors)}
         self.note(f"pulling {reference}")
-        Registry(known.get(reference.host, f"https://{reference.host}")).pull(reference, path, self.architecture)
+        RegistryClient(known.get(reference.host, f"https://{reference.host}")).pull(reference, path, self.architecture)
         return self._artifact("image", name, path, ref=str(reference))
 
     def _release(self, project: str, version: str) -> str:

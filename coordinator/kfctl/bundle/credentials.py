@@ -17,7 +17,7 @@ from kubefort.errors import InvalidInput
 
 
 @dataclass(frozen=True)
-class Credentials:
+class RegistryCredentials:
     """A user name and password, or an OAuth 2 refresh token."""
 
     username: str
@@ -38,7 +38,7 @@ def auth_files() -> list[Path]:
     ]
 
 
-def find(host: str, repository: str) -> Credentials | None:
+def find(host: str, repository: str) -> RegistryCredentials | None:
     """Return the credentials for a repository, if any. Raises InvalidInput if a file or a helper is broken."""
     for path in filter(os.path.isfile, auth_files()):
         try:
@@ -51,7 +51,7 @@ def find(host: str, repository: str) -> Credentials | None:
             raise InvalidInput(f"{path} is not a valid credentials file", f"run `docker login {host}`") from error
         values = {key.lower(): value or "" for key, value in (entry or {}).items()}
         if values.get("password") or values.get("identitytoken"):
-            return Credentials(*(values.get(key, "") for key in ("username", "password", "identitytoken")))
+            return RegistryCredentials(*(values.get(key, "") for key in ("username", "password", "identitytoken")))
     return None
 
 

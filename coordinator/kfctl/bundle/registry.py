@@ -103,7 +103,7 @@ class _Manifest(msgspec.Struct, rename="camel"):
     layers: list[_Descriptor] = []
 
 
-class Registry:
+class RegistryClient:
     """A client for the registry at a base URL, which may end in a path that precedes every repository.
 
     As in containerd's hosts.toml, that path may start with /v2.

@@ -174,13 +174,13 @@ def create(
     from kubefort.model.releases.bundle import read_manifest
     from kubefort.model.versions import parse
 
-    from kfctl.bundle.addons import Config
-    from kfctl.bundle.create import Contents, create, own_architecture
+    from kfctl.bundle.addons import ClusterConfigFile
+    from kfctl.bundle.create import BundleContents, create, own_architecture
     from kfctl.bundle.patches import Patches
     from kfctl.bundle.registry import Reference
     from kfctl.output.formatting import print_result
 
-    config = Config.load(cluster_file, api_versions) if cluster_file else None
+    config = ClusterConfigFile.load(cluster_file, api_versions) if cluster_file else None
     existing = read_manifest(base) if base else None
     version = version or (existing.kubernetes_version if existing else "")
     version = version or (config.cluster.kubernetes_version if config else "")
@@ -190,7 +190,7 @@ def create(
     version = Patches(sources, note).resolve(version, [existing.kubernetes_version] if existing else [])
     architecture = architecture or (existing.architecture if existing else own_architecture())
     directory = output_dir or Path(f"bundle-{version}")
-    contents = Contents(version, architecture, images, containerd, runc, cni_plugins, helm, base, config, etcd)
+    contents = BundleContents(version, architecture, images, containerd, runc, cni_plugins, helm, base, config, etcd)
     containerd = (
         "" if existing and existing.kubernetes_version == version else contents.releases().get("containerd", "")
     )

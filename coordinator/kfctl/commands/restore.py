@@ -160,9 +160,9 @@ def command(
       # Undo an accidental deletion
       kfctl restore --snapshot etcd-20261222T060000Z --discard-current-data
     """
-    from kfctl.actions.recovery.restore import Restore
+    from kfctl.actions.recovery.restore import RestoreCommand
     from kfctl.actions.recovery.restore_cluster import RestoreOptions
-    from kfctl.actions.recovery.restore_decision import Request
+    from kfctl.actions.recovery.restore_decision import RestoreChoices
 
     if discard and not (snapshot or from_host):
         raise click.UsageError("--discard-current-data needs --snapshot or --from-host")
@@ -182,5 +182,5 @@ def command(
         ca_cert_hashes=(ca_cert_hash.lower(),) if ca_cert_hash else (),
     )
     names, moves = tuple(name for each in lost for name in each), bool(vip or endpoint or service_addresses)
-    request = Request(options.source, names, snapshot, from_host, discard, sync, moves, yes)
-    Restore(request, options, sources, timeout, output, yes, dry_run).run()
+    request = RestoreChoices(options.source, names, snapshot, from_host, discard, sync, moves, yes)
+    RestoreCommand(request, options, sources, timeout, output, yes, dry_run).run()

@@ -84,7 +84,7 @@ def command(
     def note(text: str) -> None:
         click.echo(printable(text), err=True)
 
-    request = support_bundle.Request(hosts, selector, local, max_hosts, since, tail, timeout)
+    request = support_bundle.SupportBundleRequest(hosts, selector, local, max_hosts, since, tail, timeout)
     bundle = run(support_bundle.collect(config, request, note))
     note("removing secrets and writing the archive")
     problems = support_archive.write(bundle, path)

@@ -18,7 +18,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from kfctl.dashboard import guard, views
-from kfctl.dashboard.source import Source
+from kfctl.dashboard.source import DashboardSource
 
 STATIC = Path(__file__).with_name("static")
 MAX_TEXT = 8000
@@ -37,7 +37,7 @@ def listen(port: int) -> socket.socket:
         ) from error
 
 
-def application(source: Source, sessions: guard.Sessions, opened: Callable[[], None]) -> ASGIApp:
+def application(source: DashboardSource, sessions: guard.Sessions, opened: Callable[[], None]) -> ASGIApp:
     """Return the ASGI application. It calls `opened` whenever a ticket is used."""
     # Read the files once, so that a package upgrade cannot give this server the page of another version.
     files = {

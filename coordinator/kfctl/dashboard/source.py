@@ -41,7 +41,7 @@ MAX_QUERIES, MAX_EVENTS = 16, 5000
 
 
 @dataclass
-class Answer(Generic[T]):
+class CachedAnswer(Generic[T]):
     """The last result of a call, and the error of a later call. Times are Unix times, which count a suspend."""
 
     value: T | None = None
@@ -64,7 +64,7 @@ class Answer(Generic[T]):
         if not self.running and abs(time.time() - self.ended) >= interval:
             self.started, self.task = time.time(), asyncio.create_task(self._store(call))
 
-    async def settled(self) -> Answer[T]:
+    async def settled(self) -> CachedAnswer[T]:
         """Wait until the running call has ended or is PAGE_WAIT_S old."""
         if self.task is not None and self.running:
             await asyncio.wait([self.task], timeout=min(PAGE_WAIT_S, self.started + PAGE_WAIT_S - time.time()))
@@ -79,7 +79,7 @@ class Answer(Generic[T]):
             self.ended = time.time()
 
 
-class Source:
+class DashboardSource:
     """The shared answers of the coordinator. All calls that it makes need only the role viewer, and are not audited.
 
     Attributes:
@@ -93,10 +93,14 @@ class Source:
         self._connection = contextlib.AsyncExitStack()
         self._connected = self._asked = 0.0
         self._checked_for: object = None
-        self._queries: dict[Hashable, Answer[Any]] = {}
+        self._queries: dict[Hashable, CachedAnswer[Any]] = {}
         self._event_count = 0
-        self._etcd = Answer[EtcdStatus]()
-        self.live, self.check, self.event_stream = Answer[Overview](), Answer[Overview](), Answer[None]()
+        self._etcd = CachedAnswer[EtcdStatus]()
+        self.live, self.check, self.event_stream = (
+            CachedAnswer[Overview](),
+            CachedAnswer[Overview](),
+            CachedAnswer[None](),
+        )
         self.events: dict[Event, int] = {}
         self.failover: tuple[str, str, float] | None = None
 
@@ -119,29 +123,31 @@ class Source:
         if first:
             await self.check.settled()
 
-    async def etcd(self) -> Answer[EtcdStatus]:
+    async def etcd(self) -> CachedAnswer[EtcdStatus]:
         return await self._ask(self._etcd, lambda client: client.etcd_status(), ETCD_S)
 
-    async def hosts(self, query: HostQuery) -> Answer[Overview]:
+    async def hosts(self, query: HostQuery) -> CachedAnswer[Overview]:
         return await self._ask(self._query(query), lambda client: client.overview(query), REFRESH_S)
 
-    async def operation(self, listed: OperationState) -> Answer[OperationState]:
+    async def operation(self, listed: OperationState) -> CachedAnswer[OperationState]:
         """Return an operation of the overview with all its phases."""
         if listed.status == "queued":
-            return Answer(listed)
+            return CachedAnswer(listed)
         answer = self._query((listed.id, listed.ended))
         interval = REFRESH_S
         if (known := answer.value) is not None and answer.error is None:
             interval = max(REFRESH_S, len(known.phases) / PHASES_PER_S) if known.status == "running" else RECONNECT_S
         return await self._ask(answer, lambda client: client.operation(listed.id), interval)
 
-    def _query(self, key: Hashable) -> Answer[Any]:
-        answer = self._queries[key] = self._queries.pop(key, Answer())
+    def _query(self, key: Hashable) -> CachedAnswer[Any]:
+        answer = self._queries[key] = self._queries.pop(key, CachedAnswer())
         if len(self._queries) > MAX_QUERIES and (task := self._queries.pop(next(iter(self._queries))).task):
             task.cancel()
         return answer
 
-    async def _ask(self, answer: Answer[T], call: Callable[[Client], Awaitable[T]], interval: float) -> Answer[T]:
+    async def _ask(
+        self, answer: CachedAnswer[T], call: Callable[[Client], Awaitable[T]], interval: float
+    ) -> CachedAnswer[T]:
         if (client := self._client) is not None:
             answer.refresh(lambda: _limited(TIMEOUT_S, client, call(client)), interval)
         return await answer.settled()
@@ -158,7 +164,7 @@ class Source:
             await self._disconnect()  # the next call reads the credentials and the coordinators' addresses again
             raise
         if self.live.error is not None:
-            self.check = Answer()  # a check from before an outage says nothing about the time after it
+            self.check = CachedAnswer()  # a check from before an outage says nothing about the time after it
         if self.live.value is not None and self.live.value.address != overview.address:
             self.failover = (self.live.value.address, overview.address, time.time())
         if self.failover and time.time() - self.failover[2] > RECONNECT_S:
@@ -167,7 +173,7 @@ class Source:
 
     async def _disconnect(self) -> None:
         self._client = None
-        answers: tuple[Answer[Any], ...] = (self.check, self._etcd, self.event_stream, *self._queries.values())
+        answers: tuple[CachedAnswer[Any], ...] = (self.check, self._etcd, self.event_stream, *self._queries.values())
         for task in (each.task for each in answers if each.task):
             task.cancel()
         await self._connection.aclose()

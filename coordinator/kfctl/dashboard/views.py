@@ -19,10 +19,10 @@ from kubefort.model.reports.health import Problem, Reason
 from kubefort.model.reports.overview import HostOverview, Overview
 from msgspec.structs import replace
 
-from kfctl.api.client import UnknownCA
+from kfctl.api.client import UntrustedServer
 from kfctl.dashboard import paging, rows, timeline
 from kfctl.dashboard.paging import Data, Params
-from kfctl.dashboard.source import Answer, Source
+from kfctl.dashboard.source import CachedAnswer, DashboardSource
 from kfctl.output.formatting import with_defaults
 
 STALE_S = 8.0
@@ -40,14 +40,14 @@ class Picture:
         now: The Unix time on the coordinator's clock when the overview was made.
     """
 
-    source: Source
+    source: DashboardSource
     overview: Overview
     flagged: dict[str, HostOverview]
     findings: Sequence[Problem]
     now: float
 
 
-async def state(source: Source, params: Params) -> Data:
+async def state(source: DashboardSource, params: Params) -> Data:
     """Return the data for the view that `params` names."""
     await source.refresh()
     if source.live.value is None:
@@ -76,7 +76,7 @@ async def state(source: Source, params: Params) -> Data:
     }
 
 
-def _picture(source: Source, live: Overview) -> Picture:
+def _picture(source: DashboardSource, live: Overview) -> Picture:
     checked = source.current_check
     listed = {each.name: each for each in live.known_hosts}
     for each in checked.hosts if checked else ():
@@ -94,11 +94,11 @@ def _picture(source: Source, live: Overview) -> Picture:
     return Picture(source, overview, flagged, found, live.time)
 
 
-def _connection(source: Source) -> Data:
+def _connection(source: DashboardSource) -> Data:
     live, error = source.live, source.live.error
     if error is None:
         kind = "loading" if live.value is None else "slow" if live.age > STALE_S else "live"
-    elif isinstance(error, (Refused, UnknownCA)):
+    elif isinstance(error, (Refused, UntrustedServer)):
         kind = "refused"
     else:
         kind = "unreachable" if isinstance(error, Unavailable) else "failed"
@@ -136,7 +136,7 @@ def _message(error: KubefortError | None) -> str:
     return error.message if error else ""
 
 
-def _progress(answer: Answer[Any]) -> Data:
+def _progress(answer: CachedAnswer[Any]) -> Data:
     late = answer.running and time.time() - answer.started > STALE_S
     return {
         "loading": answer.value is None and answer.error is None,

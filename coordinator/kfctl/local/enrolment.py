@@ -83,7 +83,7 @@ class JoinTarget:
 
 
 @dataclass(frozen=True)
-class Member:
+class EnrolledHost:
     """An enrolled host.
 
     Attributes:
@@ -99,12 +99,12 @@ class Member:
     node: bool = False
 
 
-def enrolled() -> Member | None:
+def enrolled() -> EnrolledHost | None:
     """Return the enrolment that is stored on this host, or None."""
     try:
         who = Identity.load(paths.IDENTITY)
         known = yaml.safe_load(paths.AGENT_CONFIG.read_bytes())["coordinator"]
-        return Member(who, str(known[0]), True)
+        return EnrolledHost(who, str(known[0]), True)
     except (Unavailable, FileNotFoundError, KeyError, IndexError, TypeError, yaml.YAMLError):
         return None
 
@@ -129,7 +129,7 @@ async def control_planes(hosts: Sequence[str]) -> list[str]:
     return [each for found in await asyncio.gather(*(asyncio.to_thread(ask, host) for host in hosts)) for each in found]
 
 
-async def can_verify(member: Member, target: JoinTarget) -> bool:
+async def can_verify(member: EnrolledHost, target: JoinTarget) -> bool:
     """Return whether the host trusts the CA in `target`; False if it has another version of the same fleet's CA.
 
     Raises Refused if the host belongs to another cluster.
@@ -140,7 +140,7 @@ async def can_verify(member: Member, target: JoinTarget) -> bool:
     return False
 
 
-def same_cluster(member: Member, ca: str) -> None:
+def same_cluster(member: EnrolledHost, ca: str) -> None:
     """Raise Refused if the host belongs to a cluster other than that of the fleet CA `ca` (PEM)."""
     if fleet_ca.fleet_id(member.identity.ca) != fleet_ca.fleet_id(ca):
         raise Refused(
@@ -149,7 +149,7 @@ def same_cluster(member: Member, ca: str) -> None:
         )
 
 
-async def follow(member: Member, target: JoinTarget) -> Member:
+async def follow(member: EnrolledHost, target: JoinTarget) -> EnrolledHost:
     """Point the agent at the coordinator in `target` if it was restored on another host. Verifies its CA first."""
     known, port = split_endpoint(member.fleet_address)
     if known == target.host:
@@ -217,7 +217,7 @@ def _key(directory: Path) -> str:
     return key
 
 
-async def enrol(target: JoinTarget, address: str, ignored: tuple[str, ...]) -> Member:
+async def enrol(target: JoinTarget, address: str, ignored: tuple[str, ...]) -> EnrolledHost:
     """Exchange the token for a client certificate and store it. This also resumes a failed join of this host.
 
     `address` is this host's own. Raises Refused (with the coordinator's reason), Unavailable or InvalidInput.
@@ -243,7 +243,7 @@ async def enrol(target: JoinTarget, address: str, ignored: tuple[str, ...]) -> M
     set_coordinator_address(fleet)
     who.save(paths.IDENTITY)
     files.remove(paths.IDENTITY / _REQUEST_KEY)
-    return Member(who, fleet, False, answer.member)
+    return EnrolledHost(who, fleet, False, answer.member)
 
 
 async def _send(request: wire.EnrolRequest, address: str, ca: str) -> wire.EnrolResponse:
@@ -286,13 +286,13 @@ def set_coordinator_address(*fleet: str) -> None:
     files.write(paths.AGENT_CONFIG, yaml.safe_dump(settings), 0o644)
 
 
-async def start_agent(member: Member) -> None:
+async def start_agent(member: EnrolledHost) -> None:
     """Start the agent. After a new enrolment, restart it so that it loads the new certificate."""
     await this_host.start_service(AGENT, restart=not member.earlier)
 
 
 async def own_states(
-    member: Member, resume: bool = False, ignored: tuple[str, ...] = ()
+    member: EnrolledHost, resume: bool = False, ignored: tuple[str, ...] = ()
 ) -> AsyncGenerator[OperationState, None]:
     """Yield the states of this host's operation until it finishes. With `resume`, first resume a failed join."""
     check_valid(member.identity)
@@ -308,7 +308,7 @@ async def own_states(
             raise as_user_error(error, member.fleet_address) from error
 
 
-async def own_state(member: Member) -> OperationState | None:
+async def own_state(member: EnrolledHost) -> OperationState | None:
     """Return this host's newest operation, or None if none is reported within REQUEST_TIMEOUT_S.
 
     Raises Refused if the coordinator does not know this host, or if its client certificate has expired.

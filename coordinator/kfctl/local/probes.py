@@ -57,7 +57,7 @@ class Own:
 
 
 @dataclass(frozen=True)
-class Answer:
+class AddressResponse:
     """What came back from one address.
 
     Attributes:
@@ -103,7 +103,7 @@ async def etcd_members() -> tuple[EtcdMember, ...] | None:
         return None
 
 
-async def ask(address: str, cas: str) -> Answer:
+async def ask(address: str, cas: str) -> AddressResponse:
     """Ask the host at an IP address. `cas` has the CA certificates (PEM) of the cluster, if any are known."""
     targets = [(address, port) for port in PORTS]
     reachable, trusted, said = await asyncio.gather(
@@ -111,7 +111,7 @@ async def ask(address: str, cas: str) -> Answer:
     )
     verified = bool(trusted) or said.verified
     serving = host_port(address, paths.ENROLMENT_PORT) in trusted
-    return Answer(reachable or verified, verified, serving, said.replica, said.rejects)
+    return AddressResponse(reachable or verified, verified, serving, said.replica, said.rejects)
 
 
 async def is_up(address: str) -> bool:
@@ -119,7 +119,7 @@ async def is_up(address: str) -> bool:
     return any(await asyncio.gather(is_reachable(address, PROBE_S), listening((address, port) for port in PORTS)))
 
 
-async def _replica_status(address: str) -> Answer:
+async def _replica_status(address: str) -> AddressResponse:
     """Ask a coordinator on its metrics port, which followers serve too, with the certificate of this host's agent."""
     try:
         context = tls.client_context(paths.IDENTITY / "ca.crt")
@@ -134,10 +134,12 @@ async def _replica_status(address: str) -> Answer:
             finally:
                 writer.transport.abort()
         if (code := head.split()[1:2]) != [b"200"]:
-            return Answer(verified=True, rejects=code == [b"403"])
-        return Answer(verified=True, replica=bounds.decode(body, ReplicaStatus, STATUS_BYTES, "a coordinator's status"))
+            return AddressResponse(verified=True, rejects=code == [b"403"])
+        return AddressResponse(
+            verified=True, replica=bounds.decode(body, ReplicaStatus, STATUS_BYTES, "a coordinator's status")
+        )
     except (OSError, EOFError, ValueError, asyncio.LimitOverrunError, InvalidInput):
-        return Answer()
+        return AddressResponse()
 
 
 def trusting(cas: str) -> ssl.SSLContext:

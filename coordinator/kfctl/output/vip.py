@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kubefort.diagnosis import bgp
-from kubefort.diagnosis.vip import Member, conflicting_routers, holder_fault, holders, members, why_not_announced
+from kubefort.diagnosis.vip import VipCandidate, conflicting_routers, holder_fault, holders, members, why_not_announced
 from kubefort.model.hosts.status import BgpSession, BgpStatus, host_route
 from kubefort.model.network.vip import VipStatus
 from kubefort.model.reports.health import Reason
@@ -66,12 +66,12 @@ def _virtual_ip(overview: Overview) -> str:
     return "\n\n".join(parts)
 
 
-def _announcers(seen: tuple[Member, ...]) -> Iterator[tuple[str, str]]:
+def _announcers(seen: tuple[VipCandidate, ...]) -> Iterator[tuple[str, str]]:
     names = ", ".join(each.name for each in seen if each.holds) or "none"
     yield "Announced by", "unknown" if holder_fault(seen) == Reason.UNKNOWN else names
 
 
-def _announcer_row(member: Member, route: str) -> tuple[str, ...]:
+def _announcer_row(member: VipCandidate, route: str) -> tuple[str, ...]:
     if not member.known:
         why = "no answer in time" if member.connected else "the agent is not connected"
         return member.name, "unknown", "-", "-", why
@@ -118,7 +118,7 @@ def _session_row(host: str, each: BgpSession, now: float) -> tuple[str, ...]:
     return host, each.peer, str(each.peer_as), str(each.local_as), state, age, each.bfd or "off", str(each.exported)
 
 
-def _facts(seen: tuple[Member, ...]) -> Iterator[tuple[str, str]]:
+def _facts(seen: tuple[VipCandidate, ...]) -> Iterator[tuple[str, str]]:
     held = [each for each in seen if each.holds]
     if len(held) == 1 and held[0].status is not None:
         yield "Holder", f"{held[0].name}, for {duration(held[0].status.since_s)}: {held[0].status.reason}"
@@ -147,7 +147,7 @@ def _authentication(status: VipStatus) -> str:
     return f"{status.auth_mode}, {sent}" + (f", also accepts key {', '.join(others)}" if others else "")
 
 
-def _row(member: Member) -> tuple[str, ...]:
+def _row(member: VipCandidate) -> tuple[str, ...]:
     status = member.status
     if not member.connected or status is None:
         why = "kubefort-vip runs an incompatible version" if member.answers else "kubefort-vip is not responding"
@@ -169,7 +169,7 @@ def _row(member: Member) -> tuple[str, ...]:
     )
 
 
-def _notes(member: Member) -> Iterator[str]:
+def _notes(member: VipCandidate) -> Iterator[str]:
     status = member.status
     if not member.connected or status is None:
         return

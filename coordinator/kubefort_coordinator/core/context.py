@@ -25,12 +25,12 @@ from kubefort_coordinator.core.artifacts.downloads import DownloadQueue
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS, Uploads
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.core.clients.kubernetes.http import Connections
-from kubefort_coordinator.core.desired.credentials import Credentials
+from kubefort_coordinator.core.clients.kubernetes.http import ConnectionPool
+from kubefort_coordinator.core.desired.credentials import VersionedCredentials
 from kubefort_coordinator.core.desired.hosts import HostQueries
 from kubefort_coordinator.core.desired.publisher import Publisher
 from kubefort_coordinator.core.desired.route_feed import RouteFeed
-from kubefort_coordinator.core.desired.routes import PodRoutes
+from kubefort_coordinator.core.desired.routes import PodRouteSource
 from kubefort_coordinator.core.desired.terms import Terms
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.pki.tokens import Tokens
@@ -90,12 +90,12 @@ class Coordinator:
         self.tokens = Tokens(self.records, clock)
 
         self.hosts = HostQueries(self.records, lambda: self.clock())
-        self.credentials = Credentials(self.records, self.pki, lambda: self.clock())
+        self.credentials = VersionedCredentials(self.records, self.pki, lambda: self.clock())
         self.publisher = Publisher(self.records, self.bundles, self.pki)
-        self.routes = RouteFeed(self.records, PodRoutes(self.records))
+        self.routes = RouteFeed(self.records, PodRouteSource(self.records))
         self.terms = Terms(self.records, self.publisher, self.routes, self.events, lambda: self.clock())
 
-        self._api_connections = Connections()
+        self._api_connections = ConnectionPool()
         self.node_sample = NodeSample()
         self.pacing = Pacing(self.records)
         self.sessions = AgentSessions(self.changed, clock, self.pacing.of)

@@ -22,7 +22,7 @@ from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.engine.planner import Planner
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.hooks import Drain, Event, Point, Request, Step
+from kubefort_coordinator.core.hooks import Event, PlannedDrain, Point, Request, Step
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
 Due = Callable[[Coordinator], Awaitable[Document | None]]
@@ -58,7 +58,7 @@ class Feature:
         """Do what must precede a step of the core. Return what to wait for, or "". It is called repeatedly."""
         return ""
 
-    async def blockers(self, coordinator: Coordinator, drain: Drain) -> Sequence[str | Loss]:
+    async def blockers(self, coordinator: Coordinator, drain: PlannedDrain) -> Sequence[str | Loss]:
         """Return what will stop or delay these drains, as warnings of a plan, and their losses. Change nothing."""
         return ()
 
@@ -98,7 +98,7 @@ async def prepare(coordinator: Coordinator, step: Step) -> str:
     return ""
 
 
-async def blockers(coordinator: Coordinator, drain: Drain) -> tuple[str | Loss, ...]:
+async def blockers(coordinator: Coordinator, drain: PlannedDrain) -> tuple[str | Loss, ...]:
     return tuple([line for each in coordinator.features for line in await each.blockers(coordinator, drain)])
 
 

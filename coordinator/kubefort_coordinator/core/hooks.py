@@ -82,7 +82,7 @@ Point = Install | Verify | AfterBootstrap | BeforeJoin | BeforeRemoval | BeforeU
 # Feature.prepare
 
 
-class Drain(NamedTuple):
+class PlannedDrain(NamedTuple):
     """An operation drains these hosts. Feature.blockers gets all of them for a plan.
 
     Attributes:
@@ -123,7 +123,7 @@ class StartScheduled(NamedTuple):
     """The scheduler starts the operations that are due."""
 
 
-Step = Drain | Evict | ReturnToService | Wipe | StartScheduled
+Step = PlannedDrain | Evict | ReturnToService | Wipe | StartScheduled
 
 # Feature.notice
 

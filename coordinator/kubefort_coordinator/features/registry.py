@@ -17,7 +17,7 @@ from kubefort_coordinator.features.host_failure.feature import HostFailure
 from kubefort_coordinator.features.nodes.feature import Nodes
 from kubefort_coordinator.features.power.feature import Power
 from kubefort_coordinator.features.reboot.feature import Reboots
-from kubefort_coordinator.features.reconfigure.feature import Reconfigure
+from kubefort_coordinator.features.reconfigure.feature import Reconfiguration
 from kubefort_coordinator.features.replication.feature import Replication
 from kubefort_coordinator.features.restore.feature import Restore
 from kubefort_coordinator.features.self_upgrade.feature import SelfUpgrade
@@ -41,7 +41,7 @@ FEATURES: tuple[Feature, ...] = (
     Restore(),
     AddressChanges(),
     Certificates(),
-    Reconfigure(),
+    Reconfiguration(),
     Apply(),
     Adopt(),
     ComponentUpgrade(),

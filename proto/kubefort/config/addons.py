@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from kubefort.config.problem import Problem
+from kubefort.config.problem import ConfigProblem
 from kubefort.model.settings.addons import Addon, Chart
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.settings.named_addons import KNOWN, Named, known
@@ -15,15 +15,15 @@ _LABEL = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 _VERSION = r"v?[0-9]+\.[0-9]+\.[0-9]+([-+][-+.0-9A-Za-z]{1,40})?"
 
 
-def problems(cluster: Cluster) -> Iterator[Problem]:
+def problems(cluster: Cluster) -> Iterator[ConfigProblem]:
     """Yield the problems of the add-ons, with cluster.yaml paths."""
     if len(cluster.addons) > MAX_ADDONS:
-        yield Problem("addons", f"expected at most {MAX_ADDONS} add-ons, found {len(cluster.addons)}")
+        yield ConfigProblem("addons", f"expected at most {MAX_ADDONS} add-ons, found {len(cluster.addons)}")
     names = [each.name for each in cluster.all_addons[: len(cluster.all_addons) - len(cluster.addons)]]
     for number, addon in enumerate(cluster.addons):
-        yield from (Problem(f"addons[{number}]{path}", message) for path, message in _addon(addon))
+        yield from (ConfigProblem(f"addons[{number}]{path}", message) for path, message in _addon(addon))
         if addon.name in names:
-            yield Problem(f"addons[{number}].name", f"another add-on has the name {addon.name}")
+            yield ConfigProblem(f"addons[{number}].name", f"another add-on has the name {addon.name}")
         names.append(addon.name)
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from kubefort.config.pod_patch import patch_problems, patched_volumes
-from kubefort.config.problem import Problem
+from kubefort.config.problem import ConfigProblem
 from kubefort.config.strict_yaml import child, parse
 from kubefort.config.volumes import default_volumes, file_problems, named_files, volume_problems
 from kubefort.errors import InvalidInput
@@ -79,44 +79,50 @@ _AUTHENTICATION_SINCE = {"apiserver.config.k8s.io/v1beta1": 30, "apiserver.confi
 _MASKS = {"node-cidr-mask-size": "", "node-cidr-mask-size-ipv4": "24", "node-cidr-mask-size-ipv6": "64"}
 
 
-def component_problems(cluster: Cluster, hosts: Sequence[HostEntry], reserved: Collection[int]) -> Iterator[Problem]:
+def component_problems(
+    cluster: Cluster, hosts: Sequence[HostEntry], reserved: Collection[int]
+) -> Iterator[ConfigProblem]:
     """Yield the problems of all components' settings. `reserved` are the default ports of everything on a host."""
     for name, settings in cluster.components.items():
         path = f"components.{name}"
         found = list(volume_problems(f"{path}.extraVolumes", settings.extra_volumes))
         for flag, value in settings.extra_args.items():
             if not re.fullmatch(r"[a-z0-9][\w-]*", flag, re.ASCII):
-                found.append(Problem(f"{path}.extraArgs", f'"{flag}" must be a flag without leading dashes'))
+                found.append(ConfigProblem(f"{path}.extraArgs", f'"{flag}" must be a flag without leading dashes'))
             elif any("\0" in each for each in flag_values(value)):
-                found.append(Problem(child(f"{path}.extraArgs", flag), "must not contain a null character"))
+                found.append(ConfigProblem(child(f"{path}.extraArgs", flag), "must not contain a null character"))
             elif name not in PORTS and any(HOST_ADDRESS in each for each in flag_values(value)):
                 message = f"{HOST_ADDRESS} applies only to {', '.join(PORTS)}"
-                found.append(Problem(child(f"{path}.extraArgs", flag), message))
+                found.append(ConfigProblem(child(f"{path}.extraArgs", flag), message))
         for variable in settings.extra_envs:
             if not re.fullmatch(r"[A-Za-z_]\w*", variable, re.ASCII):
-                found.append(Problem(f"{path}.extraEnvs", f'"{variable}" is not the name of an environment variable'))
+                found.append(
+                    ConfigProblem(f"{path}.extraEnvs", f'"{variable}" is not the name of an environment variable')
+                )
         if settings.extra_envs and name not in PORTS:
-            found.append(Problem(f"{path}.extraEnvs", f"applies only to {', '.join(PORTS)}"))
+            found.append(ConfigProblem(f"{path}.extraEnvs", f"applies only to {', '.join(PORTS)}"))
         yield from found
         if name in PORTS and not found:
             yield from _control_plane(name, cluster, hosts, reserved)
     yield from address_problems(cluster, [host.address for host in hosts if host.role == CONTROL_PLANE])
 
 
-def address_problems(cluster: Cluster, control_planes: Sequence[str]) -> Iterator[Problem]:
+def address_problems(cluster: Cluster, control_planes: Sequence[str]) -> Iterator[ConfigProblem]:
     """Yield a problem for each flag that listens on one fixed address. `control_planes` are the hosts' addresses."""
     for name, flag, address in flags.fixed_addresses(cluster):
         path = child(f"components.{name}.extraArgs", flag)
         instead = f"for each host's own address, write {HOST_ADDRESS}"
         if address in control_planes and len(control_planes) > 1:
-            yield Problem(path, f"only one of the control-plane hosts has the address {address}; {instead}")
+            yield ConfigProblem(path, f"only one of the control-plane hosts has the address {address}; {instead}")
         elif is_address(address):
-            yield Problem(path, f"{name} starts only on a host that has the address {address}; {instead}", "warning")
+            yield ConfigProblem(
+                path, f"{name} starts only on a host that has the address {address}; {instead}", "warning"
+            )
 
 
 def _control_plane(
     name: str, cluster: Cluster, hosts: Sequence[HostEntry], reserved: Collection[int]
-) -> Iterator[Problem]:
+) -> Iterator[ConfigProblem]:
     settings, path = cluster.component(name), f"components.{name}"
     extra, defaults = settings.extra_args, flags.default_flags(name, cluster, "NAME", HOST_ADDRESS)
     combined = flags.combine(name, defaults, extra)
@@ -126,15 +132,15 @@ def _control_plane(
         errors += _etcd(cluster)
         variables = {f"ETCD_{flag.upper().replace('-', '_')}": flag for flag in (*combined, *FIXED[name])}
         for variable in sorted(settings.extra_envs.keys() & variables):
-            yield Problem(f"{path}.extraEnvs.{variable}", f"conflicts with the flag --{variables[variable]}")
+            yield ConfigProblem(f"{path}.extraEnvs.{variable}", f"conflicts with the flag --{variables[variable]}")
     elif name == "kube-apiserver":
         errors += [*_api_server(cluster, combined), *_authorization(combined)]
         warnings += _weak_authorization(combined)
     elif name == "kube-controller-manager":
         errors += _controller_manager(cluster, combined)
-    yield from (Problem(child(f"{path}.extraArgs", flag), message) for flag, message in errors)
+    yield from (ConfigProblem(child(f"{path}.extraArgs", flag), message) for flag, message in errors)
     if not errors:
-        yield from (Problem(child(f"{path}.extraArgs", flag), message, "warning") for flag, message in warnings)
+        yield from (ConfigProblem(child(f"{path}.extraArgs", flag), message, "warning") for flag, message in warnings)
 
     modes = {settings.run_mode, *(host.run_modes[name] for host in hosts if name in host.run_modes)}
     names = [each.name for each in (*default_volumes(name), *hardening.volumes(name, cluster), *settings.extra_volumes)]

@@ -103,7 +103,7 @@ _TYPES: dict[str, tuple[str, Callable[[object], bool]]] = {
 }
 
 
-class Finding(NamedTuple):
+class FieldProblem(NamedTuple):
     """The arguments of a kubefort.config.validation.Problem."""
 
     path: str
@@ -111,11 +111,11 @@ class Finding(NamedTuple):
     severity: Literal["error", "warning"] = "error"
     at_key: bool = False
 
-    def below(self, parent: str) -> Finding:
+    def below(self, parent: str) -> FieldProblem:
         return self._replace(path=f"{parent}.{self.path}")
 
 
-def check(document: Mapping[str, object], table: Table, minor: int) -> Iterator[Finding]:
+def check(document: Mapping[str, object], table: Table, minor: int) -> Iterator[FieldProblem]:
     """Yield the unknown fields and the values of a wrong type. Null is valid for every field."""
     return (each._replace(path=each.path[1:]) for each in _walk(document, _tree(table), "", minor))
 
@@ -130,24 +130,24 @@ def _tree(table: Table) -> dict[str, Any]:
     return tree
 
 
-def _walk(value: object, node: Any, path: str, minor: int) -> Iterator[Finding]:
+def _walk(value: object, node: Any, path: str, minor: int) -> Iterator[FieldProblem]:
     if isinstance(node, tuple):
         (expected, is_valid), since = _TYPES[node[0]], node[1]
         if not is_valid(value):
-            yield Finding(path, f"expected {expected}, found {json.dumps(value, default=str)}")
+            yield FieldProblem(path, f"expected {expected}, found {json.dumps(value, default=str)}")
         elif since > minor:
-            yield Finding(path, f"has no effect before Kubernetes 1.{since}", "warning")
+            yield FieldProblem(path, f"has no effect before Kubernetes 1.{since}", "warning")
     elif "[]" in node and isinstance(value, list):
         for number, item in enumerate(value):
             yield from _walk(item, node["[]"], f"{path}[{number}]", minor)
     elif "[]" in node or not isinstance(value, Mapping):
         shape = "a list" if "[]" in node else "a mapping (key: value)"
-        yield Finding(path, f"expected {shape}, found {json.dumps(value, default=str)}")
+        yield FieldProblem(path, f"expected {shape}, found {json.dumps(value, default=str)}")
     else:
         for key, item in value.items():
             if key not in node and "*" not in node:
                 near = difflib.get_close_matches(str(key), node, 1, 0.75)
                 message = f"unknown field; did you mean {near[0]}?" if near else "unknown field"
-                yield Finding(f"{path}.{key}", message, "error" if minor <= NEWEST else "warning", at_key=True)
+                yield FieldProblem(f"{path}.{key}", message, "error" if minor <= NEWEST else "warning", at_key=True)
             elif item is not None:
                 yield from _walk(item, node.get(key) or node["*"], f"{path}.{key}", minor)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from kubefort.config.known_flags import NEWEST, TABLE
-from kubefort.config.problem import Problem
+from kubefort.config.problem import ConfigProblem
 from kubefort.config.strict_yaml import child
 from kubefort.config.unlisted_flags import HIDDEN, NEWER
 from kubefort.kubeadm.addresses import parse_address
@@ -66,7 +66,7 @@ class Doubt:
     component: str
     flag: str
     item: str
-    problem: Problem
+    problem: ConfigProblem
     likely: bool = False
 
 
@@ -82,14 +82,14 @@ def known() -> dict[str, dict[str, Known]]:
     return found
 
 
-def value_problems(cluster: Cluster) -> Iterator[Problem]:
+def value_problems(cluster: Cluster) -> Iterator[ConfigProblem]:
     """Yield a problem for each value that the component cannot parse."""
     for component, settings in cluster.components.items():
         checked = on_host(settings, LOOPBACKS[0]) if component in CONTROL_PLANE_COMPONENTS else settings
         for flag, value in arguments(checked.extra_args):
             entry = known().get(component, {}).get(flag)
             if expected := entry and _expected(flag, entry.type, value):
-                yield Problem(_path(component, flag), f'"{value}" is not {expected}')
+                yield ConfigProblem(_path(component, flag), f'"{value}" is not {expected}')
 
 
 def _expected(flag: str, kind: str, value: str) -> str:
@@ -122,7 +122,7 @@ def _judge(component: str, flag: str, item: str, minor: int | None) -> Doubt | N
     entry, what = table.get(name), item or f"--{flag}"
 
     def doubt(message: str, severity: Literal["error", "warning"] = "error", *, likely: bool = False) -> Doubt:
-        return Doubt(component, flag, item, Problem(_path(component, flag), message, severity), likely)
+        return Doubt(component, flag, item, ConfigProblem(_path(component, flag), message, severity), likely)
 
     if minor is not None and removed.get(name, minor + 1) <= minor:
         return doubt(f"{what} was removed in Kubernetes 1.{removed[name]} or earlier")
@@ -141,7 +141,7 @@ def _judge(component: str, flag: str, item: str, minor: int | None) -> Doubt | N
     return doubt(f"{what} is {state} or removed since Kubernetes 1.{entry.last + 1}", "warning", likely=bool(item))
 
 
-async def name_problems(cluster: Cluster, binary: Callable[[str], Path | None], *, strict: bool) -> list[Problem]:
+async def name_problems(cluster: Cluster, binary: Callable[[str], Path | None], *, strict: bool) -> list[ConfigProblem]:
     """Return a problem for each flag, feature gate or admission plugin that its component does not know.
 
     Args:
@@ -159,7 +159,7 @@ async def name_problems(cluster: Cluster, binary: Callable[[str], Path | None], 
             found.append(replace(doubt.problem, severity="warning") if lenient else doubt.problem)
         elif accepted is False:
             message = f"rejected by the bundle's {doubt.component}: {doubt.problem.message}"
-            found.append(Problem(doubt.problem.path, message))
+            found.append(ConfigProblem(doubt.problem.path, message))
     return found
 
 

@@ -26,7 +26,7 @@ _GATES = "feature-gates"
 
 
 @dataclass(frozen=True)
-class Probe:
+class FlagProbe:
     """The flags, feature gates (as "Name=true") and configuration (JSON) of a component, and the binary to ask."""
 
     component: str
@@ -37,14 +37,16 @@ class Probe:
 
 
 @dataclass
-class Verdict:
+class FlagProbeResult:
     """The feature gates that no longer exist, and component → what else makes it exit. Values are left out."""
 
     removed_gates: set[str] = field(default_factory=set)
     rejected: dict[str, list[str]] = field(default_factory=dict)
 
 
-def probes(cluster: Cluster, stored: Callable[[str], bytes], kubelets: Iterable[HostKubelet] = ()) -> tuple[Probe, ...]:
+def probes(
+    cluster: Cluster, stored: Callable[[str], bytes], kubelets: Iterable[HostKubelet] = ()
+) -> tuple[FlagProbe, ...]:
     """Return what there is to try. Of the hosts' own `kubelets`, only the gates count: hosts try their flags.
 
     `stored` returns the content of a file that the operator has provided.
@@ -53,7 +55,9 @@ def probes(cluster: Cluster, stored: Callable[[str], bytes], kubelets: Iterable[
     return tuple(each for each in found if each.flags or each.gates or each.config)
 
 
-def _every_probe(cluster: Cluster, stored: Callable[[str], bytes], kubelets: Iterable[HostKubelet]) -> Iterator[Probe]:
+def _every_probe(
+    cluster: Cluster, stored: Callable[[str], bytes], kubelets: Iterable[HostKubelet]
+) -> Iterator[FlagProbe]:
     for name in (*CONTROL_PLANE_COMPONENTS, "kubelet", PROXY):
         if name == "etcd" and cluster.external_etcd:
             continue
@@ -63,17 +67,19 @@ def _every_probe(cluster: Cluster, stored: Callable[[str], bytes], kubelets: Ite
         flags = tuple(f"--{flag}={value}" for flag, value in pairs)
         gates = () if name == "etcd" else tuple(items(given.get(_GATES)))
         if name in CONTROL_PLANE_COMPONENTS:
-            yield Probe(name, name, flags, gates, file_probe.of_scheduler(cluster, stored) if name == SCHEDULER else "")
+            yield FlagProbe(
+                name, name, flags, gates, file_probe.of_scheduler(cluster, stored) if name == SCHEDULER else ""
+            )
         else:  # These check their feature gates only when they start. The API server has the same ones.
-            yield Probe(name, name, flags)
+            yield FlagProbe(name, name, flags)
             document = cluster.kubelet if name == "kubelet" else cluster.kube_proxy
-            yield Probe(name, "kube-apiserver", gates=(*_gates_in(document), *gates))
+            yield FlagProbe(name, "kube-apiserver", gates=(*_gates_in(document), *gates))
     # Last of its probes, so that the removed feature gates are known.
     if cluster.kube_proxy and proxy.proxy_mode(cluster) != "none":
-        yield Probe(PROXY, PROXY, config=json.dumps(proxy.proxy_configuration(cluster, "")))
+        yield FlagProbe(PROXY, PROXY, config=json.dumps(proxy.proxy_configuration(cluster, "")))
     for own in kubelets:
         gates = (*_gates_in(cluster.kubelet), *_gates_in(own.fields), *items(own.flags.get(_GATES)))
-        yield Probe("kubelet", "kube-apiserver", gates=gates)
+        yield FlagProbe("kubelet", "kube-apiserver", gates=gates)
 
 
 def _gates_in(document: dict[str, object]) -> list[str]:
@@ -82,14 +88,14 @@ def _gates_in(document: dict[str, object]) -> list[str]:
     return [f"{name}={str(on).lower()}" for name, on in given if on is not None]
 
 
-def judge(wanted: Iterable[Probe], binary: Callable[[str], Path | None]) -> Verdict:
+def judge(wanted: Iterable[FlagProbe], binary: Callable[[str], Path | None]) -> FlagProbeResult:
     """Ask the binaries. `binary` returns the path of one, if the bundle has it. Blocks, even in an event loop."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, _judge(wanted, binary)).result()
 
 
-async def _judge(wanted: Iterable[Probe], binary: Callable[[str], Path | None]) -> Verdict:
-    verdict = Verdict()
+async def _judge(wanted: Iterable[FlagProbe], binary: Callable[[str], Path | None]) -> FlagProbeResult:
+    verdict = FlagProbeResult()
     for probe in wanted:
         with contextlib.suppress(CommandFailed, OSError):
             if probe.config and probe.component in verdict.rejected:
@@ -102,7 +108,7 @@ async def _judge(wanted: Iterable[Probe], binary: Callable[[str], Path | None]) 
     return verdict
 
 
-async def _rejected_file(path: Path, probe: Probe, removed: set[str]) -> list[str]:
+async def _rejected_file(path: Path, probe: FlagProbe, removed: set[str]) -> list[str]:
     """Try the configuration file. Of the flags, pass only those that decide which fields and plugins exist."""
     if not probe.config:
         return []
@@ -112,7 +118,7 @@ async def _rejected_file(path: Path, probe: Probe, removed: set[str]) -> list[st
     return [why] if why else []
 
 
-async def _rejected(path: Path, probe: Probe, removed: set[str]) -> list[str]:
+async def _rejected(path: Path, probe: FlagProbe, removed: set[str]) -> list[str]:
     """Return what the binary rejects, apart from the feature gates that it does not know. Add those to `removed`."""
 
     async def accepts(flags: Sequence[str], *gates: str) -> bool:

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from kubefort.config.problem import Problem
-from kubefort.config.strict_yaml import Source, child
+from kubefort.config.problem import ConfigProblem
+from kubefort.config.strict_yaml import ParsedYaml, child
 
 
-def normalize(source: Source) -> list[Problem]:
+def normalize(source: ParsedYaml) -> list[ConfigProblem]:
     """Rewrite these fields of a parsed cluster.yaml as maps of strings. Return the list items that are malformed."""
-    found: list[Problem] = []
+    found: list[ConfigProblem] = []
     if isinstance(source.data, dict) and isinstance(addons := source.data.get("addons"), list):
         addons[:] = ({"name": each} if isinstance(each, str) else each for each in addons)
     components = source.data.get("components") if isinstance(source.data, dict) else None
@@ -39,12 +39,12 @@ def schemas() -> dict[str, object]:
     }
 
 
-def _from_list(source: Source, path: str, given: list[Any], found: list[Problem]) -> dict[str, Any]:
+def _from_list(source: ParsedYaml, path: str, given: list[Any], found: list[ConfigProblem]) -> dict[str, Any]:
     values: dict[str, list[Any]] = {}
     for number, item in enumerate(given):
         here = child(path, number)
         if not (isinstance(item, dict) and isinstance(item.get("name"), str) and {*item} <= {"name", "value"}):
-            found.append(Problem(here, "expected a mapping with only the keys name and value"))
+            found.append(ConfigProblem(here, "expected a mapping with only the keys name and value"))
             continue
         values.setdefault(item["name"], []).append(_text(source, child(here, "value"), item.get("value", "")))
         for positions in (source.values, source.keys):
@@ -52,7 +52,7 @@ def _from_list(source: Source, path: str, given: list[Any], found: list[Problem]
     return {name: each if len(each) > 1 else each[0] for name, each in values.items()}
 
 
-def _text(source: Source, path: str, value: Any) -> Any:
+def _text(source: ParsedYaml, path: str, value: Any) -> Any:
     if isinstance(value, list):
         return [_text(source, child(path, number), each) for number, each in enumerate(value)]
     return source.texts[path] if isinstance(value, (bool, int, float)) else value

@@ -37,7 +37,7 @@ def documents(content: str) -> list[Any]:
         if content.lstrip().startswith("{"):
             with contextlib.suppress(json.JSONDecodeError):  # then it is a flow mapping
                 return list(_json_stream(content))
-        return list(_Reader(content).documents())
+        return list(_KubectlYamlReader(content).documents())
     except (yaml.YAMLError, RecursionError, OverflowError) as error:
         raise ValueError(str(error)) from error
 
@@ -67,7 +67,7 @@ def _json_stream(content: str) -> Iterator[Any]:
         content = content[end:]
 
 
-class _Reader:
+class _KubectlYamlReader:
     def __init__(self, content: str) -> None:
         self._events: Iterator[Any] = yaml.parse(content, yaml.CSafeLoader)
         self._anchors: dict[str, tuple[Any, int]] = {}  # name → the value, and the number of values in it

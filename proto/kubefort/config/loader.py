@@ -13,7 +13,7 @@ from typing import Any, Literal
 import msgspec
 
 from kubefort.config import bgp, complete, fields, kubeadm_forms, schema_check, strict_yaml
-from kubefort.config.validation import Problem, validate
+from kubefort.config.validation import ConfigProblem, validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
@@ -53,7 +53,7 @@ class ClusterFile(Cluster, frozen=True, kw_only=True):
         return Cluster(**values)
 
 
-def with_position(source: strict_yaml.Source, problem: Problem, name: str) -> str:
+def with_position(source: strict_yaml.ParsedYaml, problem: ConfigProblem, name: str) -> str:
     """Return the problem's message, starting with `name:line:column: `."""
     place = source.keys.get(problem.path) if problem.at_key else source.position(problem.path)
     where = f"{name}:{place.line}:{place.column}" if place else name
@@ -80,7 +80,7 @@ def problems(
             if current and file.complete:
                 file = msgspec.convert(data := with_kept(data, current)[0], ClusterFile)
         except msgspec.ValidationError as error:  # an error that schema_check does not detect
-            found = [Problem("", str(error))]
+            found = [ConfigProblem("", str(error))]
     if file is not None:
         own_encryption = "encryption-provider-config" in file.component("kube-apiserver").extra_args
         if own_encryption and "encryptionAtRest" not in data:
@@ -97,7 +97,7 @@ def problems(
     return file, errors, warnings
 
 
-def _read_minor_version(source: strict_yaml.Source, current: Cluster | None) -> str:
+def _read_minor_version(source: strict_yaml.ParsedYaml, current: Cluster | None) -> str:
     """If kubernetesVersion has no patch, rewrite it, and return a full version to validate the settings with.
 
     A cluster that runs any patch of that minor version matches the file, so that the same file never starts a second

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from kubefort.config import config_fields
-from kubefort.config.config_fields import Finding
+from kubefort.config.config_fields import FieldProblem
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.addresses import parse_address, pod_addresses
 from kubefort.kubeadm.documents import merged, seconds
@@ -86,23 +86,23 @@ _PROXY_FLAGS = {
 NFTABLES_BETA, IPVS_DEPRECATED, UNLIMITED_SWAP_REMOVED = 31, 35, 30
 
 
-def findings(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Finding]:
+def findings(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[FieldProblem]:
     """Yield the errors and warnings. The version and subnets of `cluster` must be valid."""
     for name, instead in (("kubelet", "kubelet"), (PROXY, "kubeProxy")):
         if cluster.component(name).patch:
-            yield Finding(f"components.{name}.patch", f"move these fields to the top-level setting {instead}")
+            yield FieldProblem(f"components.{name}.patch", f"move these fields to the top-level setting {instead}")
     common = [*_kubelet(cluster, on_worker=False)]
     yield from (each.below("kubelet") for each in common)
     flags = cluster.component("kubelet").extra_args
     yield from (each.below("components.kubelet.extraArgs") for each in _kubelet_flags(flags))
     if flag_values(flags.get("hostname-override")):
-        yield Finding("components.kubelet.extraArgs.hostname-override", _NODE_NAME)
+        yield FieldProblem("components.kubelet.extraArgs.hostname-override", _NODE_NAME)
     yield from _addon_flags(cluster, hosts)
     for number, host in enumerate(hosts):
         path = f"hosts[{number}].kubeletExtraArgs"
         yield from (each.below(path) for each in _kubelet_flags(host.kubelet_extra_args))
         if flag_values(host.kubelet_extra_args.get("hostname-override")) not in ((), (host.name,)):
-            yield Finding(f"{path}.hostname-override", _NODE_NAME)
+            yield FieldProblem(f"{path}.hostname-override", _NODE_NAME)
         if host.own_kubelet != HostKubelet():
             found = _kubelet(kubelet.for_host(cluster, host.own_kubelet), on_worker=host.role == WORKER)
             yield from (each.below(f"hosts[{number}].kubelet") for each in found if each not in common)
@@ -110,7 +110,7 @@ def findings(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Finding]:
     modes = {cluster.component(PROXY).run_mode, *(host.run_modes.get(PROXY) for host in hosts)}
     if proxy_mode(cluster) == "ipvs" and "docker" in modes:
         message = "kube-proxy in ipvs mode cannot set kernel parameters from Docker; use systemd or static-pod"
-        yield Finding(f"components.{PROXY}.runMode", message)
+        yield FieldProblem(f"components.{PROXY}.runMode", message)
 
 
 def host_errors(cluster: Cluster, role: str, own: HostKubelet) -> list[str]:
@@ -136,27 +136,27 @@ def change_errors(old: Cluster, new: Cluster, address: str) -> Iterator[str]:
         )
 
 
-def _kubelet_flags(flags: Mapping[str, FlagValue]) -> Iterator[Finding]:
+def _kubelet_flags(flags: Mapping[str, FlagValue]) -> Iterator[FieldProblem]:
     for flag, value in arguments(flags):
         name = flag.replace("_", "-")
         if name in kubelet.FIXED_PATHS and posixpath.normpath(value) != kubelet.FIXED_PATHS[name]:
-            yield Finding(flag, f"cannot be changed: {_FIXED[name]}")
+            yield FieldProblem(flag, f"cannot be changed: {_FIXED[name]}")
 
 
-def _addon_flags(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Finding]:
+def _addon_flags(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[FieldProblem]:
     """Yield the flags that kube-proxy or CoreDNS would not get or would ignore."""
     modes = {cluster.component(PROXY).run_mode, *(host.run_modes.get(PROXY) for host in hosts)}
     for flag in cluster.component(PROXY).extra_args:
         path = f"components.{PROXY}.extraArgs.{flag}"
         if flag in _PROXY_FLAGS:
-            yield Finding(path, f"cannot be set: {_PROXY_FLAGS[flag]}")
+            yield FieldProblem(path, f"cannot be set: {_PROXY_FLAGS[flag]}")
         elif "static-pod" in modes:
-            yield Finding(path, "has no effect on the DaemonSet; set the field in kubeProxy", "warning")
+            yield FieldProblem(path, "has no effect on the DaemonSet; set the field in kubeProxy", "warning")
     if cluster.component("coredns").extra_args:
-        yield Finding("components.coredns.extraArgs", "has no effect on CoreDNS", "warning")
+        yield FieldProblem("components.coredns.extraArgs", "has no effect on CoreDNS", "warning")
 
 
-def _kubelet(cluster: Cluster, *, on_worker: bool) -> Iterator[Finding]:
+def _kubelet(cluster: Cluster, *, on_worker: bool) -> Iterator[FieldProblem]:
     minor = parse(cluster.kubernetes_version).minor
     shape = [*config_fields.check(kubelet.chosen(cluster), config_fields.KUBELET, minor)]
     yield from shape
@@ -174,77 +174,83 @@ def _get(document: Mapping[str, Any], path: str) -> Any:
     return _get(document.get(key) or {}, rest) if rest else document.get(key)
 
 
-def _values(found: Mapping[str, Any], minor: int) -> Iterator[Finding]:
+def _values(found: Mapping[str, Any], minor: int) -> Iterator[FieldProblem]:
     for path, choices in _CHOICES.items():
         if (value := _get(found, path)) and value not in choices:
-            yield Finding(path, f'expected one of {", ".join(choices)}, found "{value}"')
+            yield FieldProblem(path, f'expected one of {", ".join(choices)}, found "{value}"')
     if _get(found, "memorySwap.swapBehavior") == "UnlimitedSwap" and minor >= UNLIMITED_SWAP_REMOVED:
-        yield Finding("memorySwap.swapBehavior", "UnlimitedSwap was removed in Kubernetes 1.30; use LimitedSwap")
+        yield FieldProblem("memorySwap.swapBehavior", "UnlimitedSwap was removed in Kubernetes 1.30; use LimitedSwap")
     yield from _ranges(found, _RANGES)
     yield from _gates(found, minor)
     for field in ("systemReserved", "kubeReserved"):
         for name, value in found.get(field, {}).items():
             if name not in _RESOURCES or not _QUANTITY.fullmatch(value):
-                yield Finding(field, f"{name}: {value} must be a quantity such as 500Mi of {', '.join(_RESOURCES)}")
+                yield FieldProblem(
+                    field, f"{name}: {value} must be a quantity such as 500Mi of {', '.join(_RESOURCES)}"
+                )
     for field in ("evictionHard", "evictionSoft", "evictionMinimumReclaim"):
         for signal, value in found.get(field, {}).items():
             if not _SIGNALS.fullmatch(signal):
-                yield Finding(field, f"{signal} is not an eviction signal, such as memory.available")
+                yield FieldProblem(field, f"{signal} is not an eviction signal, such as memory.available")
             elif not (_QUANTITY.fullmatch(value) or _PERCENTAGE.fullmatch(value)):
-                yield Finding(field, f"{signal}: {value} must be a quantity such as 500Mi, or a percentage")
+                yield FieldProblem(field, f"{signal}: {value} must be a quantity such as 500Mi, or a percentage")
     if (size := found.get("containerLogMaxSize")) and not _QUANTITY.fullmatch(size):
-        yield Finding("containerLogMaxSize", f'"{size}" must be a quantity such as 10Mi')
+        yield FieldProblem("containerLogMaxSize", f'"{size}" must be a quantity such as 10Mi')
     for field in ("address", "healthzBindAddress", "clusterDNS"):
         given = found.get(field) or []
         for text in [given] if isinstance(given, str) else given:
             if not parse_address(text):
-                yield Finding(field, f'"{text}" is not an IP address')
+                yield FieldProblem(field, f'"{text}" is not an IP address')
     for field in kubelet.FILE_FIELDS:
         if (file := found.get(field)) and not file.startswith("/"):
-            yield Finding(field, f'"{file}" must be an absolute path')
+            yield FieldProblem(field, f'"{file}" must be an absolute path')
 
 
-def _ranges(found: Mapping[str, Any], ranges: Mapping[str, tuple[int, int]]) -> Iterator[Finding]:
+def _ranges(found: Mapping[str, Any], ranges: Mapping[str, tuple[int, int]]) -> Iterator[FieldProblem]:
     for path, (lowest, highest) in ranges.items():
         if (value := _get(found, path)) is not None and not lowest <= value <= highest:
-            yield Finding(path, f"{value} must be between {lowest} and {highest}")
+            yield FieldProblem(path, f"{value} must be between {lowest} and {highest}")
 
 
-def _gates(found: Mapping[str, Any], minor: int) -> Iterator[Finding]:
+def _gates(found: Mapping[str, Any], minor: int) -> Iterator[FieldProblem]:
     for gate in found.get("featureGates", ()):
         if REMOVED_VALUES["feature-gates"].get(gate, minor + 1) <= minor:
-            yield Finding(f"featureGates.{gate}", f"Kubernetes 1.{minor} no longer has this feature gate")
+            yield FieldProblem(f"featureGates.{gate}", f"Kubernetes 1.{minor} no longer has this feature gate")
 
 
-def _combinations(found: Mapping[str, Any]) -> Iterator[Finding]:
+def _combinations(found: Mapping[str, Any]) -> Iterator[FieldProblem]:
     total, critical = (seconds(found.get(f"shutdownGracePeriod{each}")) or 0 for each in ("", "CriticalPods"))
     if not 0 <= critical <= total or 0 < total < 1 or 0 < critical < 1:
         message = f"must be 0s or at least 1s, and at least shutdownGracePeriodCriticalPods ({critical:g}s)"
-        yield Finding("shutdownGracePeriod", message)
+        yield FieldProblem("shutdownGracePeriod", message)
     if found.get("shutdownGracePeriodByPodPriority") and total:
-        yield Finding("shutdownGracePeriod", "cannot be set together with shutdownGracePeriodByPodPriority")
+        yield FieldProblem("shutdownGracePeriod", "cannot be set together with shutdownGracePeriodByPodPriority")
     low, high = found.get("imageGCLowThresholdPercent", 80), found.get("imageGCHighThresholdPercent", 85)
     if low >= high:
-        yield Finding("imageGCLowThresholdPercent", f"{low} must be less than imageGCHighThresholdPercent ({high})")
+        yield FieldProblem(
+            "imageGCLowThresholdPercent", f"{low} must be less than imageGCHighThresholdPercent ({high})"
+        )
     if found.get("serializeImagePulls") and found.get("maxParallelImagePulls", 1) > 1:
-        yield Finding("maxParallelImagePulls", "requires serializeImagePulls: false")
+        yield FieldProblem("maxParallelImagePulls", "requires serializeImagePulls: false")
     if bool(found.get("tlsCertFile")) != bool(found.get("tlsPrivateKeyFile")):
-        yield Finding("tlsCertFile", "tlsCertFile and tlsPrivateKeyFile must be set together")
+        yield FieldProblem("tlsCertFile", "tlsCertFile and tlsPrivateKeyFile must be set together")
     for signal in found.get("evictionSoft", ()):
         if seconds(found.get("evictionSoftGracePeriod", {}).get(signal)) is None:
-            yield Finding("evictionSoft", f"{signal} requires a duration in evictionSoftGracePeriod")
+            yield FieldProblem("evictionSoft", f"{signal} requires a duration in evictionSoftGracePeriod")
     for value in found.get("enforceNodeAllocatable", ()):
         if value not in ("pods", "none") and not re.fullmatch(r"(system|kube)-reserved(-compressible)?", value):
-            yield Finding("enforceNodeAllocatable", f'expected pods, system-reserved or kube-reserved, found "{value}"')
+            yield FieldProblem(
+                "enforceNodeAllocatable", f'expected pods, system-reserved or kube-reserved, found "{value}"'
+            )
         elif "-" in value and not found.get(cgroup := f"{value.partition('-')[0]}ReservedCgroup"):
-            yield Finding("enforceNodeAllocatable", f"{value} requires {cgroup}")
+            yield FieldProblem("enforceNodeAllocatable", f"{value} requires {cgroup}")
     if found.get("memoryManagerPolicy") == "Static" and not found.get("reservedMemory"):
-        yield Finding("memoryManagerPolicy", "Static requires reservedMemory")
+        yield FieldProblem("memoryManagerPolicy", "Static requires reservedMemory")
     if _get(found, "memorySwap.swapBehavior") not in (None, "", "NoSwap") and found.get("failSwapOn") is not False:
-        yield Finding("memorySwap", "has no effect, because swap is turned off; set failSwapOn: false", "warning")
+        yield FieldProblem("memorySwap", "has no effect, because swap is turned off; set failSwapOn: false", "warning")
 
 
-def _dropped(cluster: Cluster, found: Mapping[str, Any], minor: int) -> Iterator[Finding]:
+def _dropped(cluster: Cluster, found: Mapping[str, Any], minor: int) -> Iterator[FieldProblem]:
     """Yield a warning if a setting replaces a whole default of the kubelet, and leaves out a part of it."""
     flags = cluster.component("kubelet").extra_args
     signals = [each.partition("<")[0].strip() for each in items(flags.get("eviction-hard"))]
@@ -254,14 +260,14 @@ def _dropped(cluster: Cluster, found: Mapping[str, Any], minor: int) -> Iterator
         lost := [f"{name}: {value}" for name, value in _DEFAULT_EVICTION.items() if name not in signals]
     ):
         message = f"replaces all of the kubelet's default thresholds; add {', '.join(lost)} (0% turns one off)"
-        yield Finding("evictionHard", message, "warning")
+        yield FieldProblem("evictionHard", message, "warning")
     enforced = items(flags.get("enforce-node-allocatable")) or found.get("enforceNodeAllocatable")
     if enforced and not {"pods", "none"} & {*enforced}:
         message = "replaces the default, so pods can use the reserved resources; add pods to the list"
-        yield Finding("enforceNodeAllocatable", message, "warning")
+        yield FieldProblem("enforceNodeAllocatable", message, "warning")
 
 
-def _required(cluster: Cluster, found: Mapping[str, Any], *, on_worker: bool) -> Iterator[Finding]:
+def _required(cluster: Cluster, found: Mapping[str, Any], *, on_worker: bool) -> Iterator[FieldProblem]:
     """Yield the values that the kubelet accepts, but that the rest of the cluster cannot follow."""
     defaults = kubelet.kubeadm_defaults(cluster)
     for field, value, reason in (
@@ -272,30 +278,32 @@ def _required(cluster: Cluster, found: Mapping[str, Any], *, on_worker: bool) ->
         ("containerRuntimeEndpoint", kubelet.RUNTIME_ENDPOINT, "Kubefort finds the socket in containerd's settings"),
     ):
         if found.get(field, value) not in (value, f"{value}/"):
-            yield Finding(field, f"cannot be set: {reason}")
+            yield FieldProblem(field, f"cannot be set: {reason}")
     if (bound := parse_address(found.get("address") or "")) and bound.is_loopback:
-        yield Finding("address", "the API servers could not connect; use 0.0.0.0, :: or the host's address")
+        yield FieldProblem("address", "the API servers could not connect; use 0.0.0.0, :: or the host's address")
     if _get(found, path := "authentication.x509.clientCAFile") != _get(defaults, path):
         message = f"Kubefort rotates only {_get(defaults, path)}; this file must always have the cluster CA"
-        yield Finding(path, message, "warning")
+        yield FieldProblem(path, message, "warning")
     for field in ("apiVersion", "kind", "clusterDomain"):
         if found.get(field) != defaults[field]:
-            yield Finding(field, f"must be {defaults[field]}")
+            yield FieldProblem(field, f"must be {defaults[field]}")
     if not on_worker and found.get("staticPodPath", "").rstrip("/") != str(MANIFESTS):
-        yield Finding("staticPodPath", f"must be {MANIFESTS} for the control plane; set it only in a worker's entry")
+        yield FieldProblem(
+            "staticPodPath", f"must be {MANIFESTS} for the control plane; set it only in a worker's entry"
+        )
     taken = {0, kubelet.PORT, *proxy_ports(cluster), *(port for ports in PORTS.values() for port in ports)}
     if (port := found.get("healthzPort")) in taken:
-        yield Finding("healthzPort", f"{port} must be an unused port: Kubefort checks the kubelet's health there")
+        yield FieldProblem("healthzPort", f"{port} must be an unused port: Kubefort checks the kubelet's health there")
     if (pods := found.get("maxPods", 0)) > pod_addresses(cluster):
-        yield Finding("maxPods", f"{pods} is more than the {pod_addresses(cluster)} pod addresses of a host")
+        yield FieldProblem("maxPods", f"{pods} is more than the {pod_addresses(cluster)} pod addresses of a host")
     reserves = any(_get(found, path) for path in ("systemReserved.cpu", "kubeReserved.cpu", "reservedSystemCPUs"))
     if found.get("cpuManagerPolicy") == "static" and not (reserves or kubelet.reserved(cluster, 1, 0)):
-        yield Finding("cpuManagerPolicy", "static requires a CPU reservation, such as systemReserved.cpu")
+        yield FieldProblem("cpuManagerPolicy", "static requires a CPU reservation, such as systemReserved.cpu")
     if found.get("tlsCertFile") and cluster.kubelet_serving_certificates == "verified":
-        yield Finding("tlsCertFile", "the API server accepts it only if the cluster CA has signed it", "warning")
+        yield FieldProblem("tlsCertFile", "the API server accepts it only if the cluster CA has signed it", "warning")
 
 
-def _proxy(cluster: Cluster) -> Iterator[Finding]:
+def _proxy(cluster: Cluster) -> Iterator[FieldProblem]:
     minor, mode = parse(cluster.kubernetes_version).minor, proxy_mode(cluster)
     shape = [*config_fields.check(cluster.kube_proxy, config_fields.KUBE_PROXY, minor)]
     yield from shape
@@ -304,16 +312,16 @@ def _proxy(cluster: Cluster) -> Iterator[Finding]:
     found = merged({}, cluster.kube_proxy)
     gated = _get(found, "featureGates.NFTablesProxyMode")
     if mode not in MODES:
-        yield Finding("mode", f'expected one of {", ".join(MODES)}, found "{mode}"')
+        yield FieldProblem("mode", f'expected one of {", ".join(MODES)}, found "{mode}"')
     elif mode == "nftables" and minor < NFTABLES_BETA and not gated:
-        yield Finding("mode", "nftables requires Kubernetes 1.31 or newer")
+        yield FieldProblem("mode", "nftables requires Kubernetes 1.31 or newer")
     elif mode == "ipvs" and minor >= IPVS_DEPRECATED:
-        yield Finding("mode", "ipvs is deprecated since Kubernetes 1.35; use nftables", "warning")
+        yield FieldProblem("mode", "ipvs is deprecated since Kubernetes 1.35; use nftables", "warning")
     elif mode == "none" and cluster.pod_network == "routed":
-        yield Finding("mode", "Services and DNS will not work until you install a replacement", "warning")
+        yield FieldProblem("mode", "Services and DNS will not work until you install a replacement", "warning")
     for path in ("apiVersion", "kind", "clientConnection.kubeconfig", "hostnameOverride"):
         if _get(found, path):
-            yield Finding(path, "is set by Kubefort; remove it")
+            yield FieldProblem(path, "is set by Kubefort; remove it")
     counts = dict.fromkeys(("conntrack.maxPerCore", "conntrack.min", "clientConnection.burst"), (0, 2**31 - 1))
     bits = dict.fromkeys(("iptables.masqueradeBit", "nftables.masqueradeBit"), (0, 31))
     yield from _ranges(found, {**counts, **bits, "oomScoreAdj": (-1000, 1000)})
@@ -323,14 +331,16 @@ def _proxy(cluster: Cluster) -> Iterator[Finding]:
         address, _, port = text.rpartition(":")
         with_port = field != "bindAddress" and is_number(port) and 0 < int(port) < 65536
         if not (parse_address(text) or (with_port and parse_address(address.strip("[]")))):
-            yield Finding(field, f'"{text}" is not an IP address' + ("" if field == "bindAddress" else " and port"))
+            yield FieldProblem(
+                field, f'"{text}" is not an IP address' + ("" if field == "bindAddress" else " and port")
+            )
     subnets = {"clusterCIDR": found.get("clusterCIDR", "").split(","), "ipvs": _get(found, "ipvs.excludeCIDRs")}
     subnets["nodePortAddresses"] = [each for each in found.get("nodePortAddresses", ()) if each != "primary"]
     for field, texts in subnets.items():
         for address, _, prefix in (each.partition("/") for each in texts or () if each):
             if not (parse_address(address) and is_number(prefix)):
-                yield Finding(field, f'"{address}" must be a subnet in CIDR notation')
+                yield FieldProblem(field, f'"{address}" must be a subnet in CIDR notation')
     for section in ("iptables", "ipvs", "nftables"):
         shortest, period = (seconds(_get(found, f"{section}.{each}")) for each in ("minSyncPeriod", "syncPeriod"))
         if (shortest or 0) > (period or 30):
-            yield Finding(f"{section}.minSyncPeriod", "must not be longer than syncPeriod")
+            yield FieldProblem(f"{section}.minSyncPeriod", "must not be longer than syncPeriod")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from kubefort.config.problem import Problem
+from kubefort.config.problem import ConfigProblem
 from kubefort.config.strict_yaml import child
 from kubefort.kubeadm.documents import quantity
 from kubefort.kubeadm.names import REQUESTS
@@ -45,7 +45,7 @@ _ENV: Fields = {str: "name value", dict: "valueFrom"}
 _TYPES = {str: "a string", dict: "a mapping", list: "a list", int: "an integer", bool: "true or false"}
 
 
-def patch_problems(component: str, patch: Mapping[str, Any], volumes: Collection[str]) -> list[Problem]:
+def patch_problems(component: str, patch: Mapping[str, Any], volumes: Collection[str]) -> list[ConfigProblem]:
     """Return the problems of a patch. `volumes` are the names of the volumes that the pod has without the patch."""
     path = f"components.{component}.patch"
     if found := list(_structure(path, patch)):
@@ -58,12 +58,14 @@ def patch_problems(component: str, patch: Mapping[str, Any], volumes: Collection
     )
     for here, given, values in fixed:
         changed = (key for key, value in values.items() if given.get(key, value) != value)
-        found += [Problem(child(here, key), "cannot be changed") for key in changed]
+        found += [ConfigProblem(child(here, key), "cannot be changed") for key in changed]
     for here, given, keys in ((path, patch, ("metadata", "spec")), (f"{path}.spec", spec, ("containers", "volumes"))):
-        found += [Problem(child(here, key), "cannot be removed") for key in keys if given.get(key, {}) in (None, [])]
+        found += [
+            ConfigProblem(child(here, key), "cannot be removed") for key in keys if given.get(key, {}) in (None, [])
+        ]
     for key in ("annotations", "labels"):
         wrong = (name for name, value in (metadata.get(key) or {}).items() if not isinstance(value, (str, type(None))))
-        found += [Problem(child(f"{path}.metadata.{key}", name), "expected a string") for name in wrong]
+        found += [ConfigProblem(child(f"{path}.metadata.{key}", name), "expected a string") for name in wrong]
     known = {*volumes, *(each["name"] for each in spec.get("volumes") or ())}
     for key in ("containers", "initContainers"):
         for here, container in _listed(f"{path}.spec", spec, key):
@@ -85,7 +87,7 @@ def patched_volumes(component: str, patch: Mapping[str, Any]) -> list[Volume]:
     ]
 
 
-def _structure(path: str, patch: Mapping[str, Any]) -> Iterator[Problem]:
+def _structure(path: str, patch: Mapping[str, Any]) -> Iterator[ConfigProblem]:
     yield from _fields(path, patch, _POD)
     for key, fields in (("metadata", _METADATA), ("spec", _SPEC)):
         if isinstance(patch.get(key), dict):
@@ -108,56 +110,56 @@ def _listed(path: str, parent: Any, key: str) -> list[tuple[str, Any]]:
     return [(child(child(path, key), n), each) for n, each in enumerate(found)] if isinstance(found, list) else []
 
 
-def _named(path: str, parent: Any, key: str, fields: Fields) -> Iterator[Problem]:
+def _named(path: str, parent: Any, key: str, fields: Fields) -> Iterator[ConfigProblem]:
     for here, item in _listed(path, parent, key):
         if isinstance(item, dict) and item.get("name"):
             yield from _fields(here, item, fields)
         else:
-            yield Problem(here, "expected a mapping with a name")
+            yield ConfigProblem(here, "expected a mapping with a name")
 
 
-def _fields(path: str, given: Mapping[str, Any], fields: Fields) -> Iterator[Problem]:
+def _fields(path: str, given: Mapping[str, Any], fields: Fields) -> Iterator[ConfigProblem]:
     types = {name: kind for kind, names in fields.items() for name in names.split()}
     for key, value in given.items():
         if key not in types:
             message = f"not a field that a static pod can have here; valid keys: {', '.join(sorted(types))}"
-            yield Problem(child(path, key), message, at_key=True)
+            yield ConfigProblem(child(path, key), message, at_key=True)
         elif value is not None and type(value) is not types[key]:
-            yield Problem(child(path, key), f"expected {_TYPES[types[key]]}")
+            yield ConfigProblem(child(path, key), f"expected {_TYPES[types[key]]}")
 
 
 def _container(
     path: str, container: Mapping[str, Any], component: str, mounted: Collection[str], volumes: Collection[str]
-) -> Iterator[Problem]:
+) -> Iterator[ConfigProblem]:
     """Check a container. `component` is "" for a container that the patch adds."""
     if not container.get("image", component):
-        yield Problem(path, f"container {container['name']} has no image; a component's container has its name")
+        yield ConfigProblem(path, f"container {container['name']} has no image; a component's container has its name")
     if component and "command" in container:
-        yield Problem(f"{path}.command", "would replace all flags of the component; use extraArgs")
+        yield ConfigProblem(f"{path}.command", "would replace all flags of the component; use extraArgs")
     for key in ("command", "args"):
         wrong = (here for here, each in _listed(path, container, key) if not isinstance(each, str))
-        yield from (Problem(here, "expected a string") for here in wrong)
+        yield from (ConfigProblem(here, "expected a string") for here in wrong)
     for here, mount in _listed(path, container, "volumeMounts"):
         if mount["name"] not in volumes:
-            yield Problem(here, f"the pod has no volume {mount['name']}")
+            yield ConfigProblem(here, f"the pod has no volume {mount['name']}")
         elif not mount.get("mountPath", mount["name"] in mounted):
-            yield Problem(here, "mountPath is missing")
+            yield ConfigProblem(here, "mountPath is missing")
     for name in ("livenessProbe", "readinessProbe", "startupProbe") if component else ():
         probe = container.get(name) or {}
         if any(probe.get(each) for each in ("exec", "grpc", "tcpSocket")) and probe.get("httpGet", {}) is not None:
-            yield Problem(child(path, name), "a probe can have only one handler; add httpGet: null")
+            yield ConfigProblem(child(path, name), "a probe can have only one handler; add httpGet: null")
     yield from _resources(f"{path}.resources", container.get("resources") or {}, component)
 
 
-def _resources(path: str, resources: Mapping[str, Any], component: str) -> Iterator[Problem]:
+def _resources(path: str, resources: Mapping[str, Any], component: str) -> Iterator[ConfigProblem]:
     defaults = REQUESTS.get(component, {})
     given = resources.get("requests", {})
     requests, limits = {} if given is None else defaults | given, resources.get("limits") or {}
     for key, values in (("requests", requests), ("limits", limits)):
         for name, value in values.items():
             if value is not None and quantity(value) is None:
-                yield Problem(child(child(path, key), name), f'"{value}" is not a quantity such as 500m or 2Gi')
+                yield ConfigProblem(child(child(path, key), name), f'"{value}" is not a quantity such as 500m or 2Gi')
     for name, value in limits.items():
         limit, request = quantity(value), quantity(requests.get(name))
         if limit is not None and request is not None and limit < request:
-            yield Problem(child(f"{path}.limits", name), f"{value} is less than the request, {requests[name]}")
+            yield ConfigProblem(child(f"{path}.limits", name), f"{value} is less than the request, {requests[name]}")

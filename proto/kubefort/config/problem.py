@@ -9,7 +9,7 @@ Severity = Literal["error", "warning"]
 
 
 @dataclass(frozen=True)
-class Problem:
+class ConfigProblem:
     """An error or warning at `path`, such as hosts[2].role. `at_key` is true if the key is wrong, not its value."""
 
     path: str

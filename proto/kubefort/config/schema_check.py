@@ -10,7 +10,7 @@ import msgspec
 from msgspec import inspect
 
 from kubefort.config.strict_yaml import child
-from kubefort.config.validation import Problem
+from kubefort.config.validation import ConfigProblem
 
 _TYPE_NAMES: dict[type, str] = {
     str: "a string",
@@ -23,12 +23,12 @@ _TYPE_NAMES: dict[type, str] = {
 }
 
 
-def problems(data: Any, kind: type[msgspec.Struct]) -> list[Problem]:
+def problems(data: Any, kind: type[msgspec.Struct]) -> list[ConfigProblem]:
     """Return the schema errors of `data` as a `kind`, in document order."""
     return list(_walk(data, inspect.type_info(kind), ""))
 
 
-def _type_error(data: Any, path: str, expected: str) -> Problem:
+def _type_error(data: Any, path: str, expected: str) -> ConfigProblem:
     found = _TYPE_NAMES.get(type(data), type(data).__name__)
     if isinstance(data, bool):
         found = "true" if data else "false"
@@ -38,10 +38,10 @@ def _type_error(data: Any, path: str, expected: str) -> Problem:
         found = f'the string "{data}"' if len(data) < 40 else "a string"
     needs_quotes = expected == _TYPE_NAMES[str] and not isinstance(data, (dict, list, type(None)))
     quote = '; put it in quotes: "..."' if needs_quotes else ""
-    return Problem(path, f"expected {expected}, found {found}{quote}")
+    return ConfigProblem(path, f"expected {expected}, found {found}{quote}")
 
 
-def _walk(data: Any, kind: inspect.Type, path: str) -> Iterator[Problem]:
+def _walk(data: Any, kind: inspect.Type, path: str) -> Iterator[ConfigProblem]:
     if isinstance(kind, inspect.StructType):
         yield from _struct(data, kind, path)
     elif isinstance(kind, inspect.DictType):
@@ -65,7 +65,7 @@ def _walk(data: Any, kind: inspect.Type, path: str) -> Iterator[Problem]:
         yield from _scalar(data, kind, path)
 
 
-def _scalar(data: Any, kind: inspect.Type, path: str) -> Iterator[Problem]:
+def _scalar(data: Any, kind: inspect.Type, path: str) -> Iterator[ConfigProblem]:
     accepted: tuple[type, type] | None = None
     if isinstance(kind, inspect.StrType):
         accepted = (str, str)
@@ -79,7 +79,7 @@ def _scalar(data: Any, kind: inspect.Type, path: str) -> Iterator[Problem]:
         yield _type_error(data, path, _TYPE_NAMES[accepted[0]])
 
 
-def _union(data: Any, kind: inspect.UnionType, path: str) -> Iterator[Problem]:
+def _union(data: Any, kind: inspect.UnionType, path: str) -> Iterator[ConfigProblem]:
     if data is None and any(isinstance(each, inspect.NoneType) for each in kind.types):
         return
     others = [each for each in kind.types if not isinstance(each, inspect.NoneType)]
@@ -89,7 +89,7 @@ def _union(data: Any, kind: inspect.UnionType, path: str) -> Iterator[Problem]:
         yield from _walk(data, (candidates or others)[0], path)
 
 
-def _struct(data: Any, kind: inspect.StructType, path: str) -> Iterator[Problem]:
+def _struct(data: Any, kind: inspect.StructType, path: str) -> Iterator[ConfigProblem]:
     if not isinstance(data, dict):
         yield _type_error(data, path, _TYPE_NAMES[dict])
         return
@@ -99,9 +99,9 @@ def _struct(data: Any, kind: inspect.StructType, path: str) -> Iterator[Problem]
         if field is None:
             near = difflib.get_close_matches(key, fields, 1, 0.6)
             hint = f"; did you mean {near[0]}?" if near else f"; valid keys: {', '.join(fields)}"
-            yield Problem(child(path, key), f"unknown key{hint}", at_key=True)
+            yield ConfigProblem(child(path, key), f"unknown key{hint}", at_key=True)
         else:
             yield from _walk(value, field.type, child(path, key))
     for name, field in fields.items():
         if field.required and name not in data:
-            yield Problem(path, f"{name} is missing")
+            yield ConfigProblem(path, f"{name} is missing")

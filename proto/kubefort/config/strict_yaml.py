@@ -33,7 +33,7 @@ class Position(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Source:
+class ParsedYaml:
     """A parsed document. `values` and `keys` map paths such as hosts[2].role to their positions.
 
     `texts` maps the path of each scalar to its text as written: YAML reads 1.30 as 1.3, and 0644 as 420.
@@ -62,7 +62,7 @@ def child(path: str, key: str | int) -> str:
     return f"{path}[{json.dumps(key)}]"
 
 
-def parse(content: bytes | str, name: str) -> Source:
+def parse(content: bytes | str, name: str) -> ParsedYaml:
     """Parse one YAML document. Raises InvalidInput with a message that starts with the file name `name`."""
     if len(content) > MAX_BYTES:
         raise InvalidInput(f"{name}: larger than {MAX_BYTES >> 20} MiB", "check that this is the cluster.yaml file")
@@ -74,7 +74,7 @@ def parse(content: bytes | str, name: str) -> Source:
         loader = _Loader(text)
         try:
             node = loader.get_single_node()
-            return _Reader(name, loader).read(node)
+            return _StrictYamlReader(name, loader).read(node)
         finally:
             loader.dispose()
     except _Rejected as error:
@@ -117,16 +117,16 @@ class _Loader(yaml.SafeLoader):
             self.depth -= 1
 
 
-class _Reader:
+class _StrictYamlReader:
     def __init__(self, name: str, loader: _Loader) -> None:
         self.name, self.loader = name, loader
         self.values: dict[str, Position] = {}
         self.keys: dict[str, Position] = {}
         self.texts: dict[str, str] = {}
 
-    def read(self, node: yaml.Node | None) -> Source:
+    def read(self, node: yaml.Node | None) -> ParsedYaml:
         data = None if node is None else self.value(node, "")
-        return Source(data, self.values, self.keys, self.texts)
+        return ParsedYaml(data, self.values, self.keys, self.texts)
 
     def value(self, node: yaml.Node, path: str) -> Any:
         self.values[path] = Position(node.start_mark.line + 1, node.start_mark.column + 1)

@@ -16,8 +16,7 @@ from msgspec.structs import replace
 from kubefort.config import addons, bgp, cis, host_files, node_settings, power
 from kubefort.config.components import FALSE, component_problems
 from kubefort.config.flag_check import value_problems
-from kubefort.config.problem import Problem as Problem
-from kubefort.config.problem import Severity
+from kubefort.config.problem import ConfigProblem, Severity
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import parse_address
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, components_of
@@ -101,7 +100,7 @@ def check_host_name(text: str) -> str:
     return text
 
 
-def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = False) -> list[Problem]:
+def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = False) -> list[ConfigProblem]:
     """Return all problems in the cluster settings and host entries, with cluster.yaml paths.
 
     Subnets cannot change, and an adopted cluster runs with what it has. So with `podNetwork: external`, as in every
@@ -113,12 +112,14 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     services, service_problems = _subnets("serviceSubnets", cluster.service_subnets)
     found = list(_version(cluster.kubernetes_version))
     if not (0 < len(cluster.name) <= 253 and cluster.name.isprintable()):
-        found.append(Problem("name", f"{cluster.name!r} must be 1 to 253 printable characters"))
+        found.append(ConfigProblem("name", f"{cluster.name!r} must be 1 to 253 printable characters"))
     if not is_name(cluster.domain):
-        found.append(Problem("domain", f'"{cluster.domain}" is not a DNS domain'))
+        found.append(ConfigProblem("domain", f'"{cluster.domain}" is not a DNS domain'))
     found += _endpoint(cluster.endpoint)
     if cluster.dead_host_seconds and not 3 <= cluster.dead_host_seconds <= 60:
-        found.append(Problem("deadHostSeconds", f"is {cluster.dead_host_seconds}, expected 3 to 60, or 0 for off"))
+        found.append(
+            ConfigProblem("deadHostSeconds", f"is {cluster.dead_host_seconds}, expected 3 to 60, or 0 for off")
+        )
     if cluster.vip is not None:
         found += _vip(cluster.vip, hosts)
     found += _load_balancer(cluster)
@@ -127,7 +128,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     found += _pool(cluster, hosts)
     found += _snapshots(cluster.etcd_snapshots)
     found += _reboot_schedule(cluster.reboot_schedule)
-    found += (Problem(*each) for each in power.fencing_errors(cluster.fencing))
+    found += (ConfigProblem(*each) for each in power.fencing_errors(cluster.fencing))
     found += _external(cluster)
     found += pod_problems + service_problems
     found += [*_mask_sizes(cluster)] or _pod_sizes(cluster, pods, len(hosts), layout)
@@ -141,80 +142,94 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     found += _trusted_keys(cluster.trusted_keys)
     for name, settings in cluster.components.items():
         found += _component(name, settings)
-    found += (Problem(path, message) for path, message in host_files.errors(cluster))
+    found += (ConfigProblem(path, message) for path, message in host_files.errors(cluster))
     if not any(each.path.startswith(("registries.", "files")) for each in found):
-        found += (Problem(path, message, "warning") for path, message in host_files.warnings(cluster))
+        found += (ConfigProblem(path, message, "warning") for path, message in host_files.warnings(cluster))
     found += value_problems(cluster)
     if cluster.component("kube-apiserver").flag("etcd-prefix", "/registry").strip("/") != "registry":
         reason = "Kubefort checks the keys and the version of a snapshot, and clears its leases, only below /registry"
-        found.append(Problem("components.kube-apiserver.extraArgs.etcd-prefix", reason, "error" if new else "warning"))
+        found.append(
+            ConfigProblem("components.kube-apiserver.extraArgs.etcd-prefix", reason, "error" if new else "warning")
+        )
     # The profile's flags depend on the version.
     versioned = not any(each.severity == "error" and each.path == "kubernetesVersion" for each in found)
     found += component_problems(cluster if versioned else replace(cluster, profile="none"), hosts, RESERVED_PORTS)
     found += _hosts(hosts)
     if not any(each.severity == "error" and each.path.startswith((*_BASICS, "nodeCidrMaskSize")) for each in found):
-        found += (Problem(*each) for each in node_settings.findings(cluster, hosts))
+        found += (ConfigProblem(*each) for each in node_settings.findings(cluster, hosts))
     if not any(each.severity == "error" for each in found):
         found += cis.problems(cluster, hosts)
     return found
 
 
-def _external(cluster: Cluster) -> Iterator[Problem]:
+def _external(cluster: Cluster) -> Iterator[ConfigProblem]:
     for name, given in cluster.certificate_authorities.items():
         if not all(path.startswith("/") for path in (given.cert_file, given.key_file or "/")):
-            yield Problem(f"certificateAuthorities.{name}", "file paths must be absolute paths on the coordinator host")
+            yield ConfigProblem(
+                f"certificateAuthorities.{name}", "file paths must be absolute paths on the coordinator host"
+            )
     for number, url in enumerate(cluster.external_etcd):
         if not re.fullmatch(r"https://[-\w.:\[\]]+:\d+", url):
-            yield Problem(f"externalEtcd[{number}]", f'"{url}" must be a URL such as https://10.0.0.21:2379')
+            yield ConfigProblem(f"externalEtcd[{number}]", f'"{url}" must be a URL such as https://10.0.0.21:2379')
     if cluster.external_etcd and "etcd" not in cluster.certificate_authorities:
-        yield Problem("externalEtcd", "requires the etcd CA certificate; set certificateAuthorities.etcd.certFile")
+        yield ConfigProblem(
+            "externalEtcd", "requires the etcd CA certificate; set certificateAuthorities.etcd.certFile"
+        )
     if cluster.external_etcd and "etcd" in cluster.components:
-        yield Problem("components.etcd", "has no effect with externalEtcd; remove it", at_key=True)
+        yield ConfigProblem("components.etcd", "has no effect with externalEtcd; remove it", at_key=True)
 
 
-def _version(text: str) -> Iterator[Problem]:
+def _version(text: str) -> Iterator[ConfigProblem]:
     try:
         minor_only(text)  # so that v1.28 is reported as too old, and not as malformed
         version = parse(text)
     except InvalidInput as error:
-        yield Problem("kubernetesVersion", f"{error.message}; {error.hint}")
+        yield ConfigProblem("kubernetesVersion", f"{error.message}; {error.hint}")
         return
     if not text.startswith("v"):
-        yield Problem("kubernetesVersion", f'"{text}" must start with "v": v{text}')
+        yield ConfigProblem("kubernetesVersion", f'"{text}" must start with "v": v{text}')
     elif untested := untested_version_warning(version):
-        yield Problem("kubernetesVersion", untested, "warning")
+        yield ConfigProblem("kubernetesVersion", untested, "warning")
 
 
-def _endpoint(endpoint: str) -> Iterator[Problem]:
+def _endpoint(endpoint: str) -> Iterator[ConfigProblem]:
     if not endpoint:
         return
     host, colon, port = endpoint.rpartition(":")
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     literal = parse_address(bare)
     if not colon or not is_number(port) or not 0 < int(port) < 65536:
-        yield Problem(
+        yield ConfigProblem(
             "endpoint", f'"{endpoint}" must be host:port, for example {endpoint.strip(":") or "api.example"}:6443'
         )
     elif (literal is not None and literal.version == 6) != (bare != host):
-        yield Problem("endpoint", f'"{endpoint}" must use brackets if and only if it is IPv6, as in [fd00::1]:6443')
+        yield ConfigProblem(
+            "endpoint", f'"{endpoint}" must use brackets if and only if it is IPv6, as in [fd00::1]:6443'
+        )
     elif literal is None and not is_name(bare):
-        yield Problem("endpoint", f'"{host}" is neither an IP address nor a DNS name')
+        yield ConfigProblem("endpoint", f'"{host}" is neither an IP address nor a DNS name')
 
 
-def _snapshots(settings: EtcdSnapshots) -> Iterator[Problem]:
+def _snapshots(settings: EtcdSnapshots) -> Iterator[ConfigProblem]:
     if not 0 <= settings.interval_hours <= 720:
-        yield Problem("etcdSnapshots.intervalHours", f"{settings.interval_hours} must be between 0 (disabled) and 720")
+        yield ConfigProblem(
+            "etcdSnapshots.intervalHours", f"{settings.interval_hours} must be between 0 (disabled) and 720"
+        )
     if not 1 <= settings.retention <= 100:
-        yield Problem("etcdSnapshots.retention", f"{settings.retention} must be between 1 and 100")
+        yield ConfigProblem("etcdSnapshots.retention", f"{settings.retention} must be between 1 and 100")
     for index, key in enumerate(settings.recipients):
         if not _is_age_recipient(key):  # the value is not shown, because it may be the private key
-            yield Problem(f"etcdSnapshots.recipients[{index}]", "must be a public key from `age-keygen` (age1...)")
+            yield ConfigProblem(
+                f"etcdSnapshots.recipients[{index}]", "must be a public key from `age-keygen` (age1...)"
+            )
     if (s3 := settings.s3) is None:
         return
     if not (is_name(s3.bucket) and 3 <= len(s3.bucket) <= 63):
-        yield Problem("etcdSnapshots.s3.bucket", f'"{s3.bucket}" must be 3 to 63 lower-case letters, digits, "-", dots')
+        yield ConfigProblem(
+            "etcdSnapshots.s3.bucket", f'"{s3.bucket}" must be 3 to 63 lower-case letters, digits, "-", dots'
+        )
     if not re.fullmatch(r"https?://[^/@?#\s]+/?", s3.endpoint):
-        yield Problem(
+        yield ConfigProblem(
             "etcdSnapshots.s3.endpoint", "must be a URL such as https://s3.example:9000, without a path or password"
         )
 
@@ -231,16 +246,18 @@ def _is_age_recipient(key: str) -> bool:
     return checksum == 1
 
 
-def _reboot_schedule(schedule: RebootSchedule) -> Iterator[Problem]:
+def _reboot_schedule(schedule: RebootSchedule) -> Iterator[ConfigProblem]:
     for index, text in enumerate(schedule.windows):
         try:
             windows.parse(text)
         except InvalidInput as error:
-            yield Problem(f"rebootSchedule.windows[{index}]", f"{error.message}; {error.hint}")
+            yield ConfigProblem(f"rebootSchedule.windows[{index}]", f"{error.message}; {error.hint}")
     try:
         max_unavailable_count(str(schedule.max_unavailable) or "0", 1)
     except InvalidInput:
-        yield Problem("rebootSchedule.maxUnavailable", "must be a positive number or a percentage, such as 2 or 25%")
+        yield ConfigProblem(
+            "rebootSchedule.maxUnavailable", "must be a positive number or a percentage, such as 2 or 25%"
+        )
     for name, value, least, most in (
         ("rebootTimeoutMinutes", schedule.reboot_timeout_minutes, 1, 720),
         ("gateTimeoutMinutes", schedule.gate_timeout_minutes, 1, 1440),
@@ -248,74 +265,82 @@ def _reboot_schedule(schedule: RebootSchedule) -> Iterator[Problem]:
         ("minPodUptimeSeconds", schedule.min_pod_uptime_seconds, 0, 86400),
     ):
         if not least <= value <= most:
-            yield Problem(f"rebootSchedule.{name}", f"must be between {least} and {most}")
+            yield ConfigProblem(f"rebootSchedule.{name}", f"must be between {least} and {most}")
     if schedule.gate_command and not schedule.gate_command[0].startswith("/"):
-        yield Problem("rebootSchedule.gateCommand[0]", "must be the absolute path of an executable")
+        yield ConfigProblem("rebootSchedule.gateCommand[0]", "must be the absolute path of an executable")
     try:
         require_workload_patterns(schedule.ignore_workloads)
     except InvalidInput as error:
-        yield Problem("rebootSchedule.ignoreWorkloads", f"{error.message}; {error.hint}")
+        yield ConfigProblem("rebootSchedule.ignoreWorkloads", f"{error.message}; {error.hint}")
 
 
-def _trusted_keys(keys: Sequence[str]) -> Iterator[Problem]:
+def _trusted_keys(keys: Sequence[str]) -> Iterator[ConfigProblem]:
     if len(keys) > MAX_TRUSTED_KEYS:
-        yield Problem("trustedKeys", f"has {len(keys)} keys (expected at most {MAX_TRUSTED_KEYS})")
+        yield ConfigProblem("trustedKeys", f"has {len(keys)} keys (expected at most {MAX_TRUSTED_KEYS})")
     for index, key in enumerate(keys[:MAX_TRUSTED_KEYS]):
         try:
             signatures.public_key(key)
         except InvalidInput as error:
-            yield Problem(f"trustedKeys[{index}]", error.message)
+            yield ConfigProblem(f"trustedKeys[{index}]", error.message)
 
 
-def _load_balancer(cluster: Cluster) -> Iterator[Problem]:
+def _load_balancer(cluster: Cluster) -> Iterator[ConfigProblem]:
     if cluster.load_balancer == "external" and not cluster.endpoint:
-        yield Problem("loadBalancer", "external requires endpoint; set it to the host:port of your load balancer")
+        yield ConfigProblem("loadBalancer", "external requires endpoint; set it to the host:port of your load balancer")
     port = cluster.load_balancer_port
     if not 1024 <= port <= 65535 or port in RESERVED_PORTS:
-        yield Problem("loadBalancerPort", f"{port} must be between 1024 and 65535 and not used by another component")
+        yield ConfigProblem(
+            "loadBalancerPort", f"{port} must be between 1024 and 65535 and not used by another component"
+        )
     for name in BALANCERS:
         if cluster.component(name).extra_args:
-            yield Problem(f"components.{name}.extraArgs", f"{name} does not support extra flags")
+            yield ConfigProblem(f"components.{name}.extraArgs", f"{name} does not support extra flags")
 
 
-def _vip(vip: VirtualIP, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
+def _vip(vip: VirtualIP, hosts: Sequence[HostEntry]) -> Iterator[ConfigProblem]:
     parsed = parse_address(vip.address)
     if parsed is None:
-        yield Problem("vip.address", f'"{vip.address}" is not an IP address')
+        yield ConfigProblem("vip.address", f'"{vip.address}" is not an IP address')
     elif not _usable(parsed):
-        yield Problem("vip.address", f"{vip.address} is not a usable unicast address")
+        yield ConfigProblem("vip.address", f"{vip.address} is not a usable unicast address")
     for host in hosts:
         if parsed is not None and parse_address(host.address) == parsed:
-            yield Problem("vip.address", f"{vip.address} is the address of host {host.name}; choose an unused address")
+            yield ConfigProblem(
+                "vip.address", f"{vip.address} is the address of host {host.name}; choose an unused address"
+            )
     if not 1 <= vip.vrid <= 255:
-        yield Problem("vip.vrid", f"{vip.vrid} must be between 1 and 255")
+        yield ConfigProblem("vip.vrid", f"{vip.vrid} must be between 1 and 255")
     if not 10 <= vip.interval_ms <= 40950 or vip.interval_ms % 10:
-        yield Problem("vip.intervalMs", f"{vip.interval_ms} must be a multiple of 10 between 10 and 40950")
+        yield ConfigProblem("vip.intervalMs", f"{vip.interval_ms} must be a multiple of 10 between 10 and 40950")
     if vip.interface and not re.fullmatch(r"[^\s/:]{1,15}", vip.interface):
-        yield Problem("vip.interface", f'"{vip.interface}" is not a valid interface name')
+        yield ConfigProblem("vip.interface", f'"{vip.interface}" is not a valid interface name')
 
 
-def _pool(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
+def _pool(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigProblem]:
     """Yield the problems of the pool, including its overlaps with the addresses of the cluster and of `hosts`."""
     pool = cluster.service_load_balancer
     if pool is None:
         return
     if not 1 <= pool.vrid <= 255:
-        yield Problem(f"{_POOL}.vrid", f"{pool.vrid} must be between 1 and 255")
+        yield ConfigProblem(f"{_POOL}.vrid", f"{pool.vrid} must be between 1 and 255")
     elif cluster.vip is not None and pool.vrid == cluster.vip.vrid:
-        yield Problem(f"{_POOL}.vrid", f"{pool.vrid} is also vip.vrid; choose a different number")
+        yield ConfigProblem(f"{_POOL}.vrid", f"{pool.vrid} is also vip.vrid; choose a different number")
     if not 0 <= pool.node_grace_seconds <= 3600:
-        yield Problem(f"{_POOL}.nodeGraceSeconds", f"{pool.node_grace_seconds} must be between 0 and 3600")
+        yield ConfigProblem(f"{_POOL}.nodeGraceSeconds", f"{pool.node_grace_seconds} must be between 0 and 3600")
     if pool.interface and not re.fullmatch(r"[^\s/:]{1,15}", pool.interface):
-        yield Problem(f"{_POOL}.interface", f'"{pool.interface}" is not a valid interface name')
+        yield ConfigProblem(f"{_POOL}.interface", f'"{pool.interface}" is not a valid interface name')
     if not _key(pool.load_balancer_class):
-        yield Problem(f"{_POOL}.loadBalancerClass", f'"{pool.load_balancer_class}" must look like example.org/name')
+        yield ConfigProblem(
+            f"{_POOL}.loadBalancerClass", f'"{pool.load_balancer_class}" must look like example.org/name'
+        )
     ipvs = cluster.kube_proxy.get("ipvs")
     if needs_strict_arp(cluster) and isinstance(ipvs, dict) and ipvs.get("strictARP") is False:
-        yield Problem("kubeProxy.ipvs.strictARP", "must be true, or every node answers for every address of the pool")
+        yield ConfigProblem(
+            "kubeProxy.ipvs.strictARP", "must be true, or every node answers for every address of the pool"
+        )
     if not 1 <= len(pool.ranges()) <= 256 or len(pool.pools) > MAX_POOLS:
         expected = f"needs 1 to 256 entries such as {_RANGE_EXAMPLES}, in at most {MAX_POOLS} pools"
-        yield Problem(
+        yield ConfigProblem(
             f"{_POOL}.{'pools' if pool.pools else 'addresses'}", f"{expected}; to turn it off, set {_POOL}: null"
         )
         return
@@ -330,50 +355,56 @@ def _pool(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
         try:
             found = parse_range(text)
         except ValueError as error:
-            yield Problem(path, f"{error}; expected a form such as {_RANGE_EXAMPLES}")
+            yield ConfigProblem(path, f"{error}; expected a form such as {_RANGE_EXAMPLES}")
             continue
         size += found.size
         if size > MAX_POOL:
-            yield Problem(path, f"{text} makes the pools larger than {MAX_POOL} addresses; for IPv6, use a /120")
+            yield ConfigProblem(path, f"{text} makes the pools larger than {MAX_POOL} addresses; for IPv6, use a /120")
             return
         yield from _range_problems(cluster, path, text, found)
-        yield from (Problem(path, f"{text} overlaps {what}") for what, other in taken.items() if found.overlaps(other))
+        yield from (
+            ConfigProblem(path, f"{text} overlaps {what}") for what, other in taken.items() if found.overlaps(other)
+        )
         taken[f"{entry} ({text})"] = found
 
 
-def _named_pools(cluster: Cluster, settings: ServiceLoadBalancer) -> Iterator[Problem]:
+def _named_pools(cluster: Cluster, settings: ServiceLoadBalancer) -> Iterator[ConfigProblem]:
     if settings.interface and not settings.addresses:
-        yield Problem(f"{_POOL}.interface", f"applies only to {_POOL}.addresses; set it in the pool that needs it")
+        yield ConfigProblem(
+            f"{_POOL}.interface", f"applies only to {_POOL}.addresses; set it in the pool that needs it"
+        )
     names = {DEFAULT_POOL: f"{_POOL}.addresses"} if settings.addresses else {}
     peers = {":" in each.address for each in cluster.bgp.peers} if cluster.bgp else set()
     for number, pool in enumerate(settings.pools):
         path = f"{_POOL}.pools[{number}]"
         if not re.fullmatch(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", pool.name):
-            yield Problem(f"{path}.name", f'"{pool.name}" must be 1 to 63 lowercase letters, digits or hyphens')
+            yield ConfigProblem(f"{path}.name", f'"{pool.name}" must be 1 to 63 lowercase letters, digits or hyphens')
         elif names.setdefault(pool.name, path) != path:
-            yield Problem(f"{path}.name", f'"{pool.name}" is also the name of {names[pool.name]}')
+            yield ConfigProblem(f"{path}.name", f'"{pool.name}" is also the name of {names[pool.name]}')
         if not pool.addresses:
-            yield Problem(f"{path}.addresses", f"needs an entry such as {_RANGE_EXAMPLES}")
+            yield ConfigProblem(f"{path}.addresses", f"needs an entry such as {_RANGE_EXAMPLES}")
         if pool.interface and pool.mode == "bgp":
-            yield Problem(f"{path}.interface", "applies only to a pool with mode: layer2")
+            yield ConfigProblem(f"{path}.interface", "applies only to a pool with mode: layer2")
         elif pool.interface and not re.fullmatch(r"[^\s/:]{1,15}", pool.interface):
-            yield Problem(f"{path}.interface", f'"{pool.interface}" is not a valid interface name')
+            yield ConfigProblem(f"{path}.interface", f'"{pool.interface}" is not a valid interface name')
         # Not an error, because `kfctl apply` changes the pools and `bgp` in separate steps.
         for ipv6 in sorted({":" in each for each in pool.addresses} - peers) if pool.mode == "bgp" else ():
             message = f"no node announces the pool until bgp.peers has an IPv{6 if ipv6 else 4} peer"
-            yield Problem(f"{path}.mode", message, "warning")
+            yield ConfigProblem(f"{path}.mode", message, "warning")
 
 
-def _range_problems(cluster: Cluster, path: str, text: str, found: AddressRange) -> Iterator[Problem]:
+def _range_problems(cluster: Cluster, path: str, text: str, found: AddressRange) -> Iterator[ConfigProblem]:
     skipped = found.size - len(usable_addresses((text,)))
     if any(found.overlaps(parse_range(each)) for each in _SPECIAL_RANGES):
-        yield Problem(path, f"{text} is not a range of usable unicast addresses")
+        yield ConfigProblem(path, f"{text} is not a range of usable unicast addresses")
     elif skipped == found.size:
-        yield Problem(path, f"{text} has only network or broadcast addresses")
+        yield ConfigProblem(path, f"{text} has only network or broadcast addresses")
     elif skipped:
-        yield Problem(path, f"{skipped} of {text} may be network or broadcast addresses and are not used", "warning")
+        yield ConfigProblem(
+            path, f"{skipped} of {text} may be network or broadcast addresses and are not used", "warning"
+        )
     if all((":" in subnet) != (found.first.version == 6) for subnet in cluster.service_subnets):
-        yield Problem(path, f"not used, because serviceSubnets has no IPv{found.first.version} subnet", "warning")
+        yield ConfigProblem(path, f"not used, because serviceSubnets has no IPv{found.first.version} subnet", "warning")
 
 
 def _taken(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[tuple[str, AddressRange]]:
@@ -390,38 +421,40 @@ def _taken(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[tuple[str, 
             yield f"{what} ({text})", parse_range(text)
 
 
-def _failover(failover: Failover) -> Iterator[Problem]:
+def _failover(failover: Failover) -> Iterator[ConfigProblem]:
     move, reset = failover.move_after_seconds, failover.reset_after_seconds
     if not 2 <= move <= 60:
-        yield Problem("failover.moveAfterSeconds", f"{move} must be between 2 and 60")
+        yield ConfigProblem("failover.moveAfterSeconds", f"{move} must be between 2 and 60")
     elif not move < reset <= 300:
-        yield Problem("failover.resetAfterSeconds", f"{reset} must be above moveAfterSeconds ({move}) and at most 300")
+        yield ConfigProblem(
+            "failover.resetAfterSeconds", f"{reset} must be above moveAfterSeconds ({move}) and at most 300"
+        )
 
 
 def _usable(parsed: Address) -> bool:
     return not (parsed.is_loopback or parsed.is_unspecified or parsed.is_multicast or parsed.is_link_local)
 
 
-def _subnets(path: str, texts: Sequence[str]) -> tuple[dict[str, Network], list[Problem]]:
-    found: list[Problem] = []
+def _subnets(path: str, texts: Sequence[str]) -> tuple[dict[str, Network], list[ConfigProblem]]:
+    found: list[ConfigProblem] = []
     networks: dict[str, Network] = {}
     for number, text in enumerate(texts):
         here = f"{path}[{number}]"
         try:
             loose = ipaddress.ip_network(text, strict=False)
         except ValueError:
-            found.append(Problem(here, f'"{text}" is not a subnet in CIDR notation, such as 10.244.0.0/16'))
+            found.append(ConfigProblem(here, f'"{text}" is not a subnet in CIDR notation, such as 10.244.0.0/16'))
             continue
         if "/" not in text:
-            found.append(Problem(here, f'"{text}" has no prefix length, such as /16'))
+            found.append(ConfigProblem(here, f'"{text}" has no prefix length, such as /16'))
         elif ipaddress.ip_address(text.split("/")[0]) != loose.network_address:
-            found.append(Problem(here, f'"{text}" has host bits set; did you mean {loose}?'))
+            found.append(ConfigProblem(here, f'"{text}" has host bits set; did you mean {loose}?'))
         else:
             networks[here] = loose
     if not texts:
-        found.append(Problem(path, "at least one subnet is required"))
+        found.append(ConfigProblem(path, "at least one subnet is required"))
     elif len(texts) > 2 or (len(networks) == 2 and len({n.version for n in networks.values()}) == 1):
-        found.append(Problem(path, "at most one IPv4 and one IPv6 subnet are allowed"))
+        found.append(ConfigProblem(path, "at most one IPv4 and one IPv6 subnet are allowed"))
     return networks, found
 
 
@@ -433,33 +466,35 @@ def node_prefixes(cluster: Cluster) -> dict[int, int]:
     return {ip: int(text) if re.fullmatch(r"[0-9]{1,3}", text) else usual[ip] for ip, text in given.items()}
 
 
-def _mask_sizes(cluster: Cluster) -> Iterator[Problem]:
+def _mask_sizes(cluster: Cluster) -> Iterator[ConfigProblem]:
     allocates = cluster.pod_network == "routed" or allocates_pod_cidrs(cluster.component("kube-controller-manager"))
     for version, (low, high) in NODE_PREFIX_LIMITS.items():
         path, size = f"nodeCidrMaskSize.ipv{version}", cluster.node_cidr_mask_size.of(version)
         if size and not low <= size <= high:
-            yield Problem(path, f"expected a prefix length from {low} to {high}, found {size}")
+            yield ConfigProblem(path, f"expected a prefix length from {low} to {high}, found {size}")
         elif size and not allocates:
-            yield Problem(path, "has no effect if the controller manager's allocate-node-cidrs is false", "warning")
+            yield ConfigProblem(
+                path, "has no effect if the controller manager's allocate-node-cidrs is false", "warning"
+            )
 
 
-def _pod_sizes(cluster: Cluster, pods: dict[str, Network], hosts: int, severity: Severity) -> Iterator[Problem]:
+def _pod_sizes(cluster: Cluster, pods: dict[str, Network], hosts: int, severity: Severity) -> Iterator[ConfigProblem]:
     prefixes, manager = node_prefixes(cluster), cluster.component("kube-controller-manager")
     if cluster.pod_network != "routed" and not allocates_pod_cidrs(manager):
         return  # the network plugin divides the subnet in its own way
     for path, network in pods.items():
         bits = prefixes[network.version] - network.prefixlen
         if prefixes[network.version] > network.max_prefixlen:
-            yield Problem(path, f"{network} cannot be divided into subnets of size /{prefixes[network.version]}")
+            yield ConfigProblem(path, f"{network} cannot be divided into subnets of size /{prefixes[network.version]}")
         elif bits < 0 or 2**bits < max(hosts, 1):
             part, needed = prefixes[network.version], max(hosts, 1)
             found = f"it has a /{part} for {2**bits if bits >= 0 else 0} of {needed} hosts"
             advice = f"use a /{part - (needed - 1).bit_length()}, or a larger subnet if more hosts will join"
             advice += ", or raise nodeCidrMaskSize" if cluster.node_cidr_mask_size.of(network.version) else ""
-            yield Problem(path, f"{network} is too small: {found}; {advice}", severity if bits >= 0 else "error")
+            yield ConfigProblem(path, f"{network} is too small: {found}; {advice}", severity if bits >= 0 else "error")
         elif bits > 16 and not (cluster.pod_network == "routed" and cluster.node_cidr_mask_size.of(network.version)):
             widest = prefixes[network.version] - 16
-            yield Problem(path, f"{network} is too large: kube-controller-manager accepts at most a /{widest}")
+            yield ConfigProblem(path, f"{network} is too large: kube-controller-manager accepts at most a /{widest}")
 
 
 def allocates_pod_cidrs(manager: ComponentSettings) -> bool:
@@ -468,29 +503,35 @@ def allocates_pod_cidrs(manager: ComponentSettings) -> bool:
     return flag not in manager.extra_args or manager.flag(flag, "false") not in FALSE
 
 
-def _service_sizes(pods: dict[str, Network], services: dict[str, Network], severity: Severity) -> Iterator[Problem]:
+def _service_sizes(
+    pods: dict[str, Network], services: dict[str, Network], severity: Severity
+) -> Iterator[ConfigProblem]:
     for path, network in services.items():
         bits = network.max_prefixlen - network.prefixlen
         if bits < 4:
-            yield Problem(path, f"{network} is too small: it must hold at least 16 addresses (DNS uses the tenth)")
+            yield ConfigProblem(
+                path, f"{network} is too small: it must hold at least 16 addresses (DNS uses the tenth)"
+            )
         elif bits > 20:
             widest = network.max_prefixlen - 20
-            yield Problem(path, f"{network} is too large: kube-apiserver accepts at most a /{widest}", severity)
+            yield ConfigProblem(path, f"{network} is too large: kube-apiserver accepts at most a /{widest}", severity)
     families = [{n.version for n in networks.values()} for networks in (pods, services)]
     if families[0] and families[1] and families[0] != families[1]:
-        yield Problem("serviceSubnets", "must have the same IP families as podSubnets (IPv4, IPv6 or both)", severity)
+        yield ConfigProblem(
+            "serviceSubnets", "must have the same IP families as podSubnets (IPv4, IPv6 or both)", severity
+        )
 
 
-def _overlaps(pods: dict[str, Network], services: dict[str, Network], severity: Severity) -> Iterator[Problem]:
+def _overlaps(pods: dict[str, Network], services: dict[str, Network], severity: Severity) -> Iterator[ConfigProblem]:
     for path, service in services.items():
         for other, pod in pods.items():
             if service.version == pod.version and service.overlaps(pod):
-                yield Problem(path, f"{service} overlaps {other} ({pod})", severity)
+                yield ConfigProblem(path, f"{service} overlaps {other} ({pod})", severity)
 
 
 def _outside(
     cluster: Cluster, hosts: Sequence[HostEntry], networks: dict[str, Network], severity: Severity
-) -> Iterator[Problem]:
+) -> Iterator[ConfigProblem]:
     advice = "choose a different subnet" if severity == "error" else "make sure that no pod or Service gets it"
     named = [("vip.address", cluster.vip.address)] if cluster.vip else []
     host, _, _ = cluster.endpoint.rpartition(":")
@@ -500,38 +541,38 @@ def _outside(
         parsed = parse_address(text)
         for other, network in networks.items():
             if parsed is not None and parsed in network:
-                yield Problem(path, f"{text} is inside {other} ({network}); {advice}", severity)
+                yield ConfigProblem(path, f"{text} is inside {other} ({network}); {advice}", severity)
 
 
-def _pod_network(cluster: Cluster) -> Iterator[Problem]:
+def _pod_network(cluster: Cluster) -> Iterator[ConfigProblem]:
     if cluster.pod_tunnel == "always" and (cluster.pod_network != "routed" or cluster.announces_pods):
-        yield Problem("podTunnel", "always requires podNetwork: routed, without bgp.announcePodRanges")
+        yield ConfigProblem("podTunnel", "always requires podNetwork: routed, without bgp.announcePodRanges")
     if cluster.pod_mtu and not 1280 <= cluster.pod_mtu <= 65535:
-        yield Problem("podMtu", f"is {cluster.pod_mtu}, expected 1280 to 65535, or 0 to derive it from each host")
+        yield ConfigProblem("podMtu", f"is {cluster.pod_mtu}, expected 1280 to 65535, or 0 to derive it from each host")
     if cluster.pod_mtu and cluster.pod_network != "routed":
-        yield Problem("podMtu", "requires podNetwork: routed; set the MTU in your network plugin instead")
+        yield ConfigProblem("podMtu", "requires podNetwork: routed; set the MTU in your network plugin instead")
     if cluster.pod_network == "manifest" and all(isinstance(each, Named) for each in cluster.all_addons):
-        yield Problem("podNetwork", "manifest requires podNetworkManifests or addons; list the network plugin")
+        yield ConfigProblem("podNetwork", "manifest requires podNetworkManifests or addons; list the network plugin")
     if cluster.pod_network != "manifest" and cluster.pod_network_manifests:
-        yield Problem("podNetworkManifests", f"ignored because podNetwork is {cluster.pod_network}", "warning")
+        yield ConfigProblem("podNetworkManifests", f"ignored because podNetwork is {cluster.pod_network}", "warning")
 
 
-def _sans(path: str, sans: Sequence[str]) -> Iterator[Problem]:
+def _sans(path: str, sans: Sequence[str]) -> Iterator[ConfigProblem]:
     for number, san in enumerate(sans):
         if parse_address(san) is None and not is_name(san.removeprefix("*.")):
-            yield Problem(f"{path}[{number}]", f'"{san}" is neither an IP address nor a DNS name')
+            yield ConfigProblem(f"{path}[{number}]", f'"{san}" is neither an IP address nor a DNS name')
 
 
-def _component(name: str, settings: ComponentSettings) -> Iterator[Problem]:
+def _component(name: str, settings: ComponentSettings) -> Iterator[ConfigProblem]:
     path = f"components.{name}"
     if name not in COMPONENTS:
-        yield Problem(path, f"unknown component (expected one of {', '.join(COMPONENTS)})", at_key=True)
+        yield ConfigProblem(path, f"unknown component (expected one of {', '.join(COMPONENTS)})", at_key=True)
     if settings.run_mode != "static-pod":
         if name in _NO_RUN_MODE:
-            yield Problem(f"{path}.runMode", f"cannot be changed: {name} {_NO_RUN_MODE[name]}")
+            yield ConfigProblem(f"{path}.runMode", f"cannot be changed: {name} {_NO_RUN_MODE[name]}")
         if settings.patch and name not in (PROXY, "kubelet"):
             message = f"ignored because patches apply only to static pods, and runMode is {settings.run_mode}"
-            yield Problem(f"{path}.patch", message, "warning")
+            yield ConfigProblem(f"{path}.patch", message, "warning")
 
 
 def _key(key: str) -> bool:
@@ -539,48 +580,52 @@ def _key(key: str) -> bool:
     return bool(_LABEL_NAME.fullmatch(name)) and (not slash or is_name(prefix))
 
 
-def _hosts(hosts: Sequence[HostEntry]) -> Iterator[Problem]:
+def _hosts(hosts: Sequence[HostEntry]) -> Iterator[ConfigProblem]:
     for number, host in enumerate(hosts):
         path = f"hosts[{number}]"
         if not is_host_name(host.name):
             expected = f"expected {HOST_NAME}, for example {suggest_host_name(host.name)}"
-            yield Problem(f"{path}.name", f'"{host.name}" is not a valid node name ({expected})')
+            yield ConfigProblem(f"{path}.name", f'"{host.name}" is not a valid node name ({expected})')
         parsed = parse_address(host.address)
         if host.address and (parsed is None or not _usable(parsed)):
-            yield Problem(f"{path}.address", f'"{host.address}" is not an address that other hosts can reach')
+            yield ConfigProblem(f"{path}.address", f'"{host.address}" is not an address that other hosts can reach')
         yield from check_labels_and_taints(path, host.labels, host.taints)
         for flag in host.kubelet_extra_args:
             if not re.fullmatch(r"[a-z0-9][A-Za-z0-9-]*", flag):
-                yield Problem(f"{path}.kubeletExtraArgs", f'"{flag}" must be a flag without leading dashes')
+                yield ConfigProblem(f"{path}.kubeletExtraArgs", f'"{flag}" must be a flag without leading dashes')
         for component in host.run_modes:
             if component not in components_of(host.role):
                 message = f"not configurable on a {host.role} host (expected {', '.join(components_of(host.role))})"
-                yield Problem(f"{path}.runModes.{component}", message, at_key=True)
+                yield ConfigProblem(f"{path}.runModes.{component}", message, at_key=True)
     bmcs = {f"hosts[{number}]": host.bmc for number, host in enumerate(hosts)}
-    yield from (Problem(*each) for each in power.bmc_errors(bmcs))
+    yield from (ConfigProblem(*each) for each in power.bmc_errors(bmcs))
     yield from _across_hosts(hosts)
 
 
-def check_labels_and_taints(path: str, labels: Mapping[str, str], taints: Sequence[Taint]) -> Iterator[Problem]:
+def check_labels_and_taints(path: str, labels: Mapping[str, str], taints: Sequence[Taint]) -> Iterator[ConfigProblem]:
     """Yield a problem for each invalid label or taint."""
     for key, value in labels.items():
         if not _key(key) or (value and not _LABEL_NAME.fullmatch(value)):
-            yield Problem(f"{path}.labels", f'"{key}={value}" is not a valid label')
+            yield ConfigProblem(f"{path}.labels", f'"{key}={value}" is not a valid label')
     for index, taint in enumerate(taints):
         if not _key(taint.key) or (taint.value and not _LABEL_NAME.fullmatch(taint.value)):
-            yield Problem(f"{path}.taints[{index}]", f'"{taint.key}={taint.value}" is not a valid taint')
+            yield ConfigProblem(f"{path}.taints[{index}]", f'"{taint.key}={taint.value}" is not a valid taint')
 
 
-def _across_hosts(hosts: Sequence[HostEntry]) -> Iterator[Problem]:
+def _across_hosts(hosts: Sequence[HostEntry]) -> Iterator[ConfigProblem]:
     first: dict[str, int] = {}
     for number, host in enumerate(hosts):
         parsed = parse_address(host.address)
         for key, value in (("name", host.name.lower()), ("address", str(parsed) if parsed else "")):
             earlier = first.setdefault(f"{key} {value}", number) if value else number
             if earlier != number:
-                yield Problem(f"hosts[{number}].{key}", f"duplicate {key} {value} (also used by hosts[{earlier}])")
+                yield ConfigProblem(
+                    f"hosts[{number}].{key}", f"duplicate {key} {value} (also used by hosts[{earlier}])"
+                )
     planes = sum(host.role == CONTROL_PLANE for host in hosts)
     if hosts and not planes:
-        yield Problem("hosts", "no host has the role control-plane")
+        yield ConfigProblem("hosts", "no host has the role control-plane")
     elif planes and planes % 2 == 0:
-        yield Problem("hosts", f"{planes} control-plane hosts tolerate no more failures than {planes - 1}", "warning")
+        yield ConfigProblem(
+            "hosts", f"{planes} control-plane hosts tolerate no more failures than {planes - 1}", "warning"
+        )

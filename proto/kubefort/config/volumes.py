@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 
-from kubefort.config.problem import Problem
+from kubefort.config.problem import ConfigProblem
 from kubefort.config.strict_yaml import child
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.flags import KUBECONFIGS
@@ -45,19 +45,23 @@ def _same(name: str, path: str, read_only: bool = True) -> Volume:
     return Volume(name, path, path, read_only)
 
 
-def volume_problems(path: str, volumes: Sequence[Volume]) -> Iterator[Problem]:
+def volume_problems(path: str, volumes: Sequence[Volume]) -> Iterator[ConfigProblem]:
     """Yield the problems that would make Kubernetes reject a pod with these volumes."""
     for number, volume in enumerate(volumes):
         if not _NAME.fullmatch(volume.name):
-            yield Problem(f"{path}[{number}].name", f'"{volume.name}" must be lower-case letters, digits and "-"')
+            yield ConfigProblem(f"{path}[{number}].name", f'"{volume.name}" must be lower-case letters, digits and "-"')
         for key, value in (("hostPath", volume.host_path), ("mountPath", volume.mount_path)):
             if not value.startswith("/") or ".." in value.split("/") or ":" in value or not value.isprintable():
-                yield Problem(f"{path}[{number}].{key}", f'"{value}" must be an absolute path without ".." and ":"')
+                yield ConfigProblem(
+                    f"{path}[{number}].{key}", f'"{value}" must be an absolute path without ".." and ":"'
+                )
         if PurePosixPath(volume.mount_path) == PurePosixPath("/"):
-            yield Problem(f"{path}[{number}].mountPath", "a volume at / would hide the component's own files")
+            yield ConfigProblem(f"{path}[{number}].mountPath", "a volume at / would hide the component's own files")
     names, targets = [each.name for each in volumes], [str(PurePosixPath(each.mount_path)) for each in volumes]
     for what, values in (("volume name", names), ("mount path", targets)):
-        yield from (Problem(path, f"duplicate {what} {each}") for each, count in Counter(values).items() if count > 1)
+        yield from (
+            ConfigProblem(path, f"duplicate {what} {each}") for each, count in Counter(values).items() if count > 1
+        )
 
 
 def named_files(flags: Mapping[str, FlagValue]) -> Iterator[tuple[str, str]]:
@@ -72,7 +76,7 @@ def named_files(flags: Mapping[str, FlagValue]) -> Iterator[tuple[str, str]]:
 
 def file_problems(
     component: str, cluster: Cluster, defaults: Mapping[str, str], patched: Sequence[Volume], modes: set[str]
-) -> Iterator[Problem]:
+) -> Iterator[ConfigProblem]:
     """Yield a problem for each file that a control-plane component needs and cannot reach.
 
     Args:
@@ -89,28 +93,28 @@ def file_problems(
     hidden = [file for flag, file in (*named_files(defaults), *data) if not _intact(file, volumes, flag in written)]
     if hidden:
         message = f"{component} would lose access to the host's {hidden[0]}; use another volume name or mount path"
-        yield Problem(f"{path}.extraVolumes", message)
+        yield ConfigProblem(f"{path}.extraVolumes", message)
     for flag, file in named_files(settings.extra_args):
         here, volume = child(f"{path}.extraArgs", flag), _holder(file, volumes)
         add = f"add {PurePosixPath(file).parent} to extraVolumes"
         if not file.startswith("/"):
-            yield Problem(here, f'"{file}" must be an absolute path')
+            yield ConfigProblem(here, f'"{file}" must be an absolute path')
         elif file.startswith("/dev/"):
             continue
         elif flag not in _WRITTEN:
             provided = file in {each.path for each in cluster.files}
             if volume is None and not provided:
                 message = f"no volume mounts {file}, so a container cannot read it; {add}, or list it in files"
-                yield Problem(here, message, "warning" if modes == {"systemd"} else "error")
+                yield ConfigProblem(here, message, "warning" if modes == {"systemd"} else "error")
             elif volume is not None and provided and not _intact(file, volumes, written=False):
                 source = PurePosixPath(volume.host_path, PurePosixPath(file).relative_to(volume.mount_path))
                 if str(source) not in {each.path for each in cluster.files}:
-                    yield Problem(here, f"the volume {volume.name} hides {file}; in files, use the path {source}")
+                    yield ConfigProblem(here, f"the volume {volume.name} hides {file}; in files, use the path {source}")
         elif volume is None:
             message = f"no volume mounts {file}, so it cannot be written to the host; {add} with readOnly: false"
-            yield Problem(here, message, "error" if "systemd" in modes else "warning")
+            yield ConfigProblem(here, message, "error" if "systemd" in modes else "warning")
         elif volume.read_only:
-            yield Problem(here, f"{file} is in the read-only volume {volume.name}; set readOnly: false")
+            yield ConfigProblem(here, f"{file} is in the read-only volume {volume.name}; set readOnly: false")
 
 
 def _holder(file: str, volumes: Sequence[Volume]) -> Volume | None:

@@ -17,7 +17,7 @@ _STATUS = (fixes.inspect("kfctl", "vip", "status"),)
 
 
 @dataclass(frozen=True)
-class Member:
+class VipCandidate:
     """A host that can hold the virtual IP.
 
     Attributes:
@@ -41,7 +41,7 @@ class Member:
     bgp: BgpStatus | None = None
 
 
-def members(overview: Overview) -> tuple[Member, ...]:
+def members(overview: Overview) -> tuple[VipCandidate, ...]:
     """Return the control-plane hosts of the cluster, sorted by name."""
     planes, found = overview.control_planes, overview.health.problems if overview.health else ()
     late = {name for each in found if each.reason in (Reason.AGENT_TIMEOUT, Reason.PENDING) for name in each.hosts}
@@ -51,7 +51,7 @@ def members(overview: Overview) -> tuple[Member, ...]:
     return tuple(_member(host, announced, late=host.name in late) for host in ordered)
 
 
-def _member(host: HostOverview, announced: str, *, late: bool) -> Member:
+def _member(host: HostOverview, announced: str, *, late: bool) -> VipCandidate:
     status = host.status
     clock = status.facts.time - host.last_seen if status is not None and status.facts.time and host.last_seen else None
     raw = status.vip if status is not None else {}
@@ -59,7 +59,7 @@ def _member(host: HostOverview, announced: str, *, late: bool) -> Member:
     bgp = status.bgp if status is not None else None
     holds = bgp is not None and bgp.announces(announced) if announced else bool(raw.get("holder"))
     slow = late or bool(announced and bgp and bgp.unknown)
-    return Member(
+    return VipCandidate(
         host.name,
         host.connected,
         known=host.connected and status is not None and not status.vip_unknown and not slow,
@@ -78,7 +78,7 @@ def holders(overview: Overview) -> tuple[str, ...]:
     return tuple(member.name for member in members(overview) if member.holds)
 
 
-def holder_fault(seen: tuple[Member, ...]) -> Reason | None:
+def holder_fault(seen: tuple[VipCandidate, ...]) -> Reason | None:
     """Return None if the virtual IP is served. UNKNOWN means that only a host that could not be asked may serve it."""
     anycast = any(each.anycast for each in seen)
     if not any(each.holds for each in seen):
@@ -87,7 +87,7 @@ def holder_fault(seen: tuple[Member, ...]) -> Reason | None:
     return Reason.VIP_HELD_TWICE if not anycast and sum(each.holds and each.known for each in seen) > 1 else None
 
 
-def why_not_announced(member: Member) -> str:
+def why_not_announced(member: VipCandidate) -> str:
     """Return why a host does not announce the virtual IP over BGP."""
     if member.bgp is None:
         return "no BGP peer selects the host"

@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from kubefort.firewall.rules import HOST, Rules
+from kubefort.firewall.rules import HOST, RuleSet
 from kubefort.system import files, log
 from kubefort.system.paths import RUN
 from kubefort.system.process import run
@@ -58,7 +58,7 @@ def running(root: Path) -> bool:
     return _under(root, INVOCATION).is_symlink()
 
 
-def policies(rules: Rules) -> dict[str, str]:
+def policies(rules: RuleSet) -> dict[str, str]:
     """Return file name → content, which is empty for a policy that must not exist."""
     to_host = [
         _rule(address, f'<destination address="{address}"/><port port="{port.numbers}" protocol="{port.protocol}"/>')
@@ -103,7 +103,7 @@ def zone(pods: tuple[str, ...], other_zones: str) -> str:
     return f'<?xml version="1.0" encoding="utf-8"?>\n<zone target="ACCEPT">\n{sources}</zone>\n' if sources else ""
 
 
-def _outdated(rules: Rules, root: Path) -> dict[Path, str]:
+def _outdated(rules: RuleSet, root: Path) -> dict[Path, str]:
     """Return the files to write or remove. A stopped firewalld gets them too, so that it starts with them."""
     if not _under(root, POLICIES).is_dir() and not running(root):
         return {}
@@ -117,14 +117,14 @@ def _read(path: Path) -> str:
     return files.text_or_empty(path, FileNotFoundError)
 
 
-def difference(rules: Rules, root: Path) -> tuple[str, ...]:
+def difference(rules: RuleSet, root: Path) -> tuple[str, ...]:
     lines = [f"firewalld: {path} is missing or outdated" for path in _outdated(rules, root)]
     if not lines and _under(root, PENDING).exists():
         lines.append("firewalld: has not loaded the changed policies yet")
     return tuple(lines)
 
 
-async def apply(rules: Rules, root: Path) -> None:
+async def apply(rules: RuleSet, root: Path) -> None:
     pending = _under(root, PENDING)
     for name, content in _outdated(rules, root).items():
         if not pending.exists():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kubefort.firewall import firewalld, ufw
-from kubefort.firewall.rules import Rules
+from kubefort.firewall.rules import RuleSet
 
 WATCHED = (*firewalld.WATCHED, *ufw.WATCHED)
 """The files that change when a firewall is turned on or its rules are edited."""
@@ -16,12 +16,12 @@ def active(root: Path) -> tuple[str, ...]:
     return tuple(name for name, on in (("firewalld", firewalld.running(root)), ("ufw", ufw.enabled(root))) if on)
 
 
-def difference(rules: Rules, root: Path) -> tuple[str, ...]:
+def difference(rules: RuleSet, root: Path) -> tuple[str, ...]:
     """Return the changes that `apply` would make. Reads files, and starts no process."""
     return (*firewalld.difference(rules, root), *ufw.difference(rules, root))
 
 
-async def apply(rules: Rules, root: Path = Path("/")) -> None:
+async def apply(rules: RuleSet, root: Path = Path("/")) -> None:
     """Make the rules effective now and after a reboot. Safe to interrupt and repeat. Raises CommandFailed."""
     await firewalld.apply(rules, root)
     await ufw.apply(rules, root)
@@ -29,4 +29,4 @@ async def apply(rules: Rules, root: Path = Path("/")) -> None:
 
 async def remove(name: str, root: Path = Path("/")) -> None:
     """Remove a set of rules, also from a firewall that is off. Raises CommandFailed."""
-    await apply(Rules(name), root)
+    await apply(RuleSet(name), root)

@@ -12,7 +12,7 @@ HOST, COORDINATOR = "kubefort", "kubefort-coord"
 
 
 @dataclass(frozen=True)
-class Rules:
+class RuleSet:
     """A named set of rules. Applying an empty set removes the rules of that name.
 
     Attributes:
@@ -32,16 +32,16 @@ class Rules:
         return any(port.protocol == "vrrp" for port in self.ports)
 
 
-def for_host(spec: NodeSpec) -> Rules:
+def for_host(spec: NodeSpec) -> RuleSet:
     """Return the rules of a cluster member."""
     vips = sorted({each.address.partition("/")[0] for each in spec.vips})
     addresses = tuple(each for each in (spec.node.address, spec.node.second_address, *vips) if each)
     routers = tuple(node.address for node in spec.control_planes() if vips and node.name != spec.node.name)
     sharing = {node for each in spec.service_addresses for node in (*each.candidates, *each.draining)}
     routers += tuple(sorted(sharing - {spec.node.address, *routers}))
-    return Rules(HOST, addresses, ports.reachable(spec), spec.cluster.pod_subnets, routers)
+    return RuleSet(HOST, addresses, ports.reachable(spec), spec.cluster.pod_subnets, routers)
 
 
-def for_coordinator(address: str) -> Rules:
+def for_coordinator(address: str) -> RuleSet:
     """Return the rules for a coordinator whose host is not, or not yet, a control-plane host."""
-    return Rules(COORDINATOR, (address,), ports.COORDINATOR_PORTS)
+    return RuleSet(COORDINATOR, (address,), ports.COORDINATOR_PORTS)

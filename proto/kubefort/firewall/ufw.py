@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from kubefort.firewall.rules import Rules
+from kubefort.firewall.rules import RuleSet
 from kubefort.system.files import text_or_empty
 from kubefort.system.process import run
 
@@ -28,7 +28,7 @@ _TUPLE = re.compile(
 """Action, protocol, port, destination, source port, source, direction and the comment in hexadecimal."""
 
 
-class Rule(NamedTuple):
+class UfwRule(NamedTuple):
     """What a rule matches, in the notation of user.rules. `route` is set for forwarded traffic."""
 
     route: bool
@@ -57,10 +57,10 @@ def enabled(root: Path) -> bool:
     return on is not None and shutil.which("ufw") is not None
 
 
-def stored(root: Path) -> dict[Rule, str]:
+def stored(root: Path) -> dict[UfwRule, str]:
     """Return the inbound and route rules that name no interface or application, each with its encoded comment."""
     text = "\n".join(_read(root, path) for path in STORED)
-    return {Rule(bool(route), *match): comment for route, *match, comment in _TUPLE.findall(text)}
+    return {UfwRule(bool(route), *match): comment for route, *match, comment in _TUPLE.findall(text)}
 
 
 def _anywhere(address: str) -> str:
@@ -72,29 +72,29 @@ def _normal(address: str) -> str:
     return str(network.network_address if network.num_addresses == 1 else network)
 
 
-def _vrrp(rules: Rules) -> Rule:
-    return Rule(False, "vrrp", "any", _anywhere(rules.addresses[0]), _anywhere(rules.addresses[0]))
+def _vrrp(rules: RuleSet) -> UfwRule:
+    return UfwRule(False, "vrrp", "any", _anywhere(rules.addresses[0]), _anywhere(rules.addresses[0]))
 
 
-def wanted(rules: Rules, *, knows_vrrp: bool) -> Iterator[Rule]:
+def wanted(rules: RuleSet, *, knows_vrrp: bool) -> Iterator[UfwRule]:
     """Yield the rules. If ufw does not know the protocol VRRP, all traffic from the other routers is allowed."""
     for protocol in ("tcp", "udp"):
         ranges = sorted({(port.number, port.last or port.number) for port in rules.ports if port.protocol == protocol})
         numbers = ",".join(str(first) if first == last else f"{first}:{last}" for first, last in ranges)
         yield from (
-            Rule(False, protocol, numbers, _normal(each), _anywhere(each)) for each in rules.addresses if ranges
+            UfwRule(False, protocol, numbers, _normal(each), _anywhere(each)) for each in rules.addresses if ranges
         )
     if rules.vrrp and knows_vrrp:
         yield _vrrp(rules)
     elif rules.vrrp:
-        yield from (Rule(False, "any", "any", _anywhere(each), _normal(each)) for each in rules.routers)
+        yield from (UfwRule(False, "any", "any", _anywhere(each), _normal(each)) for each in rules.routers)
     for subnet in map(_normal, rules.pods):
-        yield Rule(False, "any", "any", _anywhere(subnet), subnet)
-        yield Rule(True, "any", "any", _anywhere(subnet), subnet)
-        yield Rule(True, "any", "any", subnet, _anywhere(subnet))
+        yield UfwRule(False, "any", "any", _anywhere(subnet), subnet)
+        yield UfwRule(True, "any", "any", _anywhere(subnet), subnet)
+        yield UfwRule(True, "any", "any", subnet, _anywhere(subnet))
 
 
-def _changes(rules: Rules, root: Path) -> tuple[list[Rule], list[Rule]]:
+def _changes(rules: RuleSet, root: Path) -> tuple[list[UfwRule], list[UfwRule]]:
     """Return the rules to add and to delete. ufw would overwrite an owner's rule with the same match, so that stays."""
     found, comment = stored(root), rules.name.encode().hex()
     needed = list(wanted(rules, knows_vrrp=rules.vrrp and _vrrp(rules) in found))
@@ -103,13 +103,13 @@ def _changes(rules: Rules, root: Path) -> tuple[list[Rule], list[Rule]]:
     return missing, surplus if surplus and shutil.which("ufw") else []
 
 
-def difference(rules: Rules, root: Path) -> tuple[str, ...]:
+def difference(rules: RuleSet, root: Path) -> tuple[str, ...]:
     missing, surplus = _changes(rules, root)
     signed = (*(("+", rule) for rule in missing), *(("-", rule) for rule in surplus))
     return tuple(f"ufw: {sign} {' '.join(rule.arguments('allow'))}" for sign, rule in signed)
 
 
-async def apply(rules: Rules, root: Path) -> None:
+async def apply(rules: RuleSet, root: Path) -> None:
     comment = ("comment", rules.name)
     # An older ufw rejects the protocol. Without /etc/protocols, ufw would store a rule that iptables cannot load.
     named = re.search(r"^vrrp\s", _read(root, PROTOCOLS), re.MULTILINE)

@@ -17,7 +17,7 @@ from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.hosts.spec import Node
 from kubefort.model.settings.cluster import CONTROL_PLANE, CAName, Cluster
-from kubefort.model.versions import CLUSTER_ADMINS, Rules, parse, rules
+from kubefort.model.versions import CLUSTER_ADMINS, VersionRules, parse, rules
 from kubefort.system.paths import KUBELET, KUBERNETES, PKI
 
 CertificateAuthority = CAName
@@ -119,7 +119,7 @@ def _is_taken(cluster: Cluster, peers: tuple[Node, ...], name: str) -> bool:
     return service or address.is_loopback or address.is_unspecified or name in taken
 
 
-def _api(cluster: Cluster, node: Node, peers: tuple[Node, ...], table: Rules) -> Iterable[Certificate]:
+def _api(cluster: Cluster, node: Node, peers: tuple[Node, ...], table: VersionRules) -> Iterable[Certificate]:
     names = (
         node.name,
         "kubernetes",

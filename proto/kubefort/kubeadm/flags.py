@@ -57,7 +57,7 @@ EXCLUSIVE: Mapping[str, tuple[tuple[str, str], ...]] = {
 }
 
 
-class Listener(NamedTuple):
+class HealthEndpoint(NamedTuple):
     """The address at which a component answers health checks. `host` may be "" or one of ANY_ADDRESS for all."""
 
     host: str
@@ -150,20 +150,20 @@ def items(value: FlagValue) -> list[str]:
     return [item.strip() for each in flag_values(value) for item in each.split(",") if item.strip()]
 
 
-def listeners(urls: FlagValue, scheme: str) -> list[Listener]:
+def listeners(urls: FlagValue, scheme: str) -> list[HealthEndpoint]:
     """Return the addresses of the well-formed URLs with this scheme in one of etcd's listen flags."""
     found = []
     for url in items(urls):
         try:
             parts = urlsplit(url)
             if parts.scheme == scheme and parts.hostname and parts.port:
-                found.append(Listener(parts.hostname, parts.port))
+                found.append(HealthEndpoint(parts.hostname, parts.port))
         except ValueError:
             continue
     return found
 
 
-def local_metrics(urls: FlagValue) -> Listener | None:
+def local_metrics(urls: FlagValue) -> HealthEndpoint | None:
     """Return the first of etcd's metrics URLs that a host can check without credentials, preferably on loopback."""
     return min(listeners(urls, "http"), key=lambda each: each.host not in (*ANY_ADDRESS, *LOOPBACKS), default=None)
 
@@ -176,16 +176,16 @@ def local_etcd(cluster: Cluster, address: str) -> tuple[str, int]:
     return local, CLIENT_PORT
 
 
-def health_listener(component: str, cluster: Cluster, address: str) -> Listener:
+def health_listener(component: str, cluster: Cluster, address: str) -> HealthEndpoint:
     """Return the address for health checks of a control-plane component, following the operator's flags."""
     settings = on_host(cluster.component(component), address)
     if component == "etcd":
         last = settings.flag("listen-metrics-urls")
-        return local_metrics(last) or Listener(loopback(address), METRICS_PORT)
+        return local_metrics(last) or HealthEndpoint(loopback(address), METRICS_PORT)
     if component == "kube-apiserver":
-        return Listener(address, API_PORT)
+        return HealthEndpoint(address, API_PORT)
     port, host = settings.flag("secure-port"), settings.flag("bind-address") or "127.0.0.1"
-    return Listener("" if host in ANY_ADDRESS else host, int(port) if is_number(port) else PORTS[component][0])
+    return HealthEndpoint("" if host in ANY_ADDRESS else host, int(port) if is_number(port) else PORTS[component][0])
 
 
 def ports(component: str, cluster: Cluster) -> tuple[int, ...]:

@@ -92,7 +92,7 @@ def pinned(text: str) -> str:
 
 
 @dataclass(frozen=True)
-class Rules:
+class VersionRules:
     """The version-dependent behaviour, using kubeadm's terms. The defaults are those of OLDEST."""
 
     minor: int
@@ -172,9 +172,9 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
 )
 
 
-def rules(version: Version) -> Rules:
+def rules(version: Version) -> VersionRules:
     """Return the rules for a version."""
-    result = Rules(version.minor, beyond_table=version.minor > NEWEST)
+    result = VersionRules(version.minor, beyond_table=version.minor > NEWEST)
     for since, changes in ROWS:
         if since <= (version.minor, version.patch):
             result = replace(result, **changes)  # type: ignore[arg-type]
@@ -187,7 +187,7 @@ def image_version(reference: str) -> tuple[int, int, int] | None:
     return (int(tag[1]), int(tag[2]), int(tag[3])) if tag else None
 
 
-def etcd_rules(table: Rules, image: str) -> Rules:
+def etcd_rules(table: VersionRules, image: str) -> VersionRules:
     """Return `table` with etcd flags and probe paths that the etcd in `image` supports.
 
     A bundle may hold another etcd than kubeadm's. etcd 3.6 (Kubernetes 1.34) replaced the --experimental-* flags;

@@ -20,7 +20,7 @@ TIMEOUT_S = 900.0
 
 
 @dataclass(frozen=True)
-class Content:
+class DatabaseSummary:
     """The revision and key count of a database, as reported by `snapshot status`."""
 
     revision: int
@@ -68,7 +68,7 @@ async def can_bump(tool: Path) -> bool:
     return "--bump-revision" in (await run(str(tool), "snapshot", "restore", "--help", check=False)).stdout
 
 
-async def content(tool: Path, database: Path) -> Content:
+async def content(tool: Path, database: Path) -> DatabaseSummary:
     """Check every page of a member's database and return its status. Raises KubefortError if it is corrupt.
 
     Do not pass a snapshot: etcd 3.4 writes to the file, which invalidates its checksum.
@@ -80,4 +80,4 @@ async def content(tool: Path, database: Path) -> Content:
         raise KubefortError(
             f"cannot parse `{tool.name} snapshot status` output {output.stdout[:200]!r}: {error}"
         ) from error
-    return Content(status.revision, status.total_key)
+    return DatabaseSummary(status.revision, status.total_key)

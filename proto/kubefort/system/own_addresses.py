@@ -18,7 +18,7 @@ SHORT_LIFETIME_S = 10
 _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC = 72, 2  # RFC 5014, linux/in6.h
 
 
-class State(enum.IntEnum):
+class AddressSuitability(enum.IntEnum):
     """How suitable an address is as that of a node, the best first."""
 
     LASTING = 0
@@ -31,7 +31,7 @@ class State(enum.IntEnum):
 
     @property
     def is_usable(self) -> bool:
-        return self < State.TEMPORARY
+        return self < AddressSuitability.TEMPORARY
 
 
 class Assigned(NamedTuple):
@@ -39,7 +39,7 @@ class Assigned(NamedTuple):
 
     interface: ipaddress.IPv4Interface | ipaddress.IPv6Interface
     device: str
-    state: State
+    state: AddressSuitability
     leased: bool
 
     @property
@@ -63,21 +63,21 @@ def _of_link(link: dict[str, Any]) -> Iterator[Assigned]:
         found = Assigned(interface, link.get("ifname", ""), _state(info), bool(info.get("dynamic")))
         is_single = info.get("secondary") or interface.network.num_addresses == 1
         added.append((found, is_single))
-        if found.state == State.LASTING and not is_single:
+        if found.state == AddressSuitability.LASTING and not is_single:
             subnets.append(interface.network)
     for found, is_single in added:
         is_additional = is_single and any(found.interface.ip in each for each in subnets)
-        yield found._replace(state=max(found.state, State.ADDITIONAL)) if is_additional else found
+        yield found._replace(state=max(found.state, AddressSuitability.ADDITIONAL)) if is_additional else found
 
 
-def _state(info: dict[str, Any]) -> State:
+def _state(info: dict[str, Any]) -> AddressSuitability:
     if info.get("dadfailed"):
-        return State.DUPLICATE
+        return AddressSuitability.DUPLICATE
     if info.get("temporary"):
-        return State.TEMPORARY
+        return AddressSuitability.TEMPORARY
     if info.get("deprecated") or info.get("valid_life_time", SHORT_LIFETIME_S) < SHORT_LIFETIME_S:
-        return State.DEPRECATED
-    return State.TENTATIVE if info.get("tentative") else State.LASTING
+        return AddressSuitability.DEPRECATED
+    return AddressSuitability.TENTATIVE if info.get("tentative") else AddressSuitability.LASTING
 
 
 def source_towards(destination: str, port: int = 9, own_port: int = 0) -> str:

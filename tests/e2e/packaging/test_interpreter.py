@@ -15,7 +15,7 @@ from cyclonedx.validation.json import JsonStrictValidator
 from kubefort import __version__
 from kubefort.config.template import defaults
 from kubefort.model.settings.power import Bmc
-from kubefort_coordinator.features.power.bmc.call import Request
+from kubefort_coordinator.features.power.bmc.call import BmcRequest
 
 import build
 import wheels
@@ -123,7 +123,7 @@ def test_pyroute2_finds_its_plugins(root: Path) -> None:
 def test_the_bmc_client_switches_an_emulator(root: Path, tmp_path: Path, protocol: Protocol) -> None:
     with running_bmc(tmp_path, protocol) as emulator:
         ca = emulator.ca_file.read_bytes() if protocol == "redfish" else b""
-        request = Request(Bmc(emulator.address, emulator.username, ""), emulator.password.encode(), ca, UUID, "off")
+        request = BmcRequest(Bmc(emulator.address, emulator.username, ""), emulator.password.encode(), ca, UUID, "off")
         code = f"""
 import asyncio
 from kubefort.model.settings.power import Bmc

@@ -25,7 +25,7 @@ from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.etcd_operation import SnapshotArguments
 from kubefort.model.operations.operation import Loss, OperationState
 from kubefort.system import files, paths
-from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
+from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.backups.backup import take_over
@@ -54,7 +54,7 @@ class Etcd(FakeEtcd):
         self.found([(each.name, f"https://{each.address}:2380") for each in new[:1]])
         return self
 
-    async def members(self) -> tuple[Member, ...]:
+    async def members(self) -> tuple[EtcdClusterMember, ...]:
         if not self.members_:
             raise Unavailable("no leader")
         return await super().members()
@@ -291,7 +291,9 @@ async def test_a_surviving_host_verifies_the_backup_with_its_own_ca(
     _, actions, errors = await attempt("file")
     assert (actions, own in errors) == (["coordinator"], True), "with nothing to check against, it says so and asks"
     assert (await attempt("forged", "--yes", f"--ca-cert-hash={own}"))[:2] == (1, [])
-    monkeypatch.setattr("kfctl.actions.recovery.backup.enrolled", lambda: enrolment.Member(world.operator, "", True))
+    monkeypatch.setattr(
+        "kfctl.actions.recovery.backup.enrolled", lambda: enrolment.EnrolledHost(world.operator, "", True)
+    )
     assert (await attempt("forged", "--yes"))[:2] == (1, [])
     _, actions, errors = await attempt("file")
     assert (actions, own in errors, paths.COORDINATOR.exists()) == (["coordinator"], False, False)

@@ -21,7 +21,7 @@ from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort.system import files
 from kubefort.system.supervisor import Supervisor
 from kubefort_agent import system
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.bgp.before_shutdown import ShutdownWatcher
 from kubefort_agent.vip.anycast import clean
@@ -310,7 +310,7 @@ async def test_the_shutdown_signal_of_logind_makes_the_host_leave(site: Site, mo
         site.wait_used(two)
 
     spec = NodeSpec(1, Cluster("v1.36.2", vip=VirtualIP(ADDRESS, mode="bgp")), one.node(), "node")
-    watcher = ShutdownWatcher(Scope(system.Host(), Report("one"), lambda: spec))
+    watcher = ShutdownWatcher(Scope(system.Host(), StatusReporter("one"), lambda: spec))
     watcher.run_dir = one.run_dir
     watching = asyncio.create_task(Supervisor().run(watcher))
     try:

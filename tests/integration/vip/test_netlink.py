@@ -18,7 +18,7 @@ import pytest
 from kubefort.errors import Unavailable
 from kubefort_agent import raw_netlink
 from kubefort_agent.vip.codec import pack
-from kubefort_agent.vip.netlink import AddressRemoved, Kernel, Link, LinkEvent, renewal_requests
+from kubefort_agent.vip.netlink import AddressRemoved, Kernel, LinkEvent, NetworkLink, renewal_requests
 
 INDEX = 10
 
@@ -96,11 +96,11 @@ def test_route_is_added_and_removed(kernel: Kernel, destination: str, gateway: s
 def test_links_are_found_and_their_changes_reported(kernel: Kernel) -> None:
     assert kernel.link("missing") is None
     ip("tuntap add t0 mode tun")
-    assert kernel.link("t0") == Link(socket.if_nametoindex("t0"), "t0", b"", up=False)
+    assert kernel.link("t0") == NetworkLink(socket.if_nametoindex("t0"), "t0", b"", up=False)
     kernel.link("e0")
     ip("link set e0 down", "link del e0")
     found = all_events(kernel)
-    assert LinkEvent(INDEX, Link(INDEX, "e0", bytes.fromhex("020000000001"), up=False)) in found
+    assert LinkEvent(INDEX, NetworkLink(INDEX, "e0", bytes.fromhex("020000000001"), up=False)) in found
     assert found[-1] == LinkEvent(INDEX, None)
 
 
@@ -111,7 +111,7 @@ def test_link_event_without_a_hardware_address_is_read(kernel: Kernel) -> None:
     body = struct.pack("=BxHiII", 0, 1, INDEX, 0x41, 0) + raw_netlink.attribute(3, b"e0\0")
     with raw_netlink.connect(raw_netlink.ROUTE) as netlink, socket.socket(fileno=os.dup(kernel.fileno())) as events:
         netlink.sendto(raw_netlink.message(16, 0, body), (events.getsockname()[0], 0))
-    assert LinkEvent(INDEX, Link(INDEX, "e0", b"", up=True)) in all_events(kernel)
+    assert LinkEvent(INDEX, NetworkLink(INDEX, "e0", b"", up=True)) in all_events(kernel)
 
 
 def test_a_storm_of_events_is_dropped_or_read_in_small_steps(kernel: Kernel) -> None:

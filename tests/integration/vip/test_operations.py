@@ -10,21 +10,21 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.model.hosts.spec import NodeSpec, VipKey
+from kubefort.model.hosts.spec import NodeSpec, VipKeyReference
 from kubefort.model.hosts.status import Facts, NodeStatus
 from kubefort.model.network import vip
 from kubefort.model.operations.operation import OperationState, VipMoveArguments, VipRotateKeyArguments
 from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort.system.retry import within
 from kubefort_agent import system
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.virtual_ip.resources import vip_file
 from kubefort_agent.features.virtual_ip.vip_status import VipWatcher
 from kubefort_agent.vip import client
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
 from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
@@ -41,14 +41,16 @@ class VipCluster:
         self.lab, self.directory = lab, directory
         self.coordinator = Coordinator(directory / "coordinator", features=FEATURES)
         records = self.coordinator.records
-        records.put_settings(Settings("10.99.0.1"))
+        records.put_settings(CoordinatorSettings("10.99.0.1"))
         record = ClusterRecord(Cluster("v1.36.2", vip=VIRTUAL), "cp1", bootstrapped=True)
         if keys:
-            record = msgspec.structs.replace(record, vip_keys=(VipKey(1, self.coordinator.pki.ensure_vip_key(1)),))
+            record = msgspec.structs.replace(
+                record, vip_keys=(VipKeyReference(1, self.coordinator.pki.ensure_vip_key(1)),)
+            )
         records.put_cluster(record)
         self.hosts: dict[str, Host] = {}
         self.applied: dict[str, NodeSpec] = {}
-        self.reports: dict[str, Report] = {}
+        self.reports: dict[str, StatusReporter] = {}
         self.watches: dict[str, VipWatcher] = {}
         for index in range(3):
             host = lab.host()
@@ -57,7 +59,7 @@ class VipCluster:
             facts = Facts(hostname=name, machine_id=name, address=host.address)
             records.put_host(HostRecord(name, "control-plane", host.address, facts, index, stage="node"))
             self.coordinator.sessions.connected(name)
-            self.reports[name] = report = Report(name)
+            self.reports[name] = report = StatusReporter(name)
             self.watches[name] = VipWatcher(
                 Scope(system.Host(), report, partial(self.coordinator.publisher.spec, name))
             )

@@ -14,7 +14,7 @@ from kubefort.model.hosts.status import Check
 from kubefort.model.settings.cluster import Cluster
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.reconciler import Desired, Reconciler
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.reconcile.spec_file import SpecFile
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import File
@@ -64,7 +64,7 @@ class Life:
     def start(self) -> None:
         self.specs = SpecFile(self.host.path("/var/lib/kubefort/spec.json"))
         self.ledger = Ledger(self.host.path("/var/lib/kubefort/owned.json"))
-        self.report = Report("n1", self.host.root)
+        self.report = StatusReporter("n1", self.host.root)
         wanted = only(lambda spec, facts: self.wanted.resources(spec, facts))
         self.reconciler = Reconciler(
             self.host, self.specs, self.ledger, wanted, self.preflight, self.report, lambda *_: asyncio.sleep(0)

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.hosts.spec import Artifact, EtcdMembership, Node, NodeSpec, VipKey
+from kubefort.model.hosts.spec import Artifact, EtcdMembership, Node, NodeSpec, VipKeyReference
 from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.system.facts import HostFacts
@@ -45,7 +45,7 @@ def make_context(version: str = "v1.36.2", node: Node = CP1, facts: HostFacts | 
 
 
 VIP = VirtualIP("10.30.0.100")
-KEYS = (VipKey(1, "vip-key-1"), VipKey(2, "vip-key-2"))
+KEYS = (VipKeyReference(1, "vip-key-1"), VipKeyReference(2, "vip-key-2"))
 
 WORKER = NodeSpec(1, Cluster("v1.36.2"), Node("n1", "192.0.2.1", "worker"), "enrolled")
 MASTER = msgspec.structs.replace(WORKER, node=Node("n1", "192.0.2.1", "control-plane"))

@@ -14,8 +14,8 @@ from kubefort.etcd.rpc_pb2 import KeyValue
 from kubefort.kubeadm.names import OWN_PROXY
 from kubefort.model.hosts.connectivity import NAMESPACE
 from kubefort.system import files
-from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus, NotInSync
-from kubefort_coordinator.core.clients.kubernetes.client import Refusal
+from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember, MemberStatus, NotInSync
+from kubefort_coordinator.core.clients.kubernetes.client import ApiRefusal
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
@@ -58,7 +58,7 @@ class FakeEtcd:
     """An etcd cluster in which a learner can be promoted at the second attempt."""
 
     def __init__(self) -> None:
-        self.members_: dict[int, Member] = {}
+        self.members_: dict[int, EtcdClusterMember] = {}
         self.sick: set[str] = set()
         self.tries: dict[int, int] = {}
         self.log: list[str] = []
@@ -68,7 +68,7 @@ class FakeEtcd:
     def found(self, cluster: Sequence[tuple[str, str]]) -> None:
         """Create the initial members, unless the cluster already exists."""
         for id, (name, url) in enumerate(() if self.members_ else cluster, 1):
-            self.members_[id] = Member(id, name, (url,), (url.replace("2380", "2379"),), False)
+            self.members_[id] = EtcdClusterMember(id, name, (url,), (url.replace("2380", "2379"),), False)
 
     async def __aenter__(self) -> FakeEtcd:
         return self
@@ -76,7 +76,7 @@ class FakeEtcd:
     async def __aexit__(self, *_: object) -> None:
         return None
 
-    async def members(self) -> tuple[Member, ...]:
+    async def members(self) -> tuple[EtcdClusterMember, ...]:
         return tuple(self.members_.values())
 
     async def revision(self) -> int:
@@ -94,10 +94,12 @@ class FakeEtcd:
     async def full_members(self) -> tuple[int, ...]:
         return ()
 
-    async def add_learner(self, peer_urls: Sequence[str]) -> Member:
+    async def add_learner(self, peer_urls: Sequence[str]) -> EtcdClusterMember:
         id = max(self.members_) + 1
         self.log.append(f"add {peer_urls[0]}")
-        self.members_[id] = Member(id, f"member-{id}", tuple(peer_urls), (peer_urls[0].replace("2380", "2379"),), True)
+        self.members_[id] = EtcdClusterMember(
+            id, f"member-{id}", tuple(peer_urls), (peer_urls[0].replace("2380", "2379"),), True
+        )
         return self.members_[id]
 
     async def promote(self, id: int) -> None:
@@ -106,11 +108,11 @@ class FakeEtcd:
             raise NotInSync("not yet")
         self.log.append(f"promote {self.members_[id].peer_urls[0]}")
         member = self.members_[id]
-        self.members_[id] = Member(id, member.name, member.peer_urls, member.client_urls, False)
+        self.members_[id] = EtcdClusterMember(id, member.name, member.peer_urls, member.client_urls, False)
 
     async def set_peer_url(self, id: int, url: str) -> None:
         self.log.append(f"{self.members_[id].peer_urls[0]} becomes {url}")
-        self.members_[id] = Member(id, self.members_[id].name, (url,), (url.replace("2380", "2379"),), False)
+        self.members_[id] = EtcdClusterMember(id, self.members_[id].name, (url,), (url.replace("2380", "2379"),), False)
 
     async def remove(self, id: int) -> None:
         self.log.append(f"remove {self.members_[id].peer_urls[0]}")
@@ -205,7 +207,7 @@ class FakeKubernetes:
         self.not_ready = ""  # if set, the message of every node's Ready condition
         self.pod_logs: dict[str, str] = {}
         self.budgets: dict[str, str] = {}
-        self.refusals: dict[str, Refusal] = {}
+        self.refusals: dict[str, ApiRefusal] = {}
         self.metrics_: str = ""
         self.on_evict: Callable[[], None] = lambda: None
         self.log: list[str] = []
@@ -280,11 +282,11 @@ class FakeKubernetes:
             self.on_evict()
         return self.budgets.get(name, "")
 
-    async def dry_run(self, wanted: dict[str, Any], user: str = "") -> Refusal | None:
+    async def dry_run(self, wanted: dict[str, Any], user: str = "") -> ApiRefusal | None:
         if wanted["kind"] == "Pod":
             return self.refusals.get(wanted["metadata"]["namespace"])
         why = self.budgets.get(wanted["metadata"]["name"])
-        return Refusal(429, "TooManyRequests", why, {}) if why else None
+        return ApiRefusal(429, "TooManyRequests", why, {}) if why else None
 
     async def delete(
         self, kind: str, name: str, namespace: str = "", api_version: str = "v1", *, force: bool = False

@@ -10,7 +10,7 @@ from kubefort.model.hosts.status import Facts, NodeStatus, ServiceAddressStatus
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
 from kubefort_coordinator.features.registry import FEATURES
 from msgspec.structs import replace
 
@@ -28,7 +28,7 @@ def with_pool(directory: Path) -> Coordinator:
     coordinator = Coordinator(directory, features=FEATURES)
     coordinator.pki.ensure_fleet_ca()
     coordinator.pki.ensure_service_key(1)
-    coordinator.records.put_settings(Settings(NODES["cp1"]))
+    coordinator.records.put_settings(CoordinatorSettings(NODES["cp1"]))
     coordinator.records.put_cluster(
         ClusterRecord(Cluster("v1.36.2", service_load_balancer=POOL), "cp1", bootstrapped=True)
     )

@@ -7,16 +7,16 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from kubefort.model.hosts.spec import NodeSpec, VipKey
+from kubefort.model.hosts.spec import NodeSpec, VipKeyReference
 from kubefort.model.hosts.status import Facts, NodeStatus
 from kubefort.model.network.vip import HealthStatus, VipStatus
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort.system.retry import within
-from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
+from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
 from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
@@ -35,14 +35,14 @@ class Fleet:
             directory, clock=lambda: self.now, monotonic=lambda: self.passed, features=FEATURES
         )
         records = self.coordinator.records
-        records.put_settings(Settings("192.0.2.1"))
+        records.put_settings(CoordinatorSettings("192.0.2.1"))
         self.coordinator.pki.ensure_vip_key(1)
         records.put_cluster(
             ClusterRecord(
                 Cluster("v1.36.2", vip=VirtualIP("192.0.2.100") if vip else None),
                 "cp1",
                 bootstrapped=True,
-                vip_keys=(VipKey(1, "vip-key-1"),) if keys else (),
+                vip_keys=(VipKeyReference(1, "vip-key-1"),) if keys else (),
                 vip_rotated=self.now,
             )
         )
@@ -147,9 +147,11 @@ class Etcd:
     async def __aexit__(self, *_: object) -> None:
         return None
 
-    async def members(self) -> tuple[Member, ...]:
-        def member(id: int) -> Member:
-            return Member(id, f"cp{id}", (f"https://192.0.2.{id}:2380",), (f"https://192.0.2.{id}:2379",), False)
+    async def members(self) -> tuple[EtcdClusterMember, ...]:
+        def member(id: int) -> EtcdClusterMember:
+            return EtcdClusterMember(
+                id, f"cp{id}", (f"https://192.0.2.{id}:2380",), (f"https://192.0.2.{id}:2379",), False
+            )
 
         return tuple(member(id) for id in self.ids)
 

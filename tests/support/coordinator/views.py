@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 from kubefort.model.document import Object
-from kubefort_coordinator.core.clients.kubernetes.owners import Owner
-from kubefort_coordinator.core.rules.view import Budget, Node, OwnerState, Pod, View, parse_pod
+from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
+from kubefort_coordinator.core.rules.view import DisruptionBudget, NodeView, OwnerState, PodView, View, parse_pod
 
 NAMESPACE = "shop"
 BEFORE = "2026-01-01T00:00:00Z"
@@ -19,13 +19,13 @@ NOW = 1_800_000_000.0
 _UIDS = itertools.count()
 
 
-def workload(name: str, kind: str = "StatefulSet") -> Owner:
-    return Owner(NAMESPACE, "apps/v1", kind, name)
+def workload(name: str, kind: str = "StatefulSet") -> PodOwner:
+    return PodOwner(NAMESPACE, "apps/v1", kind, name)
 
 
 def pods(
     name: str, nodes: str, *, kind: str = "StatefulSet", cpu: str = "1", spec: Object | None = None, **fields: Any
-) -> list[Pod]:
+) -> list[PodView]:
     """Return a ready pod of a workload on each node, with the label app=NAME. "-" stands for no node.
 
     With the `kind` "", each pod has no controller. `spec` adds to the pod's spec, and `fields` replaces those of Pod.
@@ -56,13 +56,13 @@ def pods(
     return built
 
 
-def on_local_volumes(replicas: Iterable[Pod]) -> list[Pod]:
+def on_local_volumes(replicas: Iterable[PodView]) -> list[PodView]:
     """Give each pod a claim, which `view` binds to its node."""
     return [replace(pod, claims=(f"local-{pod.name}",)) for pod in replicas]
 
 
 def view(
-    running: Iterable[Pod],
+    running: Iterable[PodView],
     *,
     nodes: str = "abcdef",
     wanted: Mapping[str, int | OwnerState | None] | None = None,
@@ -75,7 +75,7 @@ def view(
         budgets: Value of the label `app` -> the disruptions that its budget allows.
     """
     all_pods = list(running)
-    owners: dict[Owner, OwnerState | None] = {}
+    owners: dict[PodOwner, OwnerState | None] = {}
     for pod in all_pods:
         existing = sum(other.workload == pod.workload and not other.is_terminating for other in all_pods)
         state = (wanted or {}).get(pod.workload.name, existing)
@@ -90,9 +90,10 @@ def view(
     return View(
         all_pods,
         owners,
-        nodes=[Node(name, {"name": name}, (), {"cpu": 4, "pods": 110}, True, False) for name in nodes],
+        nodes=[NodeView(name, {"name": name}, (), {"cpu": 4, "pods": 110}, True, False) for name in nodes],
         budgets=[
-            Budget(NAMESPACE, app, {"matchLabels": {"app": app}}, spare) for app, spare in (budgets or {}).items()
+            DisruptionBudget(NAMESPACE, app, {"matchLabels": {"app": app}}, spare)
+            for app, spare in (budgets or {}).items()
         ],
         volumes=volumes,
     )

@@ -160,14 +160,14 @@ class Host:
             if not held or spec.secrets.get(name) not in (None, hashlib.sha256(held[-1]).hexdigest()):
                 held.append(self.world.coordinator.credentials.secret(name, self.name))
 
-    def _connect(self, request: connectivity.Request) -> connectivity.Answer:
+    def _connect(self, request: connectivity.ConnectivityRequest) -> connectivity.ConnectivityAnswer:
         """A connection fails if its step fails on the host at either end."""
         failures = (
             connectivity.Failure(each.step, each.node, "no response")
             for each in request.targets
             if each.step in self.fails or (each.node and each.step in self.world.host_named(each.node).fails)
         )
-        return connectivity.Answer(
+        return connectivity.ConnectivityAnswer(
             connectivity.HOST_PORTS[0], (*failures,), busy=bool(self.health and self.health.busy)
         )
 
@@ -225,7 +225,7 @@ class Host:
                 continue
             if answer.health.connectivity:
                 if self.health is not None:
-                    request = document.decode(answer.health.connectivity, connectivity.Request, "request")
+                    request = document.decode(answer.health.connectivity, connectivity.ConnectivityRequest, "request")
                     tried = document.encode(self._connect(request))
                     await stub.ReportHealth(
                         fleet_pb2.ReportHealthRequest(id=answer.health.id, connectivity=tried), timeout=LONG

@@ -31,11 +31,11 @@ from kubefort.pki.identity import Identity
 from kubefort.system import paths
 from kubefort.v1 import fleet_pb2
 from kubefort_agent.core.components.probes import probes
-from kubefort_agent.core.link.pace import Pace
-from kubefort_agent.core.link.stream import Coordinators, Link
+from kubefort_agent.core.link.pace import StatusPace
+from kubefort_agent.core.link.stream import CoordinatorAddresses, CoordinatorLink
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.reconciler import Reconciler
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.reconcile.spec_file import SpecFile
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.desired import DESIRED
@@ -102,7 +102,7 @@ class SimulatedHost:
         self.fleet, self.name, self.version, self.settings = fleet, name, version, "{}"
         host = Host(fleet.directory / name)
         identity.save(host.path(paths.IDENTITY))
-        specs, report = SpecFile(host.path(paths.SPEC)), Report(name, host.root)
+        specs, report = SpecFile(host.path(paths.SPEC)), StatusReporter(name, host.root)
         report.publish(certificates=_certificates(), runtime=RuntimeStatus(own_containerd="2.1.4"), checks=())
 
         async def all_healthy(spec: NodeSpec, _: object) -> None:
@@ -111,7 +111,7 @@ class SimulatedHost:
         async def health(stub: FleetServiceAsyncStub, asked: fleet_pb2.CheckHealth) -> None:
             result = fleet_pb2.ReportHealthRequest(id=asked.id)
             if asked.connectivity:
-                result.connectivity = encode(connectivity.Answer())
+                result.connectivity = encode(connectivity.ConnectivityAnswer())
             else:
                 await stub.ReportHealth(fleet_pb2.ReportHealthRequest(id=asked.id, started=True))
                 result.health = encode(HostHealth(report.last_conditions))
@@ -119,8 +119,8 @@ class SimulatedHost:
 
         wanted, ledger = dataclasses.replace(DESIRED, resources=self.resources), Ledger(host.path(paths.LEDGER))
         self.reconciler = Reconciler(host, specs, ledger, wanted, _nothing_to_check, report, all_healthy)
-        self.link = Link(
-            Coordinators(lambda: (fleet.coordinator_of(name),), lambda: (fleet.coordinator_of(name),)),
+        self.link = CoordinatorLink(
+            CoordinatorAddresses(lambda: (fleet.coordinator_of(name),), lambda: (fleet.coordinator_of(name),)),
             host.path(paths.IDENTITY),
             report,
             held=lambda: specs.spec,
@@ -131,7 +131,7 @@ class SimulatedHost:
                 "log": functools.partial(streaming.answer, read=_no_log),
             },
             routes=SharedRoutes(),
-            pace=Pace(host.path(paths.PACE)),
+            pace=StatusPace(host.path(paths.PACE)),
         )
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:

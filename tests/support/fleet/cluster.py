@@ -10,7 +10,7 @@ from kubefort.model.hosts.status import Facts
 from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
-from kubefort_coordinator.core.clients.etcd.client import Member
+from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
@@ -53,7 +53,7 @@ def fakes() -> Fakes:
     dns["spec"]["template"] = {"metadata": {"labels": {}}, "spec": {}}  # so that its placement is checked on all nodes
     for id in range(1, PLANES + 1):
         urls = (f"https://10.0.0.{id}:2380",), (f"https://10.0.0.{id}:2379",)
-        made.etcd.members_[id] = Member(id, f"cp-{id}", *urls, False)
+        made.etcd.members_[id] = EtcdClusterMember(id, f"cp-{id}", *urls, False)
     return made
 
 

@@ -81,7 +81,7 @@ async def hosts(directory: Path, roots: Path, first: int, end: int) -> None:
     from kubefort.pki.identity import Identity
     from kubefort.system.paths import FLEET_PORT, PACE
     from kubefort.v1 import fleet_pb2
-    from kubefort_agent.core.link.pace import Pace
+    from kubefort_agent.core.link.pace import StatusPace
     from kubefort_agent.system import Host
     from kubefort_coordinator.core.agents.pacing import pace_for
 
@@ -100,7 +100,7 @@ async def hosts(directory: Path, roots: Path, first: int, end: int) -> None:
     # The hosts of an existing cluster have been told their pace before.
     told = fleet_pb2.Pace(**dataclasses.asdict(pace_for(len(everyone) - PLANES)))
     for name in own[max(PLANES - first, 0) :]:
-        Pace(Host(roots / name).path(PACE)).follow(told)
+        StatusPace(Host(roots / name).path(PACE)).follow(told)
     fleet = Fleet(roots, "", {name: everyone[name] for name in own}, OLD)
     await _serve(fleet.run(), lambda _: fleet.order)
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import msgspec
-from kubefort_agent.vip.machine import Action, Settings, State, StateMachine
+from kubefort_agent.vip.machine import Action, RouterSettings, State, StateMachine
 
 A, B, C = b"\x0a\0\0\x01", b"\x0a\0\0\x02", b"\x0a\0\0\x03"
 I = 0.1  # noqa: E741 - the advertisement interval
 
-DEFAULTS = Settings(254, A, I, version=3, preempt=False, preempt_delay=0.0, hold=60.0, drain=False)
+DEFAULTS = RouterSettings(254, A, I, version=3, preempt=False, preempt_delay=0.0, hold=60.0, drain=False)
 
 
 def machine(priority: int = 254, source: bytes = A, **overrides: object) -> StateMachine:

@@ -23,7 +23,7 @@ from kubefort.model.versions import DEFAULT, NEWEST, OLDEST, parse, rules
 from kubefort_agent.core.components.kubelet import FLAGS_FILE, KUBELET_CONFIG
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.certificate import CertificateFiles
-from kubefort_agent.core.resources.container import Container
+from kubefort_agent.core.resources.container import DockerContainer
 from kubefort_agent.core.resources.directory import Directory
 from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig
@@ -66,7 +66,7 @@ def commands(found: tuple[Resource, ...]) -> dict[str, list[str]]:
     for each in found:
         if isinstance(each, StaticPod):
             lines[each.name] = yaml.load(each.manifest, yaml.CSafeLoader)["spec"]["containers"][0]["command"]
-        elif isinstance(each, Container):
+        elif isinstance(each, DockerContainer):
             lines[each.command[0]] = [*each.command]
         elif isinstance(each, Unit) and each.name.removesuffix(".service") in CONTROL_PLANE_COMPONENTS:
             start = each.content.replace("\\\n", "").partition("ExecStart=")[2].partition("\n")[0]

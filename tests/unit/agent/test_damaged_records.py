@@ -11,7 +11,7 @@ from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files, paths
 from kubefort_agent.core.link import coordinator_address
-from kubefort_agent.core.reconcile.ledger import Entry, Ledger
+from kubefort_agent.core.reconcile.ledger import Ledger, LedgerEntry
 from kubefort_agent.core.reconcile.spec_file import SpecFile, repair_records
 from kubefort_agent.core.resources.secret import Secret
 from kubefort_agent.system import Host
@@ -32,7 +32,7 @@ class Coordinator(CoordinatorSource):
 @pytest.mark.parametrize("copies_first", [False, True])
 def test_spec_and_ledger_are_restored_from_their_copies(host: Host, damage: Damage, copies_first: bool) -> None:
     SpecFile(host.path(paths.SPEC)).accept(SPEC, "w1")
-    Ledger(host.path(paths.LEDGER)).add([Entry("file a", ())])
+    Ledger(host.path(paths.LEDGER)).add([LedgerEntry("file a", ())])
     records = [paths.SPEC, paths.LEDGER]
     for path in records if copies_first else ():
         damage(host.path(files.copy_of(path)))

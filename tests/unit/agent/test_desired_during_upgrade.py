@@ -15,7 +15,7 @@ from kubefort_agent.core.resources.binary import Binary
 from kubefort_agent.core.resources.docker_image import DockerImage
 from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.image import Image
-from kubefort_agent.core.resources.link import Link
+from kubefort_agent.core.resources.link import Symlink
 from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.core.resources.stop_barrier import StopBarrier
 from kubefort_agent.core.resources.unit import Unit
@@ -55,7 +55,7 @@ def container(pod: StaticPod) -> dict[str, Any]:
 def test_all_components_of_a_host_change_in_one_step(step: UpgradeStep | None, tag: str, version: str) -> None:
     found = resources(node_upgrade(step), FACTS)
     assert [*images(found).values()] == [tag] * 4
-    (link,) = (each for each in found if isinstance(each, Link) and each.path.name == "kubelet")
+    (link,) = (each for each in found if isinstance(each, Symlink) and each.path.name == "kubelet")
     assert link.target == f"/opt/kubefort/bin/{version}/kubelet"
 
 
@@ -86,7 +86,7 @@ def test_last_step_equals_the_new_version_plus_the_old_artifacts() -> None:
 def test_worker_kubelet_changes_only_at_the_last_step() -> None:
     def kubelet(step: UpgradeStep) -> list[Resource]:
         found = resources(node_upgrade(step, node=W1, etcd=None), FACTS)
-        return [each for each in found if isinstance(each, (Unit, File, Link))]
+        return [each for each in found if isinstance(each, (Unit, File, Symlink))]
 
     changed = [each for each in kubelet("node") if each not in kubelet("artifacts")]
     assert {each.key for each in changed} >= {"unit kubelet.service", "link /usr/local/bin/kubelet"}

@@ -11,18 +11,18 @@ from kfctl.local import staging
 from kfctl.main import cli
 from kubefort.errors import Unavailable
 from kubefort.firewall import firewalls
-from kubefort.firewall.rules import Rules
+from kubefort.firewall.rules import RuleSet
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running
 
 
 @pytest.fixture(autouse=True)
-def firewall(monkeypatch: pytest.MonkeyPatch) -> list[Rules]:
+def firewall(monkeypatch: pytest.MonkeyPatch) -> list[RuleSet]:
     """Record the rules that kfctl applies, so that no test changes this machine's firewall."""
-    applied: list[Rules] = []
+    applied: list[RuleSet] = []
 
-    async def apply(rules: Rules, *_: Path) -> None:
+    async def apply(rules: RuleSet, *_: Path) -> None:
         applied.append(rules)
 
     monkeypatch.setattr(firewalls, "apply", apply)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from kfctl.actions.hosts import accept_data
 from kfctl.local import disks as local_disks
-from kubefort.disks import Directory, Disks
+from kubefort.disks import DataDirectory, Disks
 from kubefort.system.paths import STATE
 
 from tests.support.agent.disks import FakeDisks
@@ -19,7 +19,7 @@ from tests.support.kfctl.cli import Kfctl
 def disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeDisks:
     disks = FakeDisks(tmp_path / "root")
     disks.mount("a", str(STATE))
-    Disks(disks.root).remember("cp1", Directory("state", STATE, ("agent",)))
+    Disks(disks.root).remember("cp1", DataDirectory("state", STATE, ("agent",)))
     disks.unmount(str(STATE))
     for module in (local_disks, accept_data):
         monkeypatch.setattr(module, "Disks", lambda: Disks(disks.root))

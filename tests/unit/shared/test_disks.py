@@ -6,14 +6,14 @@ import shutil
 from pathlib import Path
 
 import pytest
-from kubefort.disks import MARKER, Directory, Disks, etcd_would_found
+from kubefort.disks import MARKER, DataDirectory, Disks, etcd_would_found
 from kubefort.system import files
 from kubefort.system.paths import DISK_RECORDS, ETCD_DATA, KUBELET, MANIFESTS
 from kubefort_agent.core.resources.starts import RECORDS
 
 from tests.support.agent.disks import FakeDisks
 
-ETCD = Directory("etcd", ETCD_DATA, ("kubelet",))
+ETCD = DataDirectory("etcd", ETCD_DATA, ("kubelet",))
 DATA = str(ETCD_DATA)
 
 
@@ -22,7 +22,7 @@ def disks(tmp_path: Path) -> FakeDisks:
     return FakeDisks(tmp_path / "root")
 
 
-def use(disks: FakeDisks, directory: Directory = ETCD) -> None:
+def use(disks: FakeDisks, directory: DataDirectory = ETCD) -> None:
     disks.path(directory.path / "member/wal").mkdir(parents=True, exist_ok=True)
     Disks(disks.root).remember("cp1", directory)
 
@@ -101,7 +101,7 @@ def test_files_from_before_the_disk_are_not_the_data(disks: FakeDisks) -> None:
     disks.path(KUBELET).mkdir(parents=True)
     disks.path(KUBELET / "config.yaml").touch()
     disks.mount("a", str(KUBELET))
-    use(disks, Directory("kubelet", KUBELET))
+    use(disks, DataDirectory("kubelet", KUBELET))
     disks.unmount(str(KUBELET))
     assert missing(disks) == [("Unmounted", str(KUBELET))]
 
@@ -134,7 +134,7 @@ def test_directory_deleted_from_a_disk_that_is_there_is_not_waited_for(disks: Fa
     if point:
         disks.mount("a", point)
     use(disks)
-    use(disks, Directory("kubelet", KUBELET))
+    use(disks, DataDirectory("kubelet", KUBELET))
     shutil.rmtree(disks.path(DATA))
     assert missing(disks) == []
 

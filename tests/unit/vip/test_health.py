@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from kubefort.model.network.vip import VipHealth
-from kubefort_agent.vip.health import HealthState, Probe, Result, interpret_response, parse_response
+from kubefort_agent.vip.health import HealthChecker, HealthCheckResult, HealthState, interpret_response, parse_response
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 NOT_READY = (
@@ -26,7 +26,11 @@ NOT_READY = (
 
 def states_after(state: HealthState, results: str) -> str:
     """Return the health state after each of `results`, with + for healthy and - for unhealthy."""
-    causes = {"+": Result("", ""), "-": Result("refused", "", conclusive=True), "?": Result("hung", "")}
+    causes = {
+        "+": HealthCheckResult("", ""),
+        "-": HealthCheckResult("refused", "", conclusive=True),
+        "?": HealthCheckResult("hung", ""),
+    }
     states = ""
     for result in results:
         state.add(0.0, causes[result])
@@ -74,7 +78,7 @@ def test_parse_response(data: bytes, expected: tuple[int, str, bool] | None) -> 
 
 
 def test_result_explains_the_readyz_response() -> None:
-    assert interpret_response(200, "ok") == Result("", "HTTP 200")
+    assert interpret_response(200, "ok") == HealthCheckResult("", "HTTP 200")
     assert (
         "etcd"
         in interpret_response(500, "[+]ping ok\n[-]etcd failed: reason withheld\n[-]poststarthook/x failed\n").reason
@@ -117,7 +121,7 @@ def server(handle: Callable[[socket.socket], None]) -> Iterator[int]:
         listener.shutdown(socket.SHUT_RDWR)
 
 
-def check(probe: Probe, now: float) -> Result:
+def check(probe: HealthChecker, now: float) -> HealthCheckResult:
     """Run one check to completion. The clock stays at `now`, so the check cannot time out."""
     probe.deadline = min(probe.deadline, now)
     result = probe.step(now, False)
@@ -129,8 +133,8 @@ def check(probe: Probe, now: float) -> Result:
     return result
 
 
-def probe_for(port: int) -> Probe:
-    return Probe(VipHealth(url=f"http://127.0.0.1:{port}/readyz"), 0.0)
+def probe_for(port: int) -> HealthChecker:
+    return HealthChecker(VipHealth(url=f"http://127.0.0.1:{port}/readyz"), 0.0)
 
 
 def test_connection_is_reused_until_a_check_fails() -> None:
@@ -178,7 +182,7 @@ def test_error_is_conclusive_if_the_local_etcd_is_dead() -> None:
 
     with server(handle) as port:
         with socket.create_server(("127.0.0.1", 0)) as etcd:
-            probe = Probe(VipHealth(url=f"http://127.0.0.1:{port}/readyz", etcd=etcd.getsockname()), 0.0)
+            probe = HealthChecker(VipHealth(url=f"http://127.0.0.1:{port}/readyz", etcd=etcd.getsockname()), 0.0)
             assert (check(probe, 0.0).conclusive, probe.responded) == (False, True)
         assert check(probe, 1.0).conclusive
 
@@ -186,7 +190,7 @@ def test_error_is_conclusive_if_the_local_etcd_is_dead() -> None:
 @pytest.mark.parametrize("url", ["https://", "https://a b/", "http://host:port/"])
 def test_invalid_url_is_rejected(url: str) -> None:
     with pytest.raises(ValueError, match=url):
-        Probe(VipHealth(url=url), 0.0)
+        HealthChecker(VipHealth(url=url), 0.0)
 
 
 def certificate(directory: Path, name: str) -> tuple[Path, Path]:
@@ -239,6 +243,6 @@ def test_tls_is_verified_with_the_given_ca_and_name(tmp_path: Path, trusted: str
             ca_file=str(tmp_path / f"{trusted}.crt") if trusted else "",
             server_name=name,
         )
-        probe = Probe(settings, 0.0)
+        probe = HealthChecker(settings, 0.0)
         results = [check(probe, now) for now in (0.0, 1.0)]
     assert [result.cause for result in results] == [cause, cause], results

@@ -3,7 +3,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from kubefort.model.network.vip import VipFile
-from kubefort_agent.vip.machine import Announce, Claim, Prepare, Release, Send, Settings, State, settings
+from kubefort_agent.vip.machine import AnnounceVip, Claim, Prepare, ReleaseVip, RouterSettings, Send, State, settings
 
 from tests.support.vip.machine import A, B, C, I, machine, master, receive_offer, take
 
@@ -88,19 +88,19 @@ def test_master_yields_to_a_higher_priority_or_address(received: int, source: by
     router.timer(0.41)
     actions = router.receive(0.45, source, received, I)
     assert (router.state is State.BACKUP) == yields
-    assert (Release(drain=True) in actions) == yields
+    assert (ReleaseVip(drain=True) in actions) == yields
 
 
 def test_winner_of_two_masters_announces_the_vip_again() -> None:
     stays, yields = master(254, A), master(253, B)
     actions = yields.receive(0.45, A, 254, I)
-    assert actions == [Send(253), Release(drain=True)]
-    assert Announce() in stays.receive(0.451, B, 253, I)
+    assert actions == [Send(253), ReleaseVip(drain=True)]
+    assert AnnounceVip() in stays.receive(0.451, B, 253, I)
 
 
 def test_master_ignores_an_equal_priority_from_a_lower_address() -> None:
     router = master(253, C)
-    assert router.receive(0.45, B, 253, I) == [Announce(), Send(253)]
+    assert router.receive(0.45, B, 253, I) == [AnnounceVip(), Send(253)]
 
 
 def test_master_rate_limits_its_replies_to_a_flood() -> None:
@@ -129,7 +129,7 @@ def test_late_master_keeps_the_vip_if_no_other_router_has_advertised() -> None:
 def test_very_late_master_releases_the_vip() -> None:
     router = master(254)
     assert router.deadline is not None
-    assert router.timer(router.deadline + 6.1 * I) == [Release()]
+    assert router.timer(router.deadline + 6.1 * I) == [ReleaseVip()]
     assert router.state is State.BACKUP
     assert router.late_timers == 1
 
@@ -137,7 +137,7 @@ def test_very_late_master_releases_the_vip() -> None:
 def test_master_with_a_late_timer_does_not_reply_to_queued_packets() -> None:
     router = master(254)
     actions = router.receive(5.0, B, 253, I)
-    assert actions == [Release()]
+    assert actions == [ReleaseVip()]
     assert router.state is State.BACKUP
 
 
@@ -154,14 +154,14 @@ def test_unhealthy_master_keeps_the_vip_until_a_healthy_router_takes_over() -> N
     router = master(254)
     assert router.health(1.0, False) == [Send(154)]
     assert router.state is State.MASTER
-    assert router.receive(1.05, B, 253, I) == [Send(154), Release(drain=False)]
+    assert router.receive(1.05, B, 253, I) == [Send(154), ReleaseVip(drain=False)]
 
 
 def test_move_keeps_the_vip_until_the_successor_advertises() -> None:
     router = master(254, preempt=True)
     assert router.move(1.0, B) == [Send(0, B)]
     assert router.state is State.MASTER
-    assert router.receive(1.002, B, 253, I) == [Release(drain=True)]
+    assert router.receive(1.002, B, 253, I) == [ReleaseVip(drain=True)]
     assert router.reason == "handed over"
     before = router.deadline
     router.receive(1.1, B, 253, I)  # The old master must not preempt its successor immediately.
@@ -180,14 +180,14 @@ def test_move_without_a_successor_stays_master() -> None:
 def test_master_shutdown_waits_for_the_successor() -> None:
     router = master(254)
     assert router.shutdown(1.0) == [Send(0)]
-    assert router.receive(1.002, B, 253, I) == [Release(drain=True)]
+    assert router.receive(1.002, B, 253, I) == [ReleaseVip(drain=True)]
     assert router.state is State.INITIALIZE
 
 
 def test_shutdown_ends_without_a_successor() -> None:
     router = master(254)
     router.shutdown(1.0)
-    assert router.timer(60.0) == [Send(0), Release()]
+    assert router.timer(60.0) == [Send(0), ReleaseVip()]
     assert router.state is State.INITIALIZE
 
 
@@ -195,7 +195,7 @@ def test_take_advertises_priority_255_for_the_hold_time() -> None:
     router = machine(100)
     router.startup(0.0)
     assert take(router, 0.1, 60.0) == [Claim(), Send(255)]
-    assert router.receive(0.2, B, 254, I) == [Announce(), Send(255)]
+    assert router.receive(0.2, B, 254, I) == [AnnounceVip(), Send(255)]
     assert router.priority(61.0) == 100
 
 
@@ -213,7 +213,7 @@ def test_master_steps_down_if_another_master_ignores_it() -> None:
 
 def test_leaving_the_group_releases_the_vip() -> None:
     router = master()
-    assert router.leave("eth0 is down") == [Release()]
+    assert router.leave("eth0 is down") == [ReleaseVip()]
     assert (router.state, router.deadline, router.reason) == (State.INITIALIZE, None, "eth0 is down")
     assert router.receive(1.0, B, 1, I) == []
 
@@ -223,7 +223,7 @@ def test_master_keeps_advertising_after_an_offer_until_the_successor_advertises(
     assert router.move(1.0, B) == [Send(0, B, offer=True)]
     assert router.timer(1.1) == [Send(254), Send(0, B, offer=True)]  # Keeps the other backups from timing out.
     assert router.handing_over
-    assert router.receive(1.15, B, 253, I) == [Release(drain=True)]
+    assert router.receive(1.15, B, 253, I) == [ReleaseVip(drain=True)]
 
 
 def test_offer_expires_without_a_successor() -> None:
@@ -362,5 +362,5 @@ def test_settings_come_from_the_configuration_file() -> None:
         hold_s=5.0,
         drain_s=1,
     )
-    assert settings(file) == Settings(253, A, 0.2, 3, True, 3.0, 5.0, True)
+    assert settings(file) == RouterSettings(253, A, 0.2, 3, True, 3.0, 5.0, True)
     assert not settings(msgspec.structs.replace(file, drain_s=0)).drain

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort_agent.vip.machine import Action, Announce, Claim, Prepare, Send, State, StateMachine
+from kubefort_agent.vip.machine import Action, AnnounceVip, Claim, Prepare, Send, State, StateMachine
 
 from tests.support.vip.machine import DEFAULTS, B, I, machine, master, receive_offer, take
 
@@ -183,7 +183,7 @@ def test_master_rate_limits_replies_to_a_lower_priority_master() -> None:
     assert router.deadline is not None
     since = router.deadline - I
     replies = [router.receive(since + part * I, B, 253, I) for part in (0.22, 0.27, 1.1, 1.2, 2.2)]
-    assert replies == [[], [Send(254)], [Announce(), Send(254)], [], [Announce(), Send(254)]]
+    assert replies == [[], [Send(254)], [AnnounceVip(), Send(254)], [], [AnnounceVip(), Send(254)]]
 
 
 @pytest.mark.parametrize(

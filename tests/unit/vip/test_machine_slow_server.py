@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 from kubefort.model.network.vip import VipHealth
-from kubefort_agent.vip.health import ETCD_LAG_S, HealthState, Result, interpret_response
+from kubefort_agent.vip.health import ETCD_LAG_S, HealthCheckResult, HealthState, interpret_response
 from kubefort_agent.vip.machine import (
     LATE_RELIEF_S,
     RELIEF_TAKE_S,
     TAKE_PRIORITY,
     Action,
-    Announce,
+    AnnounceVip,
     Claim,
     Prepare,
-    Release,
+    ReleaseVip,
     Send,
     State,
     StateMachine,
@@ -21,7 +21,7 @@ from kubefort_agent.vip.machine import (
 
 from tests.support.vip.machine import A, B, C, I, machine, master
 
-PASSED, TIMED_OUT = Result("", ""), Result("hung", "")
+PASSED, TIMED_OUT = HealthCheckResult("", ""), HealthCheckResult("hung", "")
 READY, SLOW, DOWN = 254, 224, 154
 STALL = 100.0
 
@@ -56,7 +56,7 @@ def test_connections_are_hopeless_at_once_if_the_server_is_dead_but_not_if_it_sh
 ) -> None:
     state = checked(STALL)
     for _ in range(2):
-        state.add(STALL, Result(cause, "", conclusive=True))
+        state.add(STALL, HealthCheckResult(cause, "", conclusive=True))
     assert (state.down, state.slow(STALL + 5), state.hopeless(STALL)) == (True, False, hopeless)
 
 
@@ -173,7 +173,7 @@ def test_slow_backup_takes_over_from_a_master_that_is_down() -> None:
 def test_slow_master_drains() -> None:
     router = master(READY)
     assert router.health(0.35, True, slow=True) == [Send(SLOW)]
-    assert router.receive(0.44, B, 253, I) == [Send(SLOW), Release(drain=True)]
+    assert router.receive(0.44, B, 253, I) == [Send(SLOW), ReleaseVip(drain=True)]
 
 
 def recovered(seconds: float) -> tuple[StateMachine, float]:
@@ -194,7 +194,7 @@ def test_takeover_stands_if_the_master_recovers_while_the_backup_adds_the_addres
     assert isinstance(first, Send)
     successor.postpone(claim_s)
     former, now = recovered(claim_s)
-    assert former.receive(now, B, first.priority, I) == [Send(READY), Release(drain=True)]
+    assert former.receive(now, B, first.priority, I) == [Send(READY), ReleaseVip(drain=True)]
     assert former.relieved, "so its connections are served for as long as they last"
     successor.receive(0.31 + claim_s, A, READY, I)
     assert successor.state is State.MASTER
@@ -202,7 +202,7 @@ def test_takeover_stands_if_the_master_recovers_while_the_backup_adds_the_addres
 
 def test_recovered_master_keeps_the_address_from_a_router_that_only_missed_its_advertisements() -> None:
     router, now = recovered(1)
-    assert Announce() in router.receive(now, B, 253, I)
+    assert AnnounceVip() in router.receive(now, B, 253, I)
     assert router.state is State.MASTER
 
 
@@ -210,7 +210,7 @@ def test_recovered_master_keeps_the_address_from_a_router_that_only_missed_its_a
 def test_planned_move_after_a_recovery_is_no_relief(seconds: float, priority: int) -> None:
     router, now = recovered(seconds)
     router.move(now, B)
-    assert (router.receive(now, B, priority, I), router.relieved) == ([Release(drain=True)], False)
+    assert (router.receive(now, B, priority, I), router.relieved) == ([ReleaseVip(drain=True)], False)
 
 
 @pytest.mark.parametrize("seconds", [0.35, 0.5, 0.65, 0.75, 5.0])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from kubefort_agent.vip.machine import HEALTH_PENALTY, Claim, Prepare, Release, Send, State, StateMachine
+from kubefort_agent.vip.machine import HEALTH_PENALTY, Claim, Prepare, ReleaseVip, Send, State, StateMachine
 
 from tests.support.vip.machine import A, B, I, machine, master
 
@@ -42,7 +42,7 @@ def test_priorities_of_another_implementation_keep_the_timing_of_the_rfc() -> No
 
 
 def test_router_that_held_the_address_for_an_instant_does_not_drain() -> None:
-    assert master(253, B).receive(0.302, A, 254, I) == [Send(253), Release(drain=False)]
+    assert master(253, B).receive(0.302, A, 254, I) == [Send(253), ReleaseVip(drain=False)]
 
 
 def test_successor_that_missed_an_offer_gets_another() -> None:
@@ -63,4 +63,4 @@ def test_advertisement_that_crosses_the_successors_first_does_not_leave_the_addr
     successor.timer(0.3)
     successor.timer(0.4)
     assert successor.state is State.MASTER
-    assert Release(drain=True) in successor.receive(0.41, A, 254, I)
+    assert ReleaseVip(drain=True) in successor.receive(0.41, A, 254, I)

@@ -11,7 +11,7 @@ import random
 from dataclasses import dataclass, field
 
 import pytest
-from kubefort_agent.vip.machine import Action, Prepare, Send, Settings, State, StateMachine
+from kubefort_agent.vip.machine import Action, Prepare, RouterSettings, Send, State, StateMachine
 
 from tests.support.vip.machine import take
 
@@ -49,7 +49,7 @@ class Simulation:
 
     def boot(self, address: bytes) -> None:
         priority = 254 - (address[-1] - 1) * self.random.choice((0, 1))
-        settings = Settings(priority, address, INTERVAL, 3, self.preempt, 0.0, self.hold, self.drain)
+        settings = RouterSettings(priority, address, INTERVAL, 3, self.preempt, 0.0, self.hold, self.drain)
         self.hosts[address] = Host(StateMachine(settings, healthy=self.random.random() < 0.7))
         self.hosts[address].machine.startup(self.now)
 

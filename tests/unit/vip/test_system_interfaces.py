@@ -15,7 +15,7 @@ from kubefort_agent.vip import arp, auth, codec, drain, netlink
 from kubefort_agent.vip.group import OFFER_MARKER_MS, Group
 from kubefort_agent.vip.sequence_store import SequenceStore
 from kubefort_agent.vip.sockets import Packet
-from kubefort_agent.vip.status import Client, StatusServer
+from kubefort_agent.vip.status import StatusConnection, StatusServer
 
 A, B, GROUP = codec.pack("10.0.0.1"), codec.pack("10.0.0.2"), codec.pack("224.0.0.18")
 MAC = bytes.fromhex("020000000001")
@@ -136,7 +136,7 @@ def test_drain_resumes_after_a_restart_without_removing_the_address() -> None:
     settings = config(source="fd00::1", addresses=("fd00::100/64",))
     for local, changes, state in ((True, ["put fd00::100/128 on 1"], "serving"), (False, [], "")):
         kernel = Recorder(local)
-        resumed = drain.Drain(cast(netlink.Kernel, kernel), settings)
+        resumed = drain.ConnectionDrain(cast(netlink.Kernel, kernel), settings)
         resumed.resume(5.0, "eth0")
         assert (kernel.changes, resumed.state(5.0)) == (changes, state)
 
@@ -181,7 +181,7 @@ def ask(path: Path, server: StatusServer, line: bytes) -> dict[str, Any]:
 def test_status_socket_replies_to_each_request_with_one_line(tmp_path: Path) -> None:
     path = tmp_path / "vip.sock"
 
-    def handle(_: Client, request: VipRequest) -> VipReply:
+    def handle(_: StatusConnection, request: VipRequest) -> VipReply:
         return VipReply(ok=True, message=request.command)
 
     server = StatusServer(path, handle)

@@ -12,12 +12,12 @@ from kubefort.model.releases.runtimes import BINARIES, PARTS, TITLES, Part, arti
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.binary import Binary
-from kubefort_agent.core.resources.bundled_runtime import CniPlugin, ContainerdData, ContainerdUnit, Download
+from kubefort_agent.core.resources.bundled_runtime import CachedArtifact, CniPlugin, ContainerdData, ContainerdUnit
 from kubefort_agent.core.resources.containerd_config import ContainerdConfig
 from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.runtimes.containerd_config import BUNDLED_UNIT, UNIT
-from kubefort_agent.system.runtimes.installations import CNI_DIRECTORY, Installed
+from kubefort_agent.system.runtimes.installations import CNI_DIRECTORY, InstalledParts
 
 BLOCKER_HINT = (
     "put the settings in containerd's configuration or in a drop-in (`systemctl edit containerd`; write "
@@ -54,7 +54,7 @@ WantedBy=multi-user.target
 """
 
 
-def from_bundle(spec: NodeSpec, installed: Installed) -> frozenset[Part]:
+def from_bundle(spec: NodeSpec, installed: InstalledParts) -> frozenset[Part]:
     """Return the parts that come from the spec's bundle.
 
     With the source "auto", a part that the agent has installed stays, even if the host gets its own copy later. The
@@ -71,7 +71,7 @@ def from_bundle(spec: NodeSpec, installed: Installed) -> frozenset[Part]:
     )
 
 
-def lacking(spec: NodeSpec, installed: Installed) -> frozenset[Part]:
+def lacking(spec: NodeSpec, installed: InstalledParts) -> frozenset[Part]:
     """Return the parts that neither the host nor the bundle provides."""
     return frozenset(PARTS) - installed.own - from_bundle(spec, installed)
 
@@ -107,7 +107,9 @@ def with_bundled_runtime(
     yield from (binary.link for binary in _binaries(spec, installed))
     yield from map(CniPlugin, artifacts_of("cni", spec.artifacts) if "cni" in parts else ())
     for other in (each.spec for each in versions if each.spec.artifacts != spec.artifacts):
-        yield from map(Download, artifacts_of("cni", other.artifacts) if "cni" in from_bundle(other, installed) else ())
+        yield from map(
+            CachedArtifact, artifacts_of("cni", other.artifacts) if "cni" in from_bundle(other, installed) else ()
+        )
     for each in settings:
         if "containerd" in parts and isinstance(each, ContainerdConfig):
             yield replace(each, bundled=version_of("containerd", spec.artifacts))
@@ -115,7 +117,7 @@ def with_bundled_runtime(
             yield _unit(each, spec) if "containerd" in parts and isinstance(each, Unit) and each.name == UNIT else each
 
 
-def _binaries(spec: NodeSpec, installed: Installed) -> list[Binary]:
+def _binaries(spec: NodeSpec, installed: InstalledParts) -> list[Binary]:
     parts = [part for part in BINARIES if part in from_bundle(spec, installed)]
     version = spec.cluster.kubernetes_version
     return [Binary(artifact, version) for part in parts for artifact in artifacts_of(part, spec.artifacts)]

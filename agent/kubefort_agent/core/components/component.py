@@ -11,7 +11,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.flags import combine
 from kubefort.model.hosts.spec import Artifact, NodeSpec
 from kubefort.model.settings.cluster import ComponentSettings, PathType, arguments
-from kubefort.model.versions import Rules, parse, rules
+from kubefort.model.versions import VersionRules, parse, rules
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.system.facts import HostFacts
@@ -111,7 +111,7 @@ class Context:
         return tuple(time for name, time in self.spec.restarts.items() if name == service)
 
     @property
-    def rules(self) -> Rules:
+    def rules(self) -> VersionRules:
         return rules(parse(self.spec.cluster.kubernetes_version))
 
     def image(self, name: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from kubefort.disks import Directory, guard
+from kubefort.disks import DataDirectory, guard
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import paths
@@ -18,19 +18,19 @@ from kubefort_agent.system.systemd import UNITS
 _STARTS_ETCD = {"static-pod": "kubelet", "docker": "docker", "systemd": "etcd"}
 
 
-def directories(spec: NodeSpec, containerd_root: Path, docker_root: Path) -> Iterator[Directory]:
+def directories(spec: NodeSpec, containerd_root: Path, docker_root: Path) -> Iterator[DataDirectory]:
     """Yield the host's directories. The kubelet and Docker create what a container mounts, so they wait for it."""
     docker = ("docker",) if _uses_docker(spec) else ()
-    yield Directory("config", paths.CONFIG, ("agent", "coordinator", "kubelet", *docker))
-    yield Directory("state", paths.STATE, ("agent", "coordinator"))
-    yield Directory("binaries", BINARIES.parent)
-    yield Directory("kubernetes", paths.KUBERNETES, ("kubelet", *docker))
-    yield Directory("kubelet", paths.KUBELET, ("kubelet",))
-    yield Directory("containerd", containerd_root, ("containerd",))
+    yield DataDirectory("config", paths.CONFIG, ("agent", "coordinator", "kubelet", *docker))
+    yield DataDirectory("state", paths.STATE, ("agent", "coordinator"))
+    yield DataDirectory("binaries", BINARIES.parent)
+    yield DataDirectory("kubernetes", paths.KUBERNETES, ("kubelet", *docker))
+    yield DataDirectory("kubelet", paths.KUBELET, ("kubelet",))
+    yield DataDirectory("containerd", containerd_root, ("containerd",))
     if docker:
-        yield Directory("docker", docker_root, docker)
+        yield DataDirectory("docker", docker_root, docker)
     if spec.is_control_plane and not spec.cluster.external_etcd:
-        yield Directory("etcd", paths.ETCD_DATA, (_STARTS_ETCD[spec.cluster.component("etcd").run_mode],))
+        yield DataDirectory("etcd", paths.ETCD_DATA, (_STARTS_ETCD[spec.cluster.component("etcd").run_mode],))
 
 
 def guards(spec: NodeSpec) -> Iterator[Resource]:

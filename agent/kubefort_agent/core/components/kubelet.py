@@ -30,7 +30,7 @@ from kubefort_agent.core.resources.certificate import CertificateFiles
 from kubefort_agent.core.resources.directory import Directory
 from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig
-from kubefort_agent.core.resources.kubelet_files import KubeletFiles
+from kubefort_agent.core.resources.kubelet_files import KubeletStateFiles
 from kubefort_agent.core.resources.shutdown_delay import ShutdownDelay
 from kubefort_agent.core.resources.sysctl import Sysctl
 from kubefort_agent.core.resources.unit import KubeletUnit
@@ -157,7 +157,7 @@ def kubelet(context: Context) -> tuple[Resource, ...]:
         *((File(INSTANCE_CONFIG, instance),) if context.rules.runtime_endpoint_in_config else ()),
         File(FLAGS_FILE, environment, unit=UNIT),
         File(KUBEADM_DROP_IN, b"", mode, unit=UNIT),
-        KubeletFiles(chosen.get("cpuManagerPolicy") or "", chosen.get("memoryManagerPolicy") or ""),
+        KubeletStateFiles(chosen.get("cpuManagerPolicy") or "", chosen.get("memoryManagerPolicy") or ""),
         KubeletUnit(
             UNIT,
             unit(context),

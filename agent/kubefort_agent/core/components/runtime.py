@@ -9,7 +9,7 @@ from kubefort_agent.core.components.host_files import mirror_logins
 from kubefort_agent.core.components.kubelet import runtime_endpoint
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.containerd_config import ContainerdConfig, CrictlConfig
-from kubefort_agent.core.resources.containerd_merge import CNI_PLUGINS, Needs
+from kubefort_agent.core.resources.containerd_merge import CNI_PLUGINS, ContainerdRequirements
 from kubefort_agent.core.resources.plugin_links import PluginLinks
 from kubefort_agent.core.resources.pod_attachments import HostPorts, PodBridge
 from kubefort_agent.core.resources.pod_mtu import CniConfig, PodMtu
@@ -21,10 +21,10 @@ def cgroup_driver(context: Context) -> str:
     return str(chosen(context.spec.cluster).get("cgroupDriver") or context.facts.cgroup_driver)
 
 
-def containerd_needs(context: Context, sandbox_image: str = "") -> Needs:
+def containerd_needs(context: Context, sandbox_image: str = "") -> ContainerdRequirements:
     """Return what the host needs from containerd. The default sandbox image is the bundle's pause image."""
     facts, network = context.facts, context.spec.cluster.pod_network
-    return Needs(
+    return ContainerdRequirements(
         sandbox_image=sandbox_image or context.image("pause"),
         systemd_cgroup=cgroup_driver(context) == "systemd",
         cni_bin_dir=facts.cni_bin_dir if network == "routed" else CNI_PLUGINS,

@@ -11,7 +11,7 @@ from kubefort.system import paths
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import File
-from kubefort_agent.core.resources.packages import Installed, Packages
+from kubefort_agent.core.resources.packages import SelfUpgradeResult, StagedPackages
 from kubefort_agent.core.resources.unit import Unit
 
 # A shell script, because it must work while the Python modules are half replaced. It resumes from the file `state`.
@@ -79,10 +79,10 @@ def self_upgrade_resources(self_upgrade: SelfUpgradeSpec, os_family: str) -> tup
         version=self_upgrade.version, directory=directory, kind=kind, timeout=self_upgrade.rollback_timeout_s
     )
     packages = (
-        Packages(
+        StagedPackages(
             directory, "former", tuple(each for each in self_upgrade.rollback_packages if each.name.endswith(kind))
         ),
-        Packages(directory, "new", tuple(each for each in self_upgrade.packages if each.name.endswith(kind))),
+        StagedPackages(directory, "new", tuple(each for each in self_upgrade.packages if each.name.endswith(kind))),
     )
     if self_upgrade.staged:
         return packages
@@ -90,5 +90,5 @@ def self_upgrade_resources(self_upgrade: SelfUpgradeSpec, os_family: str) -> tup
         *packages,
         File(directory / "install", INSTALLER.encode(), 0o600),
         Unit("kubefort-self-upgrade.service", unit),
-        Installed(directory / "state"),
+        SelfUpgradeResult(directory / "state"),
     )

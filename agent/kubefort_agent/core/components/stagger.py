@@ -11,7 +11,7 @@ from kubefort.model.hosts.spec import NodeSpec
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import File
-from kubefort_agent.core.resources.link import Link
+from kubefort_agent.core.resources.link import Symlink
 from kubefort_agent.system.systemd import UNITS
 
 STAGGER_S = 3
@@ -41,5 +41,5 @@ def stagger(spec: NodeSpec) -> tuple[Resource, ...]:
     after = "network.target" if spec.cluster.component("etcd").run_mode == "systemd" else "containerd.service"
     return (
         File(UNITS / NAME, _UNIT.format(after=after, seconds=rank * STAGGER_S).encode()),
-        Link(UNITS / "multi-user.target.wants" / NAME, str(UNITS / NAME)),
+        Symlink(UNITS / "multi-user.target.wants" / NAME, str(UNITS / NAME)),
     )

@@ -35,7 +35,7 @@ def _load(path: Path | None) -> SavedPace:
         return SavedPace()
 
 
-class Pace:
+class StatusPace:
     """The last Pace that a coordinator sent (see fleet.proto), and the last status on the current stream.
 
     The intervals are also kept in the file `path`, because after a power loss all agents of a fleet start at once.

@@ -23,8 +23,8 @@ from kubefort.v1 import fleet_pb2
 
 from kubefort_agent.core.link.coordinator_client import translated
 from kubefort_agent.core.link.identity import validity_error
-from kubefort_agent.core.link.pace import Pace
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.link.pace import StatusPace
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.system.fingerprint import fingerprint
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ Answer = Callable[["FleetServiceAsyncStub", Any], Awaitable[None]]
 
 
 @dataclass(frozen=True)
-class Coordinators:
+class CoordinatorAddresses:
     """Where to look for the coordinator. Each function returns HOST:PORT addresses.
 
     Attributes:
@@ -104,7 +104,7 @@ async def _send(
         await call.done_writing()
 
 
-class Link:
+class CoordinatorLink:
     """Keeps one stream open to the first coordinator that responds, trying the most recent address first.
 
     Args:
@@ -118,16 +118,16 @@ class Link:
 
     def __init__(
         self,
-        coordinators: Coordinators,
+        coordinators: CoordinatorAddresses,
         identity: Path,
-        report: Report,
+        report: StatusReporter,
         *,
         held: Callable[[], NodeSpec | None],
         accept: Callable[[NodeSpec], None],
         answers: Mapping[str, Answer],
         refused: Callable[[], None] = lambda: None,
         routes: RouteReceiver | None = None,
-        pace: Pace | None = None,
+        pace: StatusPace | None = None,
     ) -> None:
         self._coordinators, self._identity, self._report = coordinators, identity, report
         self._held, self._accept, self._answers = held, accept, answers
@@ -138,7 +138,7 @@ class Link:
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._last_contact = "", time.monotonic()
         self._has_spec = False
-        self._pace, self._left, self._outdated = pace or Pace(), False, False
+        self._pace, self._left, self._outdated = pace or StatusPace(), False, False
 
     def stub(self) -> FleetServiceAsyncStub | None:
         return self._stub

@@ -21,7 +21,7 @@ from kubefort.system import files, log
 from kubefort.system.paths import ETCD_DATA, KUBELET, KUBERNETES
 from kubefort.system.process import CommandFailed
 
-from kubefort_agent.core.reconcile.ledger import Entry, Ledger
+from kubefort_agent.core.reconcile.ledger import Ledger, LedgerEntry
 from kubefort_agent.core.resources import cleanup, old_etcd_data
 from kubefort_agent.core.resources.base import Resource, ResourceError
 from kubefort_agent.core.resources.binary import Binary
@@ -172,9 +172,9 @@ async def own(host: Host, resources: Sequence[Resource], ledger: Ledger, *, adop
     entries = []
     if CLUSTER not in ledger:
         directories = (*cleanup.unused_directories(host), *(_kubeadm_directories(resources) if adopted else ()))
-        entries.append(Entry(CLUSTER, (WipeCluster(tuple(dict.fromkeys(directories))),)))
+        entries.append(LedgerEntry(CLUSTER, (WipeCluster(tuple(dict.fromkeys(directories))),)))
     fresh = [resource for resource in resources if resource.key not in ledger]
-    entries += [Entry(each.key, await each.undo(host), each.late) for each in fresh]
+    entries += [LedgerEntry(each.key, await each.undo(host), each.late) for each in fresh]
     ledger.add(entries)
 
 
@@ -227,7 +227,7 @@ async def _undo_replaced(host: Host, resource: Resource, ledger: Ledger, outcome
     return True
 
 
-async def _undo(host: Host, entry: Entry, ledger: Ledger) -> None:
+async def _undo(host: Host, entry: LedgerEntry, ledger: Ledger) -> None:
     _log.info("removing", resource=entry.key)
     for undo in entry.undo:
         await undo.run(host)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
-from kubefort.disks import Directory, Disks
+from kubefort.disks import DataDirectory, Disks
 from kubefort.errors import TimedOut
 from kubefort.model.hosts.disks import MissingData
 from kubefort.model.hosts.reasons import DATA_MISSING, RECONCILE_FAILED
@@ -20,7 +20,7 @@ from kubefort.system import log
 from kubefort_agent.core.components.disks import directories
 from kubefort_agent.core.reconcile.converge import describe_error
 from kubefort_agent.core.reconcile.ledger import Ledger
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.resources.undo import RemoveContainerdData, Undo, WipeCluster
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import docker
@@ -37,14 +37,14 @@ _log = log.get("disks")
 class DataGate:
     """Checks and records the host's directories. It uses a thread, because an automatic mount can take long."""
 
-    def __init__(self, host: Host, report: Report) -> None:
+    def __init__(self, host: Host, report: StatusReporter) -> None:
         self._host, self._report = host, report
         self._missing: dict[str, MissingData] = {}
         self._working: asyncio.Future[Any] | None = None
         self.lacks_own_state = False
         report.waits_for_disk = True  # until the first check
 
-    def _wanted(self, spec: NodeSpec) -> list[Directory]:
+    def _wanted(self, spec: NodeSpec) -> list[DataDirectory]:
         roots = Path(locations(self._host.root).root), docker.home(self._host)
         return [*directories(spec, *roots)] if spec.reaches("prepared") else []
 

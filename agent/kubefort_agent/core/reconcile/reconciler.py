@@ -40,7 +40,7 @@ from kubefort_agent.core.reconcile.converge import (
 from kubefort_agent.core.reconcile.drift_watch import DriftWatcher
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.missing_data import DataGate
-from kubefort_agent.core.reconcile.report import Report, is_paused
+from kubefort_agent.core.reconcile.report import StatusReporter, is_paused
 from kubefort_agent.core.reconcile.route_follower import RouteFollower
 from kubefort_agent.core.reconcile.spec_file import SpecFile
 from kubefort_agent.core.resources import cleanup
@@ -59,7 +59,7 @@ RETRY = 7.0
 _log = log.get("reconcile")
 
 
-class Follower(Protocol):
+class UrgentSpecFollower(Protocol):
     """Applies the urgent part of a newer spec during a pass. `acted` is set once it has."""
 
     acted: bool
@@ -82,7 +82,7 @@ class Desired:
     resources: Callable[[NodeSpec, HostFacts], tuple[Resource, ...]]
     probes: Callable[[NodeSpec], Sequence[Probe]]
     virtual_ip: Callable[[Context], Iterable[Resource]]
-    follower: Callable[[Host, SpecFile, Ledger, NodeSpec], contextlib.AbstractAsyncContextManager[Follower]]
+    follower: Callable[[Host, SpecFile, Ledger, NodeSpec], contextlib.AbstractAsyncContextManager[UrgentSpecFollower]]
 
 
 Preflight = Callable[[Host, NodeSpec], Awaitable[tuple[Check, ...]]]
@@ -98,7 +98,7 @@ class Reconciler:
         ledger: Ledger,
         desired: Desired,
         preflight: Preflight,
-        report: Report,
+        report: StatusReporter,
         after_pass: Callable[[NodeSpec, Outcome], Awaitable[None]],
     ) -> None:
         self._host, self._specs, self._ledger = host, specs, ledger

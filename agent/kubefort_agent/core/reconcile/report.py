@@ -69,7 +69,7 @@ class Published(TypedDict, total=False):
     vip_unknown: bool
 
 
-class Report:
+class StatusReporter:
     """Collects status and events, which queue while disconnected. Watchers call it from their threads.
 
     Attributes:

@@ -14,7 +14,7 @@ from kubefort_agent.system import Host
 
 
 class ResourceError(KubefortError):
-    """A failure that the coordinator acts on. `reason` (see kubefort.model.hosts.reasons) goes into NodeStatus.pending."""
+    """A failure that the coordinator acts on. `reason`, from model.hosts.reasons, goes into NodeStatus.pending."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)

@@ -15,7 +15,7 @@ from kubefort.system.files import sha256
 from kubefort.system.paths import ARTIFACTS
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.link import Link
+from kubefort_agent.core.resources.link import Symlink
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host, processes
@@ -52,8 +52,8 @@ class Binary(Resource):
         return DIRECTORY / self.version / self.artifact.name
 
     @property
-    def link(self) -> Link:
-        return Link(LINKS / self.artifact.name, str(self.path), self.background)
+    def link(self) -> Symlink:
+        return Symlink(LINKS / self.artifact.name, str(self.path), self.background)
 
     @property
     def watched(self) -> tuple[Path, ...]:

@@ -118,7 +118,7 @@ class CniPlugin(Resource):
 
 
 @dataclass(frozen=True)
-class Download(Resource):
+class CachedArtifact(Resource):
     """An artifact in the host's cache, so that an upgrade or a rollback does not need the coordinator to install it."""
 
     artifact: Artifact

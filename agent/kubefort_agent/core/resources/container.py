@@ -15,7 +15,7 @@ from kubefort_agent.system.runtimes import docker
 
 
 @dataclass(frozen=True)
-class Container(Resource):
+class DockerContainer(Resource):
     """A Docker container on the host network, with --restart=always.
 
     Attributes:

@@ -12,8 +12,8 @@ from kubefort.system import files
 from kubefort_agent.core.resources import containerd_plan
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.binary import LINKS
-from kubefort_agent.core.resources.containerd_merge import Needs
-from kubefort_agent.core.resources.containerd_plan import Plan
+from kubefort_agent.core.resources.containerd_merge import ContainerdRequirements
+from kubefort_agent.core.resources.containerd_plan import ContainerdPlan
 from kubefort_agent.core.resources.starts import RESTART_DUE, forget_start
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile, RevertEdits
@@ -35,7 +35,7 @@ class ContainerdConfig(Resource):
     of the bundle's containerd if the host runs that. Its unit follows this resource, and does the restart.
     """
 
-    needs: Needs
+    needs: ContainerdRequirements
     socket: str = SOCKET
     certs_directory: str = CERTS
     bundled: str = ""
@@ -57,7 +57,7 @@ class ContainerdConfig(Resource):
             return (f"{UNIT}: was started with an older configuration",)
         return (*planned.differences, *(f"{path}: other users can access it" for path in planned.edits.exposed()))
 
-    async def _plan(self, host: Host) -> Plan:
+    async def _plan(self, host: Host) -> ContainerdPlan:
         planned = containerd_plan.plan(host.root, self.needs, self.bundled or await host.containerd.version())
         return replace(planned, binary=shutil.which(host.path(LINKS / "containerd")) or "") if self.bundled else planned
 

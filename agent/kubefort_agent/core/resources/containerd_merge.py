@@ -20,8 +20,8 @@ from kubefort_agent.system.runtimes.containerd_config import (
     RUNTIME,
     STATS_PERIOD,
     SYNC_PULLS,
-    Config,
-    Document,
+    ContainerdConfigFile,
+    LoadedContainerdConfig,
 )
 
 CNI_CONFIGURATIONS = "/etc/cni/net.d"
@@ -41,7 +41,7 @@ _SHOWN = {
 
 
 @dataclass(frozen=True)
-class Needs:
+class ContainerdRequirements:
     """What a host needs from containerd.
 
     Attributes:
@@ -73,15 +73,15 @@ class Surroundings:
     """
 
     plugin_directories: Sequence[str]
-    main: Document
+    main: ContainerdConfigFile
     import_drop_ins: bool
     passwords: Mapping[str, str] = field(default_factory=dict, repr=False)
     verifies_images: bool = False
 
 
-def merge(owners: Config, needs: Needs, host: Surroundings) -> Config:
+def merge(owners: LoadedContainerdConfig, needs: ContainerdRequirements, host: Surroundings) -> LoadedContainerdConfig:
     """Return the configuration with Kubefort's keys. Each key is set in the file that decides its value."""
-    config = Config(copy.deepcopy(owners.documents), owners.release)
+    config = LoadedContainerdConfig(copy.deepcopy(owners.documents), owners.release)
     main = config.documents[0]
     for document in config.documents:
         _enable_cri(document)
@@ -104,13 +104,13 @@ def merge(owners: Config, needs: Needs, host: Surroundings) -> Config:
     return config
 
 
-def _set(config: Config, setting: Key, value: object, next_to: Key = ()) -> None:
+def _set(config: LoadedContainerdConfig, setting: Key, value: object, next_to: Key = ()) -> None:
     """Set a CRI setting. A new key goes into the file with the table `next_to`, or into the first effective file."""
     document = (config.sources(setting)[-1:] or (next_to and config.sources(next_to)) or config.effective)[0]
     put(document.data, config.key(document, setting), value)
 
 
-def _enable_cri(document: Document) -> None:
+def _enable_cri(document: ContainerdConfigFile) -> None:
     disabled = document.data.get("disabled_plugins")
     if isinstance(disabled, list):
         kept = [each for each in disabled if each not in ("cri", CRI, RUNTIME, IMAGES)]
@@ -118,7 +118,7 @@ def _enable_cri(document: Document) -> None:
             put(document.data, ("disabled_plugins",), kept or None)
 
 
-def _choose_version(config: Config, present: int) -> None:
+def _choose_version(config: LoadedContainerdConfig, present: int) -> None:
     """Give the main file version 2 or 3 if it has version 1, whose CRI settings containerd 2 ignores.
 
     Before containerd 2.0, this is done only if it renames none of the owner's keys.
@@ -140,7 +140,7 @@ def _choose_version(config: Config, present: int) -> None:
         main.data["version"] = next(each for each in candidates if each >= 2)
 
 
-def _runtimes(config: Config, systemd: bool) -> None:
+def _runtimes(config: LoadedContainerdConfig, systemd: bool) -> None:
     """Define runc, and give every runtime that uses runc's shim the cgroup driver of kubelet."""
     default = config.value(("containerd", "default_runtime_name")) or "runc"
     if not config.value((*RUNTIMES, "runc", "runtime_type")):  # a runtimes table replaces the built-in one
@@ -157,7 +157,7 @@ def _runtimes(config: Config, systemd: bool) -> None:
         _set(config, ("systemd_cgroup",), False)
 
 
-def _mirror_logins(config: Config, needs: Needs, passwords: Mapping[str, str]) -> None:
+def _mirror_logins(config: LoadedContainerdConfig, needs: ContainerdRequirements, passwords: Mapping[str, str]) -> None:
     """Let containerd before 2.1 log in to a mirror's token server, to which it sends no header from hosts.toml.
 
     Later releases do (containerd#11092), and will remove these keys.
@@ -168,7 +168,7 @@ def _mirror_logins(config: Config, needs: Needs, passwords: Mapping[str, str]) -
             _set(config, ("registry", "configs", mirror, "auth", "password"), passwords[file])
 
 
-def _sync_pulls(config: Config, verifies_images: bool) -> None:
+def _sync_pulls(config: LoadedContainerdConfig, verifies_images: bool) -> None:
     """Have each layer synced to disk before a pod can start from it, unless the owner has decided otherwise.
 
     containerd 1.7.0 to 1.7.13 ignore the key. From 2.1, it makes the CRI plugin pull without the transfer service,
@@ -181,7 +181,7 @@ def _sync_pulls(config: Config, verifies_images: bool) -> None:
         _set(config, SYNC_PULLS, True)
 
 
-def _is_chosen(config: Config, setting: Key) -> bool:
+def _is_chosen(config: LoadedContainerdConfig, setting: Key) -> bool:
     """Return whether the owner has set a key of the image service, and not just saved `containerd config default`.
 
     That output lists every key, including STATS_PERIOD, which hardly anyone sets by hand.
@@ -189,14 +189,14 @@ def _is_chosen(config: Config, setting: Key) -> bool:
     return any(each not in config.sources(STATS_PERIOD) for each in config.sources(setting)[-1:])
 
 
-def plugin_directories(config: Config) -> list[str]:
+def plugin_directories(config: LoadedContainerdConfig) -> list[str]:
     """Return the directories of CNI plugins that the configuration names."""
     several = config.value(BIN_DIRS) if config.release >= (2, 1) else None
     listed = [config.value(BIN_DIR), *(several if isinstance(several, list) else ())]
     return [each for each in listed if each and isinstance(each, str)]
 
 
-def _cni(config: Config, needs: Needs, distributions: Sequence[str]) -> None:
+def _cni(config: LoadedContainerdConfig, needs: ContainerdRequirements, distributions: Sequence[str]) -> None:
     if needs.own_network and config.value(("cni", "conf_dir")) not in (None, CNI_CONFIGURATIONS):
         _set(config, ("cni", "conf_dir"), CNI_CONFIGURATIONS)
     listed = plugin_directories(config)
@@ -213,14 +213,14 @@ def _cni(config: Config, needs: Needs, distributions: Sequence[str]) -> None:
     _set(config, BIN_DIRS, wanted)
 
 
-def legacy_registries(config: Config) -> list[str]:
+def legacy_registries(config: LoadedContainerdConfig) -> list[str]:
     """Return the registries whose deprecated settings containerd rejects together with `config_path`."""
     configs = config.names(("registry", "configs"))
     with_tls = [name for name in configs if config.value(("registry", "configs", name, "tls")) is not None]
     return list(dict.fromkeys([*config.names(("registry", "mirrors")), *with_tls]))
 
 
-def hosts_files(config: Config) -> Iterator[str]:
+def hosts_files(config: LoadedContainerdConfig) -> Iterator[str]:
     """Yield the lines of the hosts.toml files that replace the deprecated settings, without credentials."""
     for name in legacy_registries(config):
         yield f"# {CERTS}/{'_default' if name == '*' else name}/hosts.toml"
@@ -239,7 +239,7 @@ def hosts_files(config: Config) -> Iterator[str]:
             yield from (f"  {key} = {json.dumps(value)}" for key, value in settings.items() if value)
 
 
-def conflicts(config: Config) -> Iterator[str]:
+def conflicts(config: LoadedContainerdConfig) -> Iterator[str]:
     """Yield the owner's mistakes with which containerd starts, but its CRI plugin does not."""
     for document in config.documents:
         if document.version >= 3 and config.release < (2, 0):
@@ -252,7 +252,7 @@ def conflicts(config: Config) -> Iterator[str]:
         yield f"{path} sets registry.config_path, which excludes the mirrors and TLS settings of {', '.join(legacy)}"
 
 
-def differences(found: Document, wanted: Document) -> Iterator[str]:
+def differences(found: ContainerdConfigFile, wanted: ContainerdConfigFile) -> Iterator[str]:
     """Yield a line for each key that differs. Values are shown only for Kubefort's keys, never for a renamed one."""
     for key in changed_keys(found.data, wanted.data):
         name = ".".join(part if re.fullmatch(r"[\w-]+", part) else json.dumps(part) for part in key)

@@ -12,11 +12,22 @@ from kubefort.errors import InvalidInput
 from kubefort.system import files
 from kubefort.system.process import run
 
-from kubefort_agent.core.resources.containerd_merge import Needs, Surroundings, conflicts, differences, merge
+from kubefort_agent.core.resources.containerd_merge import (
+    ContainerdRequirements,
+    Surroundings,
+    conflicts,
+    differences,
+    merge,
+)
 from kubefort_agent.system.config_edits import Edits, get, local, read
 from kubefort_agent.system.config_formats import TOML
 from kubefort_agent.system.runtimes import containerd_config as reading
-from kubefort_agent.system.runtimes.containerd_config import DROP_INS, Config, Document, Release
+from kubefort_agent.system.runtimes.containerd_config import (
+    DROP_INS,
+    ContainerdConfigFile,
+    LoadedContainerdConfig,
+    Release,
+)
 
 PLUGIN_DIRECTORIES = ("/usr/lib/cni", "/usr/libexec/cni")
 """Where distributions install CNI plugins."""
@@ -24,7 +35,7 @@ VERIFIER, VERIFIER_BINARIES = "io.containerd.image-verifier.v1.bindir", "/opt/co
 
 
 @dataclass(frozen=True)
-class Plan:
+class ContainerdPlan:
     """containerd's configuration without Kubefort's keys, and with them.
 
     Attributes:
@@ -34,9 +45,9 @@ class Plan:
 
     binary: str
     edits: Edits
-    owners: Config
-    wanted: Config
-    changed: tuple[tuple[Document, Document], ...]
+    owners: LoadedContainerdConfig
+    wanted: LoadedContainerdConfig
+    changed: tuple[tuple[ContainerdConfigFile, ContainerdConfigFile], ...]
 
     @property
     def differences(self) -> tuple[str, ...]:
@@ -48,18 +59,20 @@ def distribution_plugins(root: Path) -> list[str]:
     return [each for each in PLUGIN_DIRECTORIES if local(root, each).is_dir()]
 
 
-def owners_config(root: Path, documents: Sequence[Document], release: Release) -> Config:
+def owners_config(root: Path, documents: Sequence[ContainerdConfigFile], release: Release) -> LoadedContainerdConfig:
     """Return these files without Kubefort's keys. Raises InvalidInput if a file is invalid."""
     edits = Edits(root, "containerd", TOML)
-    return Config([Document(each.path, edits.original_content(each.path)) for each in documents], release)
+    return LoadedContainerdConfig(
+        [ContainerdConfigFile(each.path, edits.original_content(each.path)) for each in documents], release
+    )
 
 
-def _verifies_images(root: Path, documents: Sequence[Document]) -> bool:
+def _verifies_images(root: Path, documents: Sequence[ContainerdConfigFile]) -> bool:
     chosen = (get(each.data, ("plugins", VERIFIER, "bin_dir")) for each in reversed(documents))
     return any(local(root, str(next(filter(None, chosen), VERIFIER_BINARIES))).glob("*"))
 
 
-def plan(root: Path, needs: Needs, version: str) -> Plan:
+def plan(root: Path, needs: ContainerdRequirements, version: str) -> ContainerdPlan:
     """Return the changes that the host needs. Raises InvalidInput if a file is invalid."""
     command, edits = reading.command(root), Edits(root, "containerd", TOML)
 
@@ -76,12 +89,12 @@ def plan(root: Path, needs: Needs, version: str) -> Plan:
     passwords = {file: text.rstrip(b"\r\n").decode(errors="replace") for file, text in fetched if text is not None}
     host = Surroundings(distribution_plugins(root), main, untouched, passwords, _verifies_images(root, documents))
     wanted = merge(owners, needs, host)
-    found = [main if read(root, main.path) is not None else Document(main.path, {}), *documents[1:]]
+    found = [main if read(root, main.path) is not None else ContainerdConfigFile(main.path, {}), *documents[1:]]
     changed = tuple(pair for pair in zip(found, wanted.documents, strict=True) if any(differences(*pair)))
-    return Plan(command.binary if version else "", edits, owners, wanted, changed)
+    return ContainerdPlan(command.binary if version else "", edits, owners, wanted, changed)
 
 
-async def validate(planned: Plan) -> None:
+async def validate(planned: ContainerdPlan) -> None:
     """Have containerd load a copy of the wanted configuration. Raises InvalidInput if it would not work."""
     main = planned.wanted.documents[0].path
     for conflict in conflicts(planned.wanted):
@@ -104,11 +117,13 @@ async def validate(planned: Plan) -> None:
         )
 
 
-async def effective(binary: str, config: Config) -> Config:
+async def effective(binary: str, config: LoadedContainerdConfig) -> LoadedContainerdConfig:
     """Return the configuration that containerd itself computes from the files. Raises KubefortError."""
     main = config.documents[0].path
     action = "dump" if config.release < (2, 0) else "migrate"  # in 2.0, only `migrate` converts older formats
     output = await run(binary, "--config", main, "config", action, timeout=3, check=False)
     if output.code != 0:
         raise InvalidInput(f"containerd cannot load {main}, or a file that it imports")
-    return Config([Document(main, TOML.parse(output.stdout.encode(), main))], config.release)
+    return LoadedContainerdConfig(
+        [ContainerdConfigFile(main, TOML.parse(output.stdout.encode(), main))], config.release
+    )

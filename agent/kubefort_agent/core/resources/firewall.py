@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.firewall import firewalls
-from kubefort.firewall.rules import Rules
+from kubefort.firewall.rules import RuleSet
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.undo import ClosePorts, Undo
@@ -17,7 +17,7 @@ from kubefort_agent.system import Host
 class Firewall(Resource):
     """Rules in the host's firewalls. Every host has this resource, because a firewall can be turned on at any time."""
 
-    rules: Rules
+    rules: RuleSet
     key = "firewall"
 
     @property

@@ -21,7 +21,7 @@ _DEFAULT_POLICIES = {"cpu_manager_state": "none", "memory_manager_state": "None"
 
 
 @dataclass(frozen=True)
-class KubeletFiles(Resource):
+class KubeletStateFiles(Resource):
     """Removes a checkpoint of another policy than the configured one ("" if none is), before the kubelet exits over it.
 
     A policy that was configured once has the default value afterwards, so that the change can be reverted. Otherwise

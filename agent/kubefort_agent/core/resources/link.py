@@ -16,7 +16,7 @@ from kubefort_agent.system.runtimes.installations import ASIDE
 
 
 @dataclass(frozen=True)
-class Link(Resource):
+class Symlink(Resource):
     """A symlink from `path` to `target`. An existing file at `path` is renamed, and restored on undo."""
 
     path: Path

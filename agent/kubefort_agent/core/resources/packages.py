@@ -17,7 +17,7 @@ from kubefort_agent.system import Host
 
 
 @dataclass(frozen=True)
-class Packages(Resource):
+class StagedPackages(Resource):
     """Packages staged in the `self_upgrade` directory, each with the checksum from the spec.
 
     Undo removes that whole directory, so it must follow the installer's undo: without its state, the installer would
@@ -54,7 +54,7 @@ class Packages(Resource):
 
 
 @dataclass(frozen=True)
-class Installed(Resource):
+class SelfUpgradeResult(Resource):
     """The result of a self-upgrade. The installer writes a status word and a reason to the file `state`."""
 
     state: Path

@@ -33,7 +33,7 @@ def passed(root: Path) -> str:
 
 
 @dataclass(frozen=True)
-class RestoreCheck(Resource):
+class RestoreVerification(Resource):
     """Restores the snapshot `artifact`, or the member's own data if it is None, on etcd's disk and discards the result.
 
     The decrypted snapshot stays on the host for the real restore, until this resource leaves the spec.

@@ -26,7 +26,7 @@ SHOWN = 10
 
 
 @dataclass
-class _Plan:
+class _RouteChanges:
     """How the kernel differs from the table.
 
     Attributes:
@@ -100,7 +100,7 @@ class PodRoutes(Resource):
         async with host.routes.lock:
             wanted = self._wanted(host)
             if host.routes.are_all_direct and len(wanted) > neighbors.SAMPLE * len(self.subnets):
-                plan = _Plan(*self._packed({cidr: wanted.get(cidr, "") for cidr in changed}))
+                plan = _RouteChanges(*self._packed({cidr: wanted.get(cidr, "") for cidr in changed}))
                 added = set(filter(None, plan.direct.values()))
                 if Reach.find(host.routes, [*map(pack, self.addresses)], added).direct.keys() == added:
                     await _change(host, plan)
@@ -131,11 +131,11 @@ class PodRoutes(Resource):
                 invalid.append(f"route {cidr} is outside the pod subnets {', '.join(self.subnets)}")
         return packed, invalid
 
-    async def _compare(self, host: Host, *, only_new: bool = False) -> _Plan:
+    async def _compare(self, host: Host, *, only_new: bool = False) -> _RouteChanges:
         (wanted, invalid), found = self._packed(self._wanted(host)), host.routes.read()
         own, others = [*map(pack, self.addresses)], set(wanted.values())
         reach, device = Reach.find(host.routes, own, others), tunnel.index()
-        plan = _Plan({}, invalid, is_complete=host.route_file.table is not None)
+        plan = _RouteChanges({}, invalid, is_complete=host.route_file.table is not None)
         if plan.is_complete:
             host.neighbors.keep(others)
         reach.remote |= (
@@ -186,7 +186,7 @@ class PodRoutes(Resource):
         return {cidr: address for cidr, address in found.items() if address}
 
 
-async def _change(host: Host, plan: _Plan) -> None:
+async def _change(host: Host, plan: _RouteChanges) -> None:
     failed = host.routes.change(plan.direct)  # first, so that a tunnel that cannot be set up does not block them
     try:
         if plan.tunnel:
@@ -207,7 +207,7 @@ def _subnet(destination: bytes) -> str:
     return f"{ipaddress.ip_address(destination[:-1])}/{destination[-1]}"
 
 
-def _describe(destination: bytes, plan: _Plan) -> str:
+def _describe(destination: bytes, plan: _RouteChanges) -> str:
     present, gateway = plan.present.get(destination), plan.tunneled.get(destination) or plan.direct[destination]
     found = f"goes via {ipaddress.ip_address(present)}" if present else "is missing"
     expected = f"via {ipaddress.ip_address(gateway)}" if gateway else "no route"

@@ -28,7 +28,7 @@ RESERVED_BYTES = 1 << 30
 
 
 @dataclass(frozen=True)
-class Snapshot(Resource):
+class SnapshotCopy(Resource):
     """A file in SNAPSHOTS. Older snapshots are removed after the newest has arrived.
 
     If the coordinator does not have the snapshot (it was lost with the previous leader), that does not block

@@ -34,20 +34,20 @@ from kubefort_agent.core.resources.undo_files import (
     RestoreLink,
     RestoreLogin,
     RevertEdits,
-    Step,
+    UndoStep,
 )
 from kubefort_agent.system import Host, kernel, logind, swap
 from kubefort_agent.system.network import firewall, redirect
 from kubefort_agent.system.runtimes import docker, installations
 from kubefort_agent.system.runtimes.containerd_config import UNIT
 from kubefort_agent.system.systemd import RUNNING
-from kubefort_agent.vip.announce import Announcements, Owner
+from kubefort_agent.vip.announce import Announcements, RouteOwner
 from kubefort_agent.vip.client import ask, status
 from kubefort_agent.vip.services.announcer import left_over
 from kubefort_agent.vip.services.rules import TABLE as SERVICES_TABLE
 
 
-class RestoreSysctl(Step, frozen=True):
+class RestoreSysctl(UndoStep, frozen=True):
     name: str
     value: str
 
@@ -56,7 +56,7 @@ class RestoreSysctl(Step, frozen=True):
             kernel.write_sysctl(self.name, self.value, host.root)
 
 
-class RemoveUnit(Step, frozen=True):
+class RemoveUnit(UndoStep, frozen=True):
     """Stops, disables and removes a unit that the agent wrote.
 
     Attributes:
@@ -80,7 +80,7 @@ class RemoveUnit(Step, frozen=True):
         forget_start(host, self.name)
 
 
-class RestoreUnit(Step, frozen=True):
+class RestoreUnit(UndoStep, frozen=True):
     """Disables and stops a unit from another package, unless it was enabled or running before."""
 
     name: str
@@ -95,7 +95,7 @@ class RestoreUnit(Step, frozen=True):
         forget_start(host, self.name)
 
 
-class RemoveContainerdUnit(Step, frozen=True):
+class RemoveContainerdUnit(UndoStep, frozen=True):
     """Removes the unit of the bundle's containerd.
 
     If the host has its own containerd, that one's unit is left `enabled` and `running`. The daemon is then not stopped
@@ -124,7 +124,7 @@ class RemoveContainerdUnit(Step, frozen=True):
         forget_start(host, name)
 
 
-class RemoveContainerdData(Step, frozen=True):
+class RemoveContainerdData(UndoStep, frozen=True):
     """Removes what the bundle's containerd stored. See kubefort_agent.core.resources.containerd_data.remove."""
 
     emptied: tuple[str, ...]
@@ -134,7 +134,7 @@ class RemoveContainerdData(Step, frozen=True):
         await containerd_data.remove(host, self.emptied, self.created)
 
 
-class RemoveCniPlugin(Step, frozen=True):
+class RemoveCniPlugin(UndoStep, frozen=True):
     """Removes a CNI plugin if its SHA-256 is listed in the file `record`, and so nothing else has replaced it."""
 
     path: str
@@ -146,7 +146,7 @@ class RemoveCniPlugin(Step, frozen=True):
             files.remove(path)
 
 
-class RemoveCoordinator(Step, frozen=True):
+class RemoveCoordinator(UndoStep, frozen=True):
     """Stops a coordinator replica and removes its keys and state, unless it is now the only one and has the database.
 
     The keys and snapshots of earlier clusters (retired-*) stay: no other coordinator has them.
@@ -179,17 +179,17 @@ def _remove_shared_credentials(host: Host) -> None:
             files.remove(host.path(OPERATOR_CONFIG))
 
 
-class ReloadSystemd(Step, frozen=True):
+class ReloadSystemd(UndoStep, frozen=True):
     async def run(self, host: Host) -> None:
         await host.systemd.reload()
 
 
-class ReloadLogind(Step, frozen=True):
+class ReloadLogind(UndoStep, frozen=True):
     async def run(self, host: Host) -> None:
         await logind.reload()
 
 
-class UnmaskUnit(Step, frozen=True):
+class UnmaskUnit(UndoStep, frozen=True):
     """Unmasks a unit that the agent masked."""
 
     name: str
@@ -198,7 +198,7 @@ class UnmaskUnit(Step, frozen=True):
         await host.systemd.unmask(self.name)
 
 
-class RemoveImage(Step, frozen=True):
+class RemoveImage(UndoStep, frozen=True):
     """Removes an image that the agent imported, and its archive."""
 
     ref: str
@@ -216,7 +216,7 @@ class RemoveImage(Step, frozen=True):
                 raise
 
 
-class RemoveRoute(Step, frozen=True):
+class RemoveRoute(UndoStep, frozen=True):
     """Removes Kubefort's routes within `destination`."""
 
     destination: str
@@ -225,17 +225,17 @@ class RemoveRoute(Step, frozen=True):
         host.routes.remove(self.destination)
 
 
-class RemoveMasquerade(Step, frozen=True):
+class RemoveMasquerade(UndoStep, frozen=True):
     async def run(self, host: Host) -> None:
         await firewall.remove()
 
 
-class RemovePeerRedirect(Step, frozen=True):
+class RemovePeerRedirect(UndoStep, frozen=True):
     async def run(self, host: Host) -> None:
         await redirect.remove()
 
 
-class ClosePorts(Step, frozen=True):
+class ClosePorts(UndoStep, frozen=True):
     """Removes Kubefort's firewall rules. A coordinator that still serves other hosts from here keeps its ports."""
 
     async def run(self, host: Host) -> None:
@@ -249,7 +249,7 @@ class ClosePorts(Step, frozen=True):
         await firewalls.remove(rules.HOST, host.root)
 
 
-class ReloadUnit(Step, frozen=True):
+class ReloadUnit(UndoStep, frozen=True):
     """Makes a service of the host read its configuration again, if it is running."""
 
     name: str
@@ -259,7 +259,7 @@ class ReloadUnit(Step, frozen=True):
             await run("systemctl", "reload", self.name, check=False)
 
 
-class SwapOn(Step, frozen=True):
+class SwapOn(UndoStep, frozen=True):
     """Restores the swap entries in fstab and the swap areas that were in use.
 
     `enabled` and `active` list the swap units that were in those states.
@@ -273,7 +273,7 @@ class SwapOn(Step, frozen=True):
         await swap.restore(host.root, host.systemd, self.areas, self.enabled, self.active)
 
 
-class StopStaticPod(Step, frozen=True):
+class StopStaticPod(UndoStep, frozen=True):
     """Removes a static pod's manifest and waits for the pod to stop. See StaticPod for `ports` and `data`."""
 
     name: str
@@ -285,7 +285,7 @@ class StopStaticPod(Step, frozen=True):
         forget_start(host, f"{self.name}.yaml")
 
 
-class RemoveContainer(Step, frozen=True):
+class RemoveContainer(UndoStep, frozen=True):
     """Removes a Docker container."""
 
     name: str
@@ -295,7 +295,7 @@ class RemoveContainer(Step, frozen=True):
             await docker.remove(self.name)
 
 
-class RemoveContainerdContainer(Step, frozen=True):
+class RemoveContainerdContainer(UndoStep, frozen=True):
     """Removes a container that the agent ran in containerd."""
 
     name: str
@@ -304,7 +304,7 @@ class RemoveContainerdContainer(Step, frozen=True):
         await host.containerd.remove_container(self.name)
 
 
-class RemoveDockerImage(Step, frozen=True):
+class RemoveDockerImage(UndoStep, frozen=True):
     """Removes an image from Docker, and the file that records its import."""
 
     ref: str
@@ -322,7 +322,7 @@ async def _docker_exists(host: Host) -> bool:
     return (await host.systemd.show("docker.service")).exists
 
 
-class RemoveKubectlEntries(Step, frozen=True):
+class RemoveKubectlEntries(UndoStep, frozen=True):
     """Removes the cluster from the users' kubeconfigs."""
 
     async def run(self, host: Host) -> None:
@@ -340,7 +340,7 @@ async def edit_kubectl_entries(host: Host, action: kubectl.Action) -> None:
             log.get("undo").warning("skipping a kubeconfig", user=user, error=error.message)
 
 
-class LeaveVipGroup(Step, frozen=True):
+class LeaveVipGroup(UndoStep, frozen=True):
     """Makes a kubefort-vip that keeps running for Service addresses give up the virtual IP.
 
     It does not do so merely because its configuration file is gone, which may be an accident.
@@ -355,18 +355,18 @@ class LeaveVipGroup(Step, frozen=True):
             await asyncio.to_thread(clean, host.path(SOCKET_PATH.parent))
 
 
-class WithdrawServiceAddresses(Step, frozen=True):
+class WithdrawServiceAddresses(UndoStep, frozen=True):
     """Withdraws the Service addresses of BGP pools that a killed kubefort-vip left. A running one does so itself."""
 
     async def run(self, host: Host) -> None:
         with contextlib.suppress(TimeoutError):
             if left_over() and not await status(host.path(vip_services.SOCKET_PATH)):
-                Announcements(Owner.SERVICES).write({})
+                Announcements(RouteOwner.SERVICES).write({})
                 for family in ("ip", "ip6"):
                     await run("nft", "delete", "table", family, SERVICES_TABLE, check=False)
 
 
-class WipeCluster(Step, frozen=True):
+class WipeCluster(UndoStep, frozen=True):
     """Removes what kubelet, etcd and pods leave: devices, chains, and directories that were unused before the join."""
 
     directories: tuple[str, ...]

@@ -18,12 +18,12 @@ from kubefort_agent.system.config_formats import SYNTAXES
 from kubefort_agent.system.network.pod_networks import CNI_CONFIGURATIONS
 
 
-class Step(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
+class UndoStep(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
     async def run(self, host: Host) -> None:
         raise NotImplementedError
 
 
-class RestoreFile(Step, frozen=True):
+class RestoreFile(UndoStep, frozen=True):
     """Restores a file, or removes it if `content` is None. `created` lists directories to remove, deepest first.
 
     `link` is the target if the file was a symlink. `owner` is (uid, gid).
@@ -50,7 +50,7 @@ class RestoreFile(Step, frozen=True):
                     host.path(directory).rmdir()
 
 
-class RestoreLink(Step, frozen=True):
+class RestoreLink(UndoStep, frozen=True):
     """Restores a symlink, or removes it if `target` is empty. A file that was renamed to `aside` is moved back."""
 
     path: str
@@ -68,7 +68,7 @@ class RestoreLink(Step, frozen=True):
             files.sync_directory(path.parent)
 
 
-class RevertEdits(Step, frozen=True):
+class RevertEdits(UndoStep, frozen=True):
     """Removes Kubefort's keys from the files of containerd or crictl, and restores their earlier values."""
 
     name: str
@@ -77,7 +77,7 @@ class RevertEdits(Step, frozen=True):
         Edits(host.root, self.name, SYNTAXES[self.name]).restore()
 
 
-class RestoreLogin(Step, frozen=True):
+class RestoreLogin(UndoStep, frozen=True):
     """Restores a registry's entry in a Docker config.json, or removes it. A file with nothing else is removed."""
 
     path: str
@@ -106,7 +106,7 @@ def write_logins(host: Host, path: Path, config: Data) -> None:
     files.write(host.path(path), json.dumps(config, indent=2) + "\n", 0o600)
 
 
-class RemoveLinks(Step, frozen=True):
+class RemoveLinks(UndoStep, frozen=True):
     """Removes the symlinks in a directory that point to a file of the same name, except those named in `kept`.
 
     `created` lists directories to remove if they are empty, deepest first.
@@ -124,7 +124,7 @@ class RemoveLinks(Step, frozen=True):
             await RemoveDirectory(directory).run(host)
 
 
-class RemoveDirectory(Step, frozen=True):
+class RemoveDirectory(UndoStep, frozen=True):
     """Removes a directory that the agent created: only if it is empty, unless `recursive` is set."""
 
     path: str
@@ -139,7 +139,7 @@ class RemoveDirectory(Step, frozen=True):
                 path.rmdir()
 
 
-class RemoveLine(Step, frozen=True):
+class RemoveLine(UndoStep, frozen=True):
     """Removes a line from a shared configuration file, and removes the file with its last line."""
 
     path: str

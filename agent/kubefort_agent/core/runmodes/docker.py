@@ -8,7 +8,7 @@ from kubefort.model.hosts.log import LogQuery
 
 from kubefort_agent.core.components.component import SCORE, UNPRIVILEGED_ID, Component, Context
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.container import Container
+from kubefort_agent.core.resources.container import DockerContainer
 from kubefort_agent.core.resources.docker_image import DockerImage
 from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system.log_lines import Log
@@ -21,7 +21,7 @@ def name(component: str) -> str:
 
 
 def key(component: str) -> str:
-    return Container(name(component), "", ()).key
+    return DockerContainer(name(component), "", ()).key
 
 
 def log(component: str, query: LogQuery, root: Path) -> Log:
@@ -37,7 +37,7 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
     return (
         Unit("docker.service", "", late=True),
         DockerImage(context.artifact("image", component.name)),
-        Container(
+        DockerContainer(
             name=name(component.name),
             image=component.image,
             command=component.command,

@@ -13,7 +13,7 @@ from kubefort.system.retry import backoff
 
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.reconcile.converge import Outcome
-from kubefort_agent.core.watchers.probes import Prober
+from kubefort_agent.core.watchers.probes import ComponentProber
 from kubefort_agent.core.watchers.termination_log import TerminationLogs
 from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.system.loop_thread import SharedEvent
@@ -30,7 +30,7 @@ class ConditionWatcher(HostWatcher):
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
-        self._prober = Prober(self._host.root, grace=self._report.grace)
+        self._prober = ComponentProber(self._host.root, grace=self._report.grace)
         self._termination_logs = TerminationLogs(self._host.root)
         self._probes_of = scope.probes
         self._expected: tuple[NodeSpec | None, Sequence[Probe]] = None, ()

@@ -29,7 +29,7 @@ MIN_FREE_BYTES = 64 * 2**20
 MAX_METRICS_BYTES = 8 * 2**20
 
 
-class Prober:
+class ComponentProber:
     """Runs probes in threads and returns one condition per component."""
 
     def __init__(self, root: Path = Path("/"), grace: GracePeriods | None = None) -> None:

@@ -13,7 +13,7 @@ from kubefort.model.hosts.status import Check
 from kubefort.system.supervisor import Watcher
 
 from kubefort_agent.core.components.probes import Probe
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.system import Host
 from kubefort_agent.system.loop_thread import LoopThread
 
@@ -26,7 +26,7 @@ class Scope:
     """What a feature may use of the agent. `clock` returns monotonic seconds."""
 
     host: Host
-    report: Report
+    report: StatusReporter
     spec: Callable[[], NodeSpec | None]
     probes: Callable[[NodeSpec], Sequence[Probe]] = lambda _: ()
     clock: Callable[[], float] = time.monotonic

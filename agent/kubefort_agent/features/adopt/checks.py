@@ -28,7 +28,7 @@ from kubefort_agent.core.components.runtime import cgroup_driver
 from kubefort_agent.core.resources.containerd_merge import RUNTIMES
 from kubefort_agent.core.resources.starts import started_with
 from kubefort_agent.features.adopt import running_kubelet
-from kubefort_agent.features.adopt.running_kubelet import EXTRA, Service
+from kubefort_agent.features.adopt.running_kubelet import EXTRA, RunningKubeletUnit
 from kubefort_agent.system import Host, facts, kernel, processes, swap, unit_files
 from kubefort_agent.system.kubelet import manifests
 from kubefort_agent.system.overrides import kubelet_files, kubelet_process
@@ -70,8 +70,8 @@ async def kubelet_unit(host: Host, spec: NodeSpec) -> list[Check]:
     return [Check("KubeletUnit", "error", *each) for each in (*_overrides(then, own), *_dropped(now, then))]
 
 
-def _overrides(then: Service, own: Service) -> Iterator[tuple[str, str]]:
-    start = [Service(each.lines, each.variables | {EXTRA: EXTRA}).command for each in (then, own)]
+def _overrides(then: RunningKubeletUnit, own: RunningKubeletUnit) -> Iterator[tuple[str, str]]:
+    start = [RunningKubeletUnit(each.lines, each.variables | {EXTRA: EXTRA}).command for each in (then, own)]
     if start[0] != start[1]:
         keys = ("ExecStart", "Environment", "EnvironmentFile")
         paths = ", ".join(dict.fromkeys(each.path for each in then.lines if each.path and each.key in keys))
@@ -88,7 +88,7 @@ def _overrides(then: Service, own: Service) -> Iterator[tuple[str, str]]:
             )
 
 
-def _dropped(now: Service, then: Service) -> Iterator[tuple[str, str]]:
+def _dropped(now: RunningKubeletUnit, then: RunningKubeletUnit) -> Iterator[tuple[str, str]]:
     """Name settings and variables without their values, which can be passwords."""
     move = f"copy these settings to {_OWN_DROP_IN}, which stays"
     if now.command and os.path.basename(now.command[0]) != "kubelet":

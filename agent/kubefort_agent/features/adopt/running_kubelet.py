@@ -26,7 +26,7 @@ _OWN_FLAGS = {str(kubelet.FLAGS_FILE): f"KUBELET_KUBEADM_ARGS={PLACEHOLDER}"}
 
 
 @dataclass(frozen=True)
-class Service:
+class RunningKubeletUnit:
     """The settings of kubelet.service, and the variables that they define."""
 
     lines: tuple[Line, ...]
@@ -41,10 +41,10 @@ class Service:
         return unit_files.split(self.variables.get(EXTRA, ""))
 
 
-def present(root: Path) -> Service:
+def present(root: Path) -> RunningKubeletUnit:
     """Return the service as it is on disk."""
     lines = tuple(unit_files.lines(unit_files.texts(kubelet.UNIT, root)))
-    return Service(lines, unit_files.environment(lines, root))
+    return RunningKubeletUnit(lines, unit_files.environment(lines, root))
 
 
 def planned_unit(root: Path, spec: NodeSpec) -> str:
@@ -55,10 +55,10 @@ def planned_unit(root: Path, spec: NodeSpec) -> str:
     return kubelet.unit(Context(spec, known))
 
 
-def planned(root: Path, spec: NodeSpec, *, drop_ins: bool = True) -> Service:
+def planned(root: Path, spec: NodeSpec, *, drop_ins: bool = True) -> RunningKubeletUnit:
     """Return Kubefort's service with the drop-ins that stay. One placeholder stands for kubeadm-flags.env."""
     lines = own_flags.settings(root, planned_unit(root, spec), drop_ins=drop_ins)
-    return Service(lines, unit_files.environment(lines, root, _OWN_FLAGS))
+    return RunningKubeletUnit(lines, unit_files.environment(lines, root, _OWN_FLAGS))
 
 
 def files(root: Path, spec: NodeSpec) -> KubeletFiles:

@@ -21,7 +21,7 @@ from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.host_files import Insert, Part
 from kubefort_agent.core.resources.required_binary import RequiredBinary
 from kubefort_agent.core.resources.unit import Unit
-from kubefort_agent.features.bgp.bird_config import BINARY, CONFIG, BirdConfig, Source
+from kubefort_agent.features.bgp.bird_config import BINARY, CONFIG, BirdConfig, SessionSource
 from kubefort_agent.system.network.routes import PROTOCOL
 
 ACCEPT_TABLE = bgp.ANNOUNCE_TABLE + 1
@@ -218,7 +218,7 @@ def _session(settings: Bgp, peer: BgpPeer, node: Node) -> Iterator[str | Part]:
         imports=_IMPORT if settings.accept_routes and not peer.multihop else "import none;",
         statements="\n".join(f"      {line}" for line in _attributes(settings, local_as, peer.remote_as)),
     )
-    yield Source(peer, node.address_towards(peer.address))
+    yield SessionSource(peer, node.address_towards(peer.address))
     if peer.password_file:
         yield from ('  password "', Insert(host_files.secret_name(peer.password_file), "bgp"), '";\n')
     yield "}\n"

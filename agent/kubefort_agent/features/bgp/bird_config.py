@@ -31,7 +31,7 @@ def own_processes(host: Host) -> list[int]:
 
 
 @dataclass(frozen=True)
-class Source:
+class SessionSource:
     """The lines of a session that depend on its source address. `own` is the advertise address in the peer's family.
 
     While a link is down, the session keeps its address, so that it returns without a reload. If it never had one, BIRD

@@ -28,7 +28,7 @@ from kubefort_agent.system.host import Host
 from kubefort_agent.system.runtimes import bolt
 from kubefort_agent.system.runtimes.containerd import BLOBS, NAMESPACE
 from kubefort_agent.system.runtimes.containerd_config import UNIT
-from kubefort_agent.system.runtimes.containerd_store import SNAPSHOTTERS, TASKS, Store
+from kubefort_agent.system.runtimes.containerd_store import SNAPSHOTTERS, TASKS, ContainerdStore
 
 USERS = STATE / "units/containerd-namespaces"
 """Has a file for each namespace of another user, because a damaged database no longer tells."""
@@ -39,7 +39,7 @@ _OWN_CONTAINERS = "kubefort-"
 
 
 @dataclass(frozen=True)
-class Damage:
+class ContainerdDamage:
     """A database that is not valid. `snapshot` is the key of a snapshot that it has lost, if that is the evidence."""
 
     file: Path
@@ -50,17 +50,17 @@ class Damage:
         return f"{self.file} is damaged ({self.problem})"
 
 
-def state(store: Store) -> Rebuildable:
+def state(store: ContainerdStore) -> Rebuildable:
     return Rebuildable("containerd", store.home)
 
 
-async def inspect(host: Host) -> tuple[Store, Damage | None]:
+async def inspect(host: Host) -> tuple[ContainerdStore, ContainerdDamage | None]:
     """Read the databases. Raises OSError or KubefortError if they cannot be read, which is not damage."""
-    store = Store(host, await host.containerd.version())
+    store = ContainerdStore(host, await host.containerd.version())
     return store, await asyncio.to_thread(_damage, host, store)
 
 
-def _damage(host: Host, store: Store) -> Damage | None:
+def _damage(host: Host, store: ContainerdStore) -> ContainerdDamage | None:
     try:
         # A cut during a pull can leave a key that nothing uses. containerd collects that by itself.
         used = {each.snapshot for each in store.containers}
@@ -69,13 +69,13 @@ def _damage(host: Host, store: Store) -> Damage | None:
         store.numbered  # noqa: B018 - it is not read above if there are no snapshots
     except bolt.Damaged as error:
         is_records = error.path == host.path(store.records_file)
-        return Damage(store.records_file if is_records else store.snapshots_file, error.message)
+        return ContainerdDamage(store.records_file if is_records else store.snapshots_file, error.message)
     if store.is_plain and lost:
-        return Damage(store.snapshots_file, f"it lacks the snapshot {lost[0]}", lost[0])
+        return ContainerdDamage(store.snapshots_file, f"it lacks the snapshot {lost[0]}", lost[0])
     return None
 
 
-def has_invalid_id(host: Host, store: Store) -> bool:
+def has_invalid_id(host: Host, store: ContainerdStore) -> bool:
     """Return whether the file with containerd's random ID is damaged. containerd then fails the kubelet's checks."""
     try:
         uuid.UUID(host.path(store.id_file).read_text())
@@ -86,11 +86,11 @@ def has_invalid_id(host: Host, store: Store) -> bool:
     return False
 
 
-def id_state(store: Store) -> Rebuildable:
+def id_state(store: ContainerdStore) -> Rebuildable:
     return Rebuildable("containerd-id", store.home)
 
 
-async def failure(host: Host, damage: Damage) -> str:
+async def failure(host: Host, damage: ContainerdDamage) -> str:
     """Return containerd's own error, or "" if containerd works, is only slow, or fails for a fault of the host."""
     try:
         await host.containerd.read_databases(damage.snapshot)
@@ -104,7 +104,7 @@ async def failure(host: Host, damage: Damage) -> str:
     return ""
 
 
-def blocker(host: Host, store: Store, damage: Damage, error: str) -> Check | None:
+def blocker(host: Host, store: ContainerdStore, damage: ContainerdDamage, error: str) -> Check | None:
     """Return the finding that says why the agent must not rebuild containerd's data now, or None if it may."""
     running = store.running()
     active = {*running.values()} - {NAMESPACE}
@@ -126,7 +126,7 @@ def blocker(host: Host, store: Store, damage: Damage, error: str) -> Check | Non
     return finding.check(message, parameter=str(store.home))
 
 
-def parts(store: Store, damage: Damage) -> list[Path]:
+def parts(store: ContainerdStore, damage: ContainerdDamage) -> list[Path]:
     """Return the paths that a rebuild moves aside, in an order in which each step leaves the evidence in place."""
     directories = [store.snapshotter_directory(name) for name in SNAPSHOTTERS]
     paths = [
@@ -137,12 +137,12 @@ def parts(store: Store, damage: Damage) -> list[Path]:
     return [*(each for each in (*paths, store.records_file) if each != last), last]
 
 
-def _spans_file_systems(host: Host, store: Store) -> bool:
-    paths = map(host.path, (store.home, *parts(store, Damage(store.records_file, ""))))
+def _spans_file_systems(host: Host, store: ContainerdStore) -> bool:
+    paths = map(host.path, (store.home, *parts(store, ContainerdDamage(store.records_file, ""))))
     return len({each.stat().st_dev for each in paths if each.exists()}) > 1
 
 
-def other_users(host: Host, store: Store) -> set[str]:
+def other_users(host: Host, store: ContainerdStore) -> set[str]:
     """Return the namespaces in which someone other than Kubernetes and Kubefort's Docker containers keeps anything."""
     try:
         found = _namespaces(store)
@@ -161,12 +161,12 @@ def other_users(host: Host, store: Store) -> set[str]:
     return (found | runs_containers) - {NAMESPACE}
 
 
-def _namespaces(store: Store) -> set[str]:
+def _namespaces(store: ContainerdStore) -> set[str]:
     kinds = (("images",), ("containers",), ("content", "blob"), *(("snapshots", name) for name in SNAPSHOTTERS))
     return {name for name in store.records if any(bolt.at(store.records, name, *kind) for kind in kinds)}
 
 
-def remember_users(host: Host, store: Store) -> None:
+def remember_users(host: Host, store: ContainerdStore) -> None:
     """Record the other users of a containerd whose databases are valid."""
     if not store.records:  # a missing or empty database says nothing about its users
         return

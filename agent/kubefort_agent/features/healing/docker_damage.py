@@ -84,7 +84,7 @@ def _is_running(host: Host, id: str = "*") -> bool:
 
 
 @dataclass(frozen=True)
-class Damage:
+class DockerDamage:
     """Why Docker does not start: the damaged files, and the finding if they must stay where they are."""
 
     paths: tuple[Path, ...]
@@ -92,7 +92,7 @@ class Damage:
     blocker: Check | None
 
 
-async def inspect(host: Host) -> Damage | None:
+async def inspect(host: Host) -> DockerDamage | None:
     """Return the damage if Docker's last run has failed, and a file that it reads at its start is not valid."""
     paths = await asyncio.to_thread(lambda: tuple(_invalid_files(host)))
     if not paths:
@@ -109,7 +109,7 @@ async def inspect(host: Host) -> Damage | None:
     elif _is_running(host):
         finding, why = findings.RUNTIME_NEEDS_REBOOT, "containers still run"
     message = f"{evidence}, and is not rebuilt because {why}: {quoted('error of Docker', lines[0][:400])}"
-    return Damage(paths, evidence, finding.check(message) if why else None)
+    return DockerDamage(paths, evidence, finding.check(message) if why else None)
 
 
 def _invalid_files(host: Host) -> Iterator[Path]:

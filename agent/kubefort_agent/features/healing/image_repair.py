@@ -36,7 +36,7 @@ from kubefort_agent.features.healing.rebuildable import Rebuildable
 from kubefort_agent.system.host import Host
 from kubefort_agent.system.runtimes import bolt
 from kubefort_agent.system.runtimes.containerd import NAMESPACE, full_reference
-from kubefort_agent.system.runtimes.containerd_store import Snapshot, Store
+from kubefort_agent.system.runtimes.containerd_store import ContainerdStore, LayerSnapshot
 
 MAX_DOCUMENT_BYTES = 4 << 20
 """containerd's limit for a manifest."""
@@ -58,7 +58,7 @@ class NotChecked(KubefortError):
 
 
 @dataclass
-class Content:
+class ImageContent:
     """An image's content for this host.
 
     Attributes:
@@ -80,7 +80,7 @@ class ImageRepair:
         self._unpacked_again: set[str] = set()
         self.count = 0
 
-    async def has_lost_data(self, store: Store, image: str) -> bool:
+    async def has_lost_data(self, store: ContainerdStore, image: str) -> bool:
         """Return whether an image shows signs of damage, without reading the archives of its layers."""
         content = content_of(self._host, store, image)
         for snapshot in filter(None, map(store.snapshots.get, content.layers)):
@@ -88,7 +88,7 @@ class ImageRepair:
                 return True
         return bool(content.invalid)
 
-    async def repair(self, store: Store, image: str, bundled: Iterable[Artifact]) -> Check | None:
+    async def repair(self, store: ContainerdStore, image: str, bundled: Iterable[Artifact]) -> Check | None:
         """Verify an image, and repair it if it is damaged. Return a finding if it stays damaged.
 
         Raises KubefortError or OSError if the image could not be verified.
@@ -123,12 +123,12 @@ class ImageRepair:
         self._host.event(reasons.IMAGE_REPAIRED, f"{evidence}; {'unpacked' if layer else 'fetched'} it again", ())
         return None
 
-    async def _reread(self) -> Store:
-        store = Store(self._host, await self._host.containerd.version())
+    async def _reread(self) -> ContainerdStore:
+        store = ContainerdStore(self._host, await self._host.containerd.version())
         await asyncio.to_thread(lambda: store.snapshots)
         return store
 
-    async def _first_damage(self, store: Store, image: str, *, after_repair: bool = False) -> tuple[str, str]:
+    async def _first_damage(self, store: ContainerdStore, image: str, *, after_repair: bool = False) -> tuple[str, str]:
         """Return the key of the lowest damaged snapshot ("" if a blob is the trouble) and the problem, if any."""
         content = content_of(self._host, store, image)
         if content.invalid:
@@ -154,7 +154,7 @@ class ImageRepair:
             raise NotChecked("a layer cannot be compared with its archive")
         return "", ""
 
-    async def _fetch(self, store: Store, image: str, archives: Mapping[str, Artifact], evidence: str) -> None:
+    async def _fetch(self, store: ContainerdStore, image: str, archives: Mapping[str, Artifact], evidence: str) -> None:
         """Replace an image's missing or invalid blobs, if it has any, once their source has answered."""
         host, content = self._host, content_of(self._host, store, image)
         digests = content.invalid + [
@@ -178,7 +178,7 @@ class ImageRepair:
         await blobs.recovered(host)
 
     async def _unpack_again(
-        self, store: Store, image: str, layer: str, archives: Mapping[str, Artifact], evidence: str
+        self, store: ContainerdStore, image: str, layer: str, archives: Mapping[str, Artifact], evidence: str
     ) -> None:
         """Replace a layer and all that is built on it. containerd unpacks only layers that have no snapshot."""
         if layer in self._unpacked_again:
@@ -206,7 +206,7 @@ class ImageRepair:
                 await self._host.containerd.unpack([other])
         await self._host.containerd.unpack([image])
 
-    async def _remove(self, layer: str, damaged: Snapshot | None) -> None:
+    async def _remove(self, layer: str, damaged: LayerSnapshot | None) -> None:
         """Remove the damaged snapshot and its descendants. Raises InUse."""
         store = await self._reread()
         keys = _built_on(store, layer) if store.snapshots.get(layer) == damaged else []
@@ -218,7 +218,7 @@ class ImageRepair:
             raise InUse("a new container uses its files")
 
 
-def content_of(host: Host, store: Store, image: str) -> Content:
+def content_of(host: Host, store: ContainerdStore, image: str) -> ImageContent:
     """Read an image's index, manifest and configuration. Raises NotChecked or OSError."""
     held, reads = bolt.at(store.records, NAMESPACE, "content", "blob"), itertools.count(1)
 
@@ -228,17 +228,17 @@ def content_of(host: Host, store: Store, image: str) -> Content:
             raise NotChecked("its manifests are too many or too large")
         return json.loads(blob.read_bytes()) or {} if _is_valid(blob, digest) else None
 
-    def content(digest: str) -> Content:
+    def content(digest: str) -> ImageContent:
         if (document := read(digest)) is None:
-            return Content(invalid=[digest])
+            return ImageContent(invalid=[digest])
         if "manifests" in document:  # containerd fetches the configuration only for the host's platform
             found = [content(each["digest"]) for each in document["manifests"] if each["digest"] in held]
             unpacked = [each for each in found if store.snapshots.keys() & each.layers.keys()]
-            return next(iter(unpacked or [each for each in found if held.keys() & each.invalid]), Content())
+            return next(iter(unpacked or [each for each in found if held.keys() & each.invalid]), ImageContent())
         if "layers" not in document:
-            return Content()
+            return ImageContent()
         if (config := read(document["config"]["digest"])) is None:
-            return Content(invalid=[document["config"]["digest"]])
+            return ImageContent(invalid=[document["config"]["digest"]])
         diff_ids, blobs = (
             config.get("rootfs", {}).get("diff_ids") or (),
             [each["digest"] for each in document["layers"]],
@@ -246,7 +246,7 @@ def content_of(host: Host, store: Store, image: str) -> Content:
         if len(diff_ids) > MAX_LAYERS or not all(map(store.blob, (*diff_ids, *blobs))):
             raise NotChecked("it has too many layers")
         keys = chain_ids(diff_ids)
-        return Content(dict(zip(keys, blobs, strict=False)), dict(zip(keys, diff_ids, strict=True)))
+        return ImageContent(dict(zip(keys, blobs, strict=False)), dict(zip(keys, diff_ids, strict=True)))
 
     try:
         return content(image)
@@ -254,7 +254,7 @@ def content_of(host: Host, store: Store, image: str) -> Content:
         raise NotChecked("its manifest or configuration has an unexpected form") from error
 
 
-def _built_on(store: Store, layer: str) -> list[str]:
+def _built_on(store: ContainerdStore, layer: str) -> list[str]:
     """Return the keys of a snapshot and its descendants, each before its parent."""
     keys = [layer] if layer in store.snapshots else []
     children: dict[str, list[str]] = {}
@@ -265,7 +265,7 @@ def _built_on(store: Store, layer: str) -> list[str]:
     return keys[::-1]
 
 
-def _check_unused(store: Store, keys: set[str], running: Collection[str]) -> None:
+def _check_unused(store: ContainerdStore, keys: set[str], running: Collection[str]) -> None:
     for container in (each for each in store.containers if each.snapshot in keys):
         if not container.kind:
             raise InUse(f"the container {container.id}, which is not the kubelet's, uses its files")
@@ -276,7 +276,7 @@ def _check_unused(store: Store, keys: set[str], running: Collection[str]) -> Non
             raise InUse(f"the snapshot {key}, which is not the kubelet's, uses its files")
 
 
-def name_of(store: Store, image: str) -> str:
+def name_of(store: ContainerdStore, image: str) -> str:
     """Return the most readable name of an image: with a tag, with a digest, or its ID."""
     names = [name for name, digest in store.images.items() if digest == image]
     return min(names, key=lambda name: (name.startswith("sha256:"), "@" in name), default=image)

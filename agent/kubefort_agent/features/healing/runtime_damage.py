@@ -22,7 +22,7 @@ from kubefort_agent.features.healing.image_repair import MAX_SECONDS, ImageRepai
 from kubefort_agent.features.healing.runtime_state import DockerState, docker_state
 from kubefort_agent.system.runtimes import bolt, cri, docker
 from kubefort_agent.system.runtimes.containerd import NAMESPACE, full_reference
-from kubefort_agent.system.runtimes.containerd_store import Container, Store, Token
+from kubefort_agent.system.runtimes.containerd_store import ContainerdStore, StoredContainer, Token
 
 STUCK_S = 40.0
 """A pod that has no container after this long may have a damaged image, and containerd does not record which."""
@@ -87,7 +87,7 @@ class ContainerdWatcher(HostWatcher):
             await self._heal(store, spec)
         return (*unknown, *self._image_findings())
 
-    async def _heal(self, store: Store, spec: NodeSpec) -> None:
+    async def _heal(self, store: ContainerdStore, spec: NodeSpec) -> None:
         host = self._host
         containerd_damage.remember_users(host, store)
         if store.images:
@@ -99,7 +99,7 @@ class ContainerdWatcher(HostWatcher):
         if not (self._unknown or self._queue or self._unscanned) and self._seen.keys() <= self._verified:
             self._token = store.token
 
-    def _unknown_containers(self, store: Store) -> tuple[Check, ...]:
+    def _unknown_containers(self, store: ContainerdStore) -> tuple[Check, ...]:
         """Find containers that containerd has forgotten, or would forget if it started with an empty database."""
         known = {*(each.id for each in store.containers), *bolt.at(store.records, NAMESPACE, "sandboxes")}
         before, self._unknown = self._unknown, store.in_pods() - known
@@ -108,7 +108,7 @@ class ContainerdWatcher(HostWatcher):
         message = f"{len(lost)} containers run that containerd does not know, such as {lost[0][:13]}"
         return (findings.RUNTIME_NEEDS_REBOOT.check(message),)
 
-    async def _check_images(self, store: Store, spec: NodeSpec) -> None:
+    async def _check_images(self, store: ContainerdStore, spec: NodeSpec) -> None:
         now, present = self._clock(), set(store.images.values())
         signs = {(sign, image): wait for sign, image, wait in self._signs(store, spec) if image in present}
         self._seen = {key: self._seen.get(key, now) for key in signs}
@@ -128,13 +128,13 @@ class ContainerdWatcher(HostWatcher):
         self._verified.update(ripe)
         await self._verify(store, spec)
 
-    async def _has_lost_data(self, store: Store, image: str) -> bool:
+    async def _has_lost_data(self, store: ContainerdStore, image: str) -> bool:
         try:
             return await within(MAX_SECONDS, self._repair.has_lost_data(store, image))
         except (KubefortError, OSError):  # the verification says why
             return True
 
-    async def _verify(self, store: Store, spec: NodeSpec) -> None:
+    async def _verify(self, store: ContainerdStore, spec: NodeSpec) -> None:
         """Verify and repair the images in the queue. After TURN_S, leave the rest to the next check."""
         end, done, present = self._clock() + TURN_S, set[str](), {*store.images.values()}
         while self._queue and self._clock() < end:
@@ -170,7 +170,7 @@ class ContainerdWatcher(HostWatcher):
             self._pauses[image] = min(2 * self._pauses[image], MAX_RETRY_S) if is_repeated else RETRY_S
             self._findings[image] = finding, self._clock() + self._pauses[image]
 
-    def _signs(self, store: Store, spec: NodeSpec) -> Iterator[tuple[str, str, float]]:
+    def _signs(self, store: ContainerdStore, spec: NodeSpec) -> Iterator[tuple[str, str, float]]:
         """Yield each sign of trouble, an image that may cause it, and the seconds for which the sign must last."""
         running = {each.id for each in store.containers if store.is_running(each.id)}
         idle = {*store.images.values()} - {
@@ -180,10 +180,10 @@ class ContainerdWatcher(HostWatcher):
         # A sandbox that cannot start leaves no record, and its image is tiny.
         for pause in (each for each in spec.running.artifacts if each.name == "pause"):
             yield f"{minute}", store.images.get(full_reference(pause.ref), ""), 1.0
-        pods: dict[str, list[Container]] = defaultdict(list)
+        pods: dict[str, list[StoredContainer]] = defaultdict(list)
         for container in (each for each in store.containers if each.kind):
             pods[container.pod].append(container)
-        stuck: list[Container] = []
+        stuck: list[StoredContainer] = []
         for containers in pods.values():
             newest, up = containers[-1], {each.kind for each in containers if each.id in running}
             has_ended = newest.kind == "container" and newest.id not in running

@@ -22,7 +22,7 @@ from kubefort_agent.features.healing.layers import Comparer
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import docker
 from kubefort_agent.system.runtimes.containerd_config import UNIT
-from kubefort_agent.system.runtimes.containerd_store import Store, Token
+from kubefort_agent.system.runtimes.containerd_store import ContainerdStore, Token
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class ContainerdState(Resource):
         if isinstance(token := host.check_cache.get(self.key), Token) and token.is_current():
             return ()
         with contextlib.suppress(KubefortError, OSError):  # what cannot be read is not known to be damaged
-            store = Store(host, await host.containerd.version())
+            store = ContainerdStore(host, await host.containerd.version())
             if containerd_damage.has_invalid_id(host, store) and not await host.containerd.tells_its_id():
                 return (f"{store.id_file} is damaged",)
             # Pods decide how large the databases are, and nothing is rebuilt while one runs.
@@ -91,7 +91,7 @@ class DockerState(Resource):
         """Return whether `damage` found all containers running, and none has started or exited since."""
         return host.check_cache.get(self.key) == (docker.change_token(host.root), self)
 
-    async def damage(self, host: Host) -> docker_damage.Damage | docker_damage.DamagedImages | None:
+    async def damage(self, host: Host) -> docker_damage.DockerDamage | docker_damage.DamagedImages | None:
         """Return what keeps a container from running, if that is known to be damage."""
         token = docker.change_token(host.root)
         if token is not None and self.all_run(host):

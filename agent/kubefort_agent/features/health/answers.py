@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from kubefort.errors import KubefortError
 from kubefort.model import bounds
 from kubefort.model.document import decode
-from kubefort.model.hosts.connectivity import Request
+from kubefort.model.hosts.connectivity import ConnectivityRequest
 from kubefort.v1 import fleet_pb2
 
 from kubefort_agent.core.link.coordinator_client import CALL_TIMEOUT, translated
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
 
-class HealthAnswers:
+class HealthResponder:
     def __init__(self, scope: Scope, watcher: HealthWatcher) -> None:
         self._scope, self._watcher, self._thread = scope, watcher, LoopThread("health-requests")
         self._connectivity = Connectivity(scope.host.for_thread(), scope.report.grace)
@@ -30,7 +30,7 @@ class HealthAnswers:
     async def answer(self, stub: FleetServiceAsyncStub, asked: fleet_pb2.CheckHealth) -> None:
         result = fleet_pb2.ReportHealthRequest(id=asked.id)
         if asked.connectivity:
-            request = decode(asked.connectivity, Request, "the request for a connectivity check")
+            request = decode(asked.connectivity, ConnectivityRequest, "the request for a connectivity check")
             found = await self._thread.run(self._connectivity.answer(self._scope.require_spec(), request))
             result.connectivity = bounds.encode(found, bounds.MAX_ANSWER_BYTES)
         else:

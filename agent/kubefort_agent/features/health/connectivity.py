@@ -18,7 +18,15 @@ from kubefort.kubeadm.addresses import host_port, service_address
 from kubefort.kubeadm.kubelet import dns_servers
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model.hosts.connectivity import HOST_PORTS, NAMESPACE, POD_PORT, Answer, Failure, Request, Target
+from kubefort.model.hosts.connectivity import (
+    HOST_PORTS,
+    NAMESPACE,
+    POD_PORT,
+    ConnectivityAnswer,
+    ConnectivityRequest,
+    ConnectivityTarget,
+    Failure,
+)
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.system.reachability import KUBELET_PORT
@@ -45,20 +53,22 @@ class Connectivity:
         self._serving: set[str] = set()
         self._connections: deque[asyncio.StreamWriter] = deque()
 
-    async def answer(self, spec: NodeSpec, request: Request) -> Answer:
+    async def answer(self, spec: NodeSpec, request: ConnectivityRequest) -> ConnectivityAnswer:
         """Do what the coordinator asks. Only a pod in the check's namespace is entered."""
         if request.trace:
-            return Answer(cause=await _kubelet_filter(spec.node.address, request), busy=self._grace.is_busy())
+            return ConnectivityAnswer(
+                cause=await _kubelet_filter(spec.node.address, request), busy=self._grace.is_busy()
+            )
         if not request.pod:
-            return Answer(port=_free_port(), busy=self._grace.is_busy())
+            return ConnectivityAnswer(port=_free_port(), busy=self._grace.is_busy())
         own = (each for each in attachments.running(self._host) if each.namespace == NAMESPACE)
         if (pod := next((each for each in own if request.pod == each.name), None)) is None:
-            return Answer(skipped="containerd has no record of the pod's network")
+            return ConnectivityAnswer(skipped="containerd has no record of the pod's network")
         try:
             in_pod = functools.partial(attachments.open_socket, attachments.namespace_of(self._host, pod))
             await self._serve(pod, in_pod, request.token)
         except OSError as error:  # for example in a virtual machine of its own
-            return Answer(skipped=f"cannot listen in the pod's network namespace: {describe(error)}")
+            return ConnectivityAnswer(skipped=f"cannot listen in the pod's network namespace: {describe(error)}")
         peers = [each.address for each in request.targets if each.step == "pod"]
         family = next((":" in each.address for each in request.targets if each.step != "host-port"), False)
         addresses = [*(str(each.ip) for each in pod.addresses if (each.version == 6) == family), *peers]
@@ -73,7 +83,7 @@ class Connectivity:
         elif explains:
             subnets = spec.cluster.pod_subnets if spec.cluster.pod_network == "routed" else ()
             cause = rules[0] if rules else await packet_loss.cause(self._host, addresses, subnets)
-        return Answer(failures=failures, cause=cause, busy=self._grace.is_busy())
+        return ConnectivityAnswer(failures=failures, cause=cause, busy=self._grace.is_busy())
 
     def _missing_proxy(self, spec: NodeSpec, failures: tuple[Failure, ...]) -> Check | None:
         steps = {each.step for each in failures}
@@ -106,7 +116,7 @@ class Connectivity:
         loop.call_later(SERVE_S, self._serving.discard, pod.sandbox)
 
 
-async def _kubelet_filter(own: str, request: Request) -> Check | None:
+async def _kubelet_filter(own: str, request: ConnectivityRequest) -> Check | None:
     """Return the rule that drops what the hosts in the request send to the kubelet meanwhile, if any."""
     if not (sources := [each for each in request.trace if _family(each) == _family(own)]):
         return None
@@ -115,7 +125,9 @@ async def _kubelet_filter(own: str, request: Request) -> Check | None:
     return rules[0] if rules else None
 
 
-async def _try(spec: NodeSpec, request: Request, target: Target, pod: Attachment, in_pod: Open) -> Failure | None:
+async def _try(
+    spec: NodeSpec, request: ConnectivityRequest, target: ConnectivityTarget, pod: Attachment, in_pod: Open
+) -> Failure | None:
     seconds, what = min(request.seconds, MAX_SECONDS), host_port(target.address, target.port)
     is_local = target.step == "host-port" and target.node == spec.node.name
     attempt = functools.partial(_exchange, socket.socket if is_local else in_pod, target, request.token)
@@ -131,7 +143,7 @@ async def _try(spec: NodeSpec, request: Request, target: Target, pod: Attachment
     return Failure(target.step, target.node, f"{what}: {cluster_ips.describe_error(error, seconds)}", is_dropped)
 
 
-async def _exchange(create: Open, target: Target, token: str) -> None:
+async def _exchange(create: Open, target: ConnectivityTarget, token: str) -> None:
     """Raises OSError if the connection does not open or its data is lost, and InvalidInput if no echo arrives."""
     loop, received = asyncio.get_running_loop(), b""
     with create(_family(target.address), socket.SOCK_STREAM) as connection:

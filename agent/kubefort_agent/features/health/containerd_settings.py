@@ -15,11 +15,11 @@ from kubefort_agent.core.components.bundled_runtime import planned_facts
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.runtime import containerd_needs
 from kubefort_agent.core.resources import containerd_plan
-from kubefort_agent.core.resources.containerd_merge import RUNC, RUNTIMES, Needs, conflicts
+from kubefort_agent.core.resources.containerd_merge import RUNC, RUNTIMES, ContainerdRequirements, conflicts
 from kubefort_agent.features.preflight.containerd import overriding_drop_ins, unusable_registries
 from kubefort_agent.system import facts
 from kubefort_agent.system.runtimes.containerd import Containerd
-from kubefort_agent.system.runtimes.containerd_config import Config
+from kubefort_agent.system.runtimes.containerd_config import LoadedContainerdConfig
 
 
 async def check_containerd(spec: NodeSpec, root: Path) -> tuple[Check, ...]:
@@ -51,7 +51,7 @@ async def check_containerd(spec: NodeSpec, root: Path) -> tuple[Check, ...]:
     )
 
 
-def _lacking(config: Config, needs: Needs) -> Iterator[str]:
+def _lacking(config: LoadedContainerdConfig, needs: ContainerdRequirements) -> Iterator[str]:
     if (image := config.value(("sandbox_image",))) != needs.sandbox_image:
         yield f"the sandbox image is {image} (expected {needs.sandbox_image})"
     if not (shim := config.value((*RUNTIMES, "runc", "runtime_type"))):

@@ -122,7 +122,7 @@ async def _runtimes(spec: NodeSpec, probes: Sequence[Probe], root: Path, grace: 
 
 
 async def _probe(probes: Sequence[Probe], root: Path, grace: GracePeriods) -> tuple[Condition, ...]:
-    with contextlib.closing(http.Prober(root, grace)) as prober:
+    with contextlib.closing(http.ComponentProber(root, grace)) as prober:
         return await prober.check(probes)
 
 

@@ -23,7 +23,7 @@ from kubefort.model.text import format_names
 
 from kubefort_agent.system import Host
 from kubefort_agent.system.network import tunnel as device
-from kubefort_agent.system.network.ping import Prober
+from kubefort_agent.system.network.ping import Pinger
 from kubefort_agent.system.network.routes import KernelRoute, is_within
 
 MAX_TARGETS, PER_SUBNET = 16, 2
@@ -33,7 +33,7 @@ SMALL = 100
 SHOWN = 3
 
 
-class Target(NamedTuple):
+class TunnelTarget(NamedTuple):
     """A host's address, and its address inside the tunnel."""
 
     address: str
@@ -53,12 +53,12 @@ async def check_tunnel(host: Host, own: str) -> tuple[Check, ...]:
 def _check(host: Host, own: str, index: int, mtu: int) -> tuple[Check, ...]:
     if not mtu or not (targets := sample(own, host.route_file.routes, host.routes.read(), index)):
         return ()
-    with Prober(ipv6=":" in own) as prober:
+    with Pinger(ipv6=":" in own) as prober:
         _probe(prober, targets, mtu)
         return tuple(_judge(prober, targets, mtu))
 
 
-def sample(own: str, table: Mapping[str, str], routes: Sequence[KernelRoute], index: int) -> list[Target]:
+def sample(own: str, table: Mapping[str, str], routes: Sequence[KernelRoute], index: int) -> list[TunnelTarget]:
     """Choose hosts whose route uses the device `index`. Each host makes another choice, and the same one each time.
 
     The route table has no subnets, so those of other racks are taken to be a /24 or /64, or this host's if smaller.
@@ -74,10 +74,10 @@ def sample(own: str, table: Mapping[str, str], routes: Sequence[KernelRoute], in
         if destination in tunneled and len(gateway) == len(local.packed):
             subnets.setdefault(int.from_bytes(gateway, "big") >> local.max_prefixlen - prefix, []).append(cidr)
     chosen = [each[turn] for turn in range(PER_SUBNET) for each in subnets.values() if turn < len(each)]
-    return [Target(table[cidr], str(ipaddress.ip_network(cidr)[1])) for cidr in chosen[:MAX_TARGETS]]
+    return [TunnelTarget(table[cidr], str(ipaddress.ip_network(cidr)[1])) for cidr in chosen[:MAX_TARGETS]]
 
 
-def _probe(prober: Prober, targets: Sequence[Target], mtu: int) -> None:
+def _probe(prober: Pinger, targets: Sequence[TunnelTarget], mtu: int) -> None:
     """Probe each target until a full-size packet has passed. Do not wait for a host that is down or not a node yet."""
     for turn in range(ROUNDS):
         for each in targets:
@@ -96,18 +96,18 @@ def _probe(prober: Prober, targets: Sequence[Target], mtu: int) -> None:
             return
 
 
-def _answers(prober: Prober, address: str) -> bool:
+def _answers(prober: Pinger, address: str) -> bool:
     return bool(prober.replies[address, SMALL]) or prober.handshake(address) in (0, errno.ECONNREFUSED)
 
 
-def _is_blocked(prober: Prober, target: Target, mtu: int) -> bool:
+def _is_blocked(prober: Pinger, target: TunnelTarget, mtu: int) -> bool:
     """A router may drop all ICMP between the subnets. The kubelet's port then shows that the host is reachable."""
     direct = prober.replies[target.address, SMALL]
     is_reachable = direct >= ENOUGH or (not direct and prober.handshake(target.address) == 0)
     return is_reachable and not _answers(prober, target.inner) and not prober.replies[target.inner, mtu]
 
 
-def _judge(prober: Prober, targets: Sequence[Target], mtu: int) -> Iterator[Check]:
+def _judge(prober: Pinger, targets: Sequence[TunnelTarget], mtu: int) -> Iterator[Check]:
     """A fault towards only some hosts is a warning here. It is theirs, and they report an error."""
     passing = [each for each in targets if prober.replies[each.inner, mtu]]
     blocked = [each for each in targets if _is_blocked(prober, each, mtu)]
@@ -130,7 +130,7 @@ def _judge(prober: Prober, targets: Sequence[Target], mtu: int) -> Iterator[Chec
         yield findings.TUNNEL_NOT_CHECKED.check(message)
 
 
-def _largest(prober: Prober, address: str, mtu: int) -> int:
+def _largest(prober: Pinger, address: str, mtu: int) -> int:
     """Return the size of the largest packet that passes, to 10 bytes."""
     sizes = range(mtu - 10, mtu - 500, -10)
     for size in sizes:
@@ -139,5 +139,5 @@ def _largest(prober: Prober, address: str, mtu: int) -> int:
     return next((size for size in sizes if prober.replies[address, size]), SMALL)
 
 
-def _addresses(targets: Sequence[Target]) -> str:
+def _addresses(targets: Sequence[TunnelTarget]) -> str:
     return format_names(sorted(each.address for each in targets), SHOWN)

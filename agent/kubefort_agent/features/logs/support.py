@@ -85,7 +85,7 @@ Content = tuple[list[str], str]
 
 async def collect(root: Path, since: float, tail: int) -> AsyncIterator[SupportPart]:
     """Yield the files as they become ready. Raises OSError if a secret cannot be read, and so cannot be hidden."""
-    host, slots = _Host(root, since, tail), asyncio.Semaphore(AT_ONCE)
+    host, slots = _HostCollector(root, since, tail), asyncio.Semaphore(AT_ONCE)
     steps: dict[str, Callable[[], Awaitable[Content]]] = {
         "spec.json": host.spec,
         **{f"logs/{name}.log": functools.partial(host.log, name) for name in LOGS},
@@ -112,7 +112,7 @@ async def collect(root: Path, since: float, tail: int) -> AsyncIterator[SupportP
             yield SupportPart(name, problem=problem[:1000])
 
 
-class _Host:
+class _HostCollector:
     def __init__(self, root: Path, since: float, tail: int) -> None:
         self._root, self._since, self._tail = root, since, tail
         self.known = KnownValues(sources.of_host(root), patterns=True)

@@ -14,7 +14,7 @@ from kubefort.model.reports.health import Life
 from kubefort.v1 import fleet_pb2
 
 from kubefort_agent.core.link.coordinator_client import CALL_TIMEOUT
-from kubefort_agent.system.network.ping import Prober
+from kubefort_agent.system.network.ping import Pinger
 
 if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
@@ -110,7 +110,7 @@ def probe_kernel(address: str, port: int, controls: Sequence[str], seconds: floa
     """
     rounds, works = math.ceil(min(seconds, MAX_KERNEL_S) / ROUND_S), False
     try:
-        with Prober(ipv6=":" in address) as prober:
+        with Pinger(ipv6=":" in address) as prober:
             for left in reversed(range(rounds)):
                 others = controls if left < CONTROL_ROUNDS and not works else ()
                 for each in (address, *others):

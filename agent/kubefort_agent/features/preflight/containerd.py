@@ -16,7 +16,7 @@ from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.runtime import containerd_needs
 from kubefort_agent.core.resources import containerd_plan
 from kubefort_agent.core.resources.containerd_merge import hosts_files, legacy_registries
-from kubefort_agent.core.resources.containerd_plan import Plan
+from kubefort_agent.core.resources.containerd_plan import ContainerdPlan
 from kubefort_agent.core.resources.host_files import OperatorFile
 from kubefort_agent.core.resources.pod_mtu import CNI_CONFIG
 from kubefort_agent.system import Host, facts
@@ -51,7 +51,7 @@ async def configuration(host: Host, spec: NodeSpec) -> list[Check]:
     return found
 
 
-def unusable_registries(planned: Plan, spec: NodeSpec) -> Iterator[str]:
+def unusable_registries(planned: ContainerdPlan, spec: NodeSpec) -> Iterator[str]:
     """Yield a message if the owner's deprecated registry settings keep containerd from reading the cluster's."""
     if spec.cluster.registries and (legacy := legacy_registries(planned.wanted)):
         path = planned.wanted.sources(("registry",))[-1].path
@@ -61,7 +61,7 @@ def unusable_registries(planned: Plan, spec: NodeSpec) -> Iterator[str]:
         )
 
 
-def overriding_drop_ins(planned: Plan) -> Iterator[str]:
+def overriding_drop_ins(planned: ContainerdPlan) -> Iterator[str]:
     """Yield a message for each imported file that hides other files or contradicts Kubefort's keys."""
     owners = planned.owners
     main = owners.documents[0]

@@ -20,7 +20,7 @@ from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.settings.cluster import arguments
 from kubefort.system import own_addresses
-from kubefort.system.own_addresses import State
+from kubefort.system.own_addresses import AddressSuitability
 from kubefort.system.process import run
 from kubefort.system.retry import within
 
@@ -42,10 +42,10 @@ DNS_TIMEOUT_S = 3.0
 _REFUSED = 5
 
 _STATES = {
-    State.TENTATIVE: "is tentative: duplicate address detection has not finished",
-    State.DEPRECATED: "is deprecated or about to expire",
-    State.TEMPORARY: "is a temporary IPv6 address, which the kernel replaces within days",
-    State.DUPLICATE: "is also used by another machine",
+    AddressSuitability.TENTATIVE: "is tentative: duplicate address detection has not finished",
+    AddressSuitability.DEPRECATED: "is deprecated or about to expire",
+    AddressSuitability.TEMPORARY: "is a temporary IPv6 address, which the kernel replaces within days",
+    AddressSuitability.DUPLICATE: "is also used by another machine",
 }
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.kubeadm.run_modes import holds_service_addresses
-from kubefort.model.hosts.spec import NodeSpec, VipKey
+from kubefort.model.hosts.spec import NodeSpec, VipKeyReference
 from kubefort.model.network import vip, vip_services
 from kubefort.model.network.service_addresses import (
     ALL_NETWORKS,
@@ -37,7 +37,7 @@ from kubefort_agent.system.network.interfaces import device_with, interface_of, 
 ADVERTISEMENT_HINT = "give the pools `mode: bgp`, or set a pool's `interface` to an interface that all hosts share"
 
 
-def service_keys(spec: NodeSpec) -> tuple[VipKey, ...]:
+def service_keys(spec: NodeSpec) -> tuple[VipKeyReference, ...]:
     """Return the accepted keys, the one that this host signs with first."""
     return (spec.service_key, *spec.other_service_keys) if spec.service_key else ()
 

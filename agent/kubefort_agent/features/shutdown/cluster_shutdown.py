@@ -29,7 +29,7 @@ from kubefort.system.retry import unless
 from kubefort.v1 import fleet_pb2
 
 from kubefort_agent.core.components.kubelet import UNIT as KUBELET
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.runmodes.docker import name as container_name
 from kubefort_agent.features.reboot import os_update
 from kubefort_agent.features.shutdown import pod_stop, stop_orders, volumes
@@ -58,11 +58,11 @@ _log = log.get("shutdown")
 class ClusterShutdown:
     """Follows the coordinator's orders, and the schedule if none arrive. A paused host takes part like any other."""
 
-    def __init__(self, host: Host, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
+    def __init__(self, host: Host, report: StatusReporter, spec: Callable[[], NodeSpec | None]) -> None:
         self._host, self._report, self._spec = host, report, spec
         self._countdown = cluster_shutdown.load(host.path(paths.COUNTDOWN))
         self._begun, self._ordered, self._hurried = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._running: dict[str, pod_stop.Pod] | None = None  # by UID, once containerd has listed them
+        self._running: dict[str, pod_stop.RunningPod] | None = None  # by UID, once containerd has listed them
         self._signaled: set[str] = set()  # UIDs; a pod that does not stop gets no time of a later tier
         self._empty_tiers: tuple[Step, ...] = ()
         self._warnings: list[str] = []
@@ -189,7 +189,7 @@ class ClusterShutdown:
     async def _stop_tier(self, tier: Step, limit: float) -> None:
         """Stop the pods of a tier and what is left of earlier ones, and save their data while later tiers still run."""
 
-        def is_due(pod: pod_stop.Pod) -> bool:
+        def is_due(pod: pod_stop.RunningPod) -> bool:
             return has_reached(tier, pod.tier) and not self._is_component(pod)
 
         if not self._has_pods():
@@ -256,18 +256,18 @@ class ClusterShutdown:
             stops += [docker.stop(container_name(name), limit - time.monotonic()) for name in owned]
         await _all(stops)
 
-    async def _list_pods(self) -> list[pod_stop.Pod]:
+    async def _list_pods(self) -> list[pod_stop.RunningPod]:
         pods = await pod_stop.running(self._host, stop_orders.load(self._host))
         self._running = {each.uid: each for each in pods}
         return pods
 
-    async def _stop_pods(self, chosen: Callable[[pod_stop.Pod], bool], limit: float) -> None:
+    async def _stop_pods(self, chosen: Callable[[pod_stop.RunningPod], bool], limit: float) -> None:
         spec, killed = self._spec(), []
         if spec is None:
             return
         async with cri.runtime(self._host.root) as runtime:
 
-            async def stop(pod: pod_stop.Pod) -> None:
+            async def stop(pod: pod_stop.RunningPod) -> None:
                 self._signaled.add(pod.uid)
                 if await pod_stop.stop(runtime, pod, limit, spec.node.address):
                     killed.append(str(pod))
@@ -292,7 +292,7 @@ class ClusterShutdown:
             return spec is not None
         return spec.is_control_plane and not (component in ETCD and spec.cluster.external_etcd)
 
-    def _is_component(self, pod: pod_stop.Pod, names: Collection[str] = (*SERVERS, *ETCD)) -> bool:
+    def _is_component(self, pod: pod_stop.RunningPod, names: Collection[str] = (*SERVERS, *ETCD)) -> bool:
         spec = self._spec()
         return (
             spec is not None and pod.namespace == "kube-system" and pod.name in (f"{n}-{spec.node.name}" for n in names)

@@ -52,7 +52,7 @@ def stop_order(spec: Object) -> StopOrder:
 
 
 @dataclass(frozen=True)
-class Container:
+class RunningContainer:
     """A running container. `pre_stop` is its LifecycleHandler, and `ports` maps the names of its ports to numbers."""
 
     id: str
@@ -63,7 +63,7 @@ class Container:
 
 
 @dataclass(frozen=True)
-class Pod:
+class RunningPod:
     """The running containers of a pod. `containers` stop together, and then `sidecars` one after the other."""
 
     uid: str
@@ -71,21 +71,21 @@ class Pod:
     name: str
     tier: Step
     grace_s: float
-    containers: tuple[Container, ...]
-    sidecars: tuple[Container, ...] = ()
+    containers: tuple[RunningContainer, ...]
+    sidecars: tuple[RunningContainer, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
 
 
-async def running(host: Host, orders: Mapping[str, StopOrder]) -> list[Pod]:
+async def running(host: Host, orders: Mapping[str, StopOrder]) -> list[RunningPod]:
     """Return the pods that have a running container. See `pods_of` for `orders`. Raises Unavailable."""
     listing = DaemonThreads().submit(cri.running_containers, host.root, host.containerd.tasks())
     containers = await asyncio.wrap_future(listing)
     return pods_of(containers, orders)
 
 
-def pods_of(containers: Iterable[api_pb2.Container], orders: Mapping[str, StopOrder]) -> list[Pod]:
+def pods_of(containers: Iterable[api_pb2.Container], orders: Mapping[str, StopOrder]) -> list[RunningPod]:
     """Group the kubelet's containers by pod, and ignore all others.
 
     `orders` is by UID. A pod without one has no sidecars, and stops last if it is in kube-system, or else first.
@@ -97,13 +97,13 @@ def pods_of(containers: Iterable[api_pb2.Container], orders: Mapping[str, StopOr
     return [_pod(uid, found, orders.get(uid)) for uid, found in by_uid.items()]
 
 
-def _pod(uid: str, found: Sequence[api_pb2.Container], order: StopOrder | None) -> Pod:
+def _pod(uid: str, found: Sequence[api_pb2.Container], order: StopOrder | None) -> RunningPod:
     labels, containers = found[0].labels, [*map(_container, found)]
     namespace = labels.get("io.kubernetes.pod.namespace", "")
     grace = found[0].annotations.get("io.kubernetes.pod.terminationGracePeriod", "")
     order = order or StopOrder(NODE_CRITICAL_PRIORITY if namespace == "kube-system" else 0)
     place = {name: -index for index, name in enumerate(order.sidecars)}
-    return Pod(
+    return RunningPod(
         uid,
         namespace,
         labels.get("io.kubernetes.pod.name", ""),
@@ -114,7 +114,7 @@ def _pod(uid: str, found: Sequence[api_pb2.Container], order: StopOrder | None) 
     )
 
 
-def _container(found: api_pb2.Container) -> Container:
+def _container(found: api_pb2.Container) -> RunningContainer:
     def annotation(name: str, kind: Any) -> Any:
         with contextlib.suppress(ValueError, RecursionError):
             return msgspec.json.decode(found.annotations.get(f"io.kubernetes.container.{name}", ""), type=kind)
@@ -122,17 +122,17 @@ def _container(found: api_pb2.Container) -> Container:
 
     ports = {str(each.get("name")): each.get("containerPort") for each in annotation("ports", list[dict[str, Any]])}
     name = found.labels.get("io.kubernetes.container.name", "")
-    return Container(found.id, found.pod_sandbox_id, name, annotation("preStopHandler", dict), ports)
+    return RunningContainer(found.id, found.pod_sandbox_id, name, annotation("preStopHandler", dict), ports)
 
 
-async def stop(runtime: RuntimeServiceAsyncStub, pod: Pod, limit: float, host_address: str) -> bool:
+async def stop(runtime: RuntimeServiceAsyncStub, pod: RunningPod, limit: float, host_address: str) -> bool:
     """Stop a pod within its grace period, and by `limit` (monotonic seconds). Return whether `limit` cut it short."""
     from kubefort.cri import api_pb2
 
     due = time.monotonic() + pod.grace_s
     end, killed = min(due, limit), False
 
-    async def stop_one(container: Container) -> None:
+    async def stop_one(container: RunningContainer) -> None:
         nonlocal killed
         if container.pre_stop:
             await _run_hook(runtime, container, min(end, limit - MIN_GRACE_S) - time.monotonic(), host_address)
@@ -149,7 +149,9 @@ async def stop(runtime: RuntimeServiceAsyncStub, pod: Pod, limit: float, host_ad
     return killed
 
 
-async def _run_hook(runtime: RuntimeServiceAsyncStub, container: Container, seconds: float, host_address: str) -> None:
+async def _run_hook(
+    runtime: RuntimeServiceAsyncStub, container: RunningContainer, seconds: float, host_address: str
+) -> None:
     """Run a preStop hook for at most `seconds`. As with the kubelet, the container stops even if the hook fails."""
     from grpc.aio import AioRpcError
     from kubefort.cri import api_pb2

@@ -28,7 +28,7 @@ _IFA_UNUSABLE, _IFA_DEPRECATED = 0x01 | 0x08, 0x20
 _SINGLE_ADDRESS = ("255.255.255.255", ":".join(["ffff"] * 8))
 
 
-class Entry(NamedTuple):
+class RouteEntry(NamedTuple):
     """A kernel route. `gateway` is empty for a directly connected network."""
 
     device: str
@@ -42,7 +42,7 @@ class Entry(NamedTuple):
         return self.network.prefixlen < 8
 
 
-def table(root: Path = Path("/"), *, skip_next_hops: bool = False) -> Iterator[Entry]:
+def table(root: Path = Path("/"), *, skip_next_hops: bool = False) -> Iterator[RouteEntry]:
     """Yield the routes in /proc/net/route (hexadecimal, little-endian) and /proc/net/ipv6_route (hexadecimal).
 
     `skip_next_hops` leaves out the routes with a gateway, of which a large cluster has thousands.
@@ -51,12 +51,12 @@ def table(root: Path = Path("/"), *, skip_next_hops: bool = False) -> Iterator[E
         device, network, gateway, flags, _, _, _, mask, *_ = line.split()
         if not (skip_next_hops and int(gateway, 16)):
             found = ipaddress.IPv4Network((_ipv4(network), str(_ipv4(mask))), strict=False)
-            yield Entry(device, found, str(_ipv4(gateway)) if int(gateway, 16) else "", int(flags, 16))
+            yield RouteEntry(device, found, str(_ipv4(gateway)) if int(gateway, 16) else "", int(flags, 16))
     for line in _lines(root / "proc/net/ipv6_route"):
         network, length, _, _, gateway, _, _, _, flags, device = line.split()
         if not (skip_next_hops and int(gateway, 16)):
             via = str(ipaddress.IPv6Address(int(gateway, 16))) if int(gateway, 16) else ""
-            yield Entry(device, ipaddress.IPv6Network((int(network, 16), int(length, 16))), via, int(flags, 16))
+            yield RouteEntry(device, ipaddress.IPv6Network((int(network, 16), int(length, 16))), via, int(flags, 16))
 
 
 def host_networks(root: Path) -> dict[str, bool]:
@@ -103,11 +103,11 @@ def device_with(address: str) -> str:
     return assigned().get(ipaddress.ip_address(address).packed, "")
 
 
-def _is_direct(route: Entry) -> bool:
+def _is_direct(route: RouteEntry) -> bool:
     return not route.gateway and route.device not in ("lo", "*")
 
 
-def _direct(address: str, routes: Iterable[Entry]) -> list[Entry]:
+def _direct(address: str, routes: Iterable[RouteEntry]) -> list[RouteEntry]:
     wanted = ipaddress.ip_address(address)
     found = filter(_is_direct, routes)
     return sorted((route for route in found if wanted in route.network), key=lambda route: -route.network.prefixlen)
@@ -124,7 +124,7 @@ def on_subnets_of(addresses: Iterable[str], root: Path) -> list[list[str]]:
     return [[route.device for route in _direct(address, routes)] for address in addresses]
 
 
-def subnets(root: Path) -> list[Entry]:
+def subnets(root: Path) -> list[RouteEntry]:
     """Return the routes to the subnets of the host's interfaces."""
     direct = filter(_is_direct, table(root, skip_next_hops=True))
     return [route for route in direct if not route.is_default and route.network.prefixlen < route.network.max_prefixlen]

@@ -23,7 +23,7 @@ from kubefort.kubeadm import kubelet
 from kubefort.model.network import tunnel
 from kubefort.system import files
 
-from kubefort_agent.system.network.ping import Prober
+from kubefort_agent.system.network.ping import Pinger
 from kubefort_agent.system.network.routes import family_of
 
 SAMPLE = 32
@@ -40,7 +40,7 @@ _LOWERED = frozenset(initial - hops for initial in (64, 128, 255) for hops in (1
 def probe(own: bytes, others: Collection[bytes], seconds: float) -> dict[bytes, bool]:
     """Return whether a router is between `own` and each address, for those that show it. Blocks for up to `seconds`."""
     found: dict[bytes, bool] = {}
-    with contextlib.suppress(OSError), Prober(ipv6=len(own) == 16, source=_text(own)) as prober:
+    with contextlib.suppress(OSError), Pinger(ipv6=len(own) == 16, source=_text(own)) as prober:
         names = {_text(each): each for each in others}
         for name in names:
             prober.echo(name, _ONE_HOP, ttl=1)

@@ -20,7 +20,7 @@ _READS = 1000
 """The most packets that one read takes. The socket receives every ICMP packet for the host."""
 
 
-class Prober(contextlib.ExitStack):
+class Pinger(contextlib.ExitStack):
     """Sends probes in one IP family. Requires CAP_NET_RAW.
 
     Attributes:

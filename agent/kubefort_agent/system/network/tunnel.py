@@ -37,7 +37,7 @@ _PERMANENT, _SELF, _NO_DAD, _UP = 0x80, 0x2, 0x2, 0x1
 _BRIDGE = 7  # AF_BRIDGE
 
 
-class Entry(NamedTuple):
+class NeighborEntry(NamedTuple):
     """A neighbor, or with the family AF_BRIDGE an entry of the forwarding database (FDB)."""
 
     family: int
@@ -120,9 +120,9 @@ class Tunnel:
         wanted = (ipaddress.ip_network(cidr).network_address + 1 for cidr in self.cidrs)
         return [each for each in wanted if str(each) not in found]
 
-    def _entries(self) -> set[Entry]:
-        entries = {Entry(_BRIDGE, host, mac(host)) for host in self.hops.values()}
-        return entries | {Entry(family_of(hop), hop, mac(host)) for hop, host in self.hops.items()}
+    def _entries(self) -> set[NeighborEntry]:
+        entries = {NeighborEntry(_BRIDGE, host, mac(host)) for host in self.hops.values()}
+        return entries | {NeighborEntry(family_of(hop), hop, mac(host)) for hop, host in self.hops.items()}
 
 
 def mac(host: bytes) -> bytes:
@@ -195,17 +195,17 @@ async def _link(netlink: Any) -> Any:
     return link
 
 
-def _dump(device: int) -> Iterator[Entry]:
+def _dump(device: int) -> Iterator[NeighborEntry]:
     for family in (socket.AF_UNSPEC, _BRIDGE):
         request = raw_netlink.message(rtnl.RTM_GETNEIGH, raw_netlink.DUMP, _NEIGHBOR.pack(family, 0, 0, 0, 0))
         for body in raw_netlink.query(raw_netlink.ROUTE, request):
             found, owner, state, _, _ = _NEIGHBOR.unpack_from(body)
             if owner == device and state & _PERMANENT:
                 values = raw_netlink.attributes(body[_NEIGHBOR.size :])
-                yield Entry(found, values.get(_ADDRESS, b""), values.get(_MAC, b""))
+                yield NeighborEntry(found, values.get(_ADDRESS, b""), values.get(_MAC, b""))
 
 
-def _change(device: int, wanted: set[Entry]) -> None:
+def _change(device: int, wanted: set[NeighborEntry]) -> None:
     found = set(_dump(device))
     steps = ((rtnl.RTM_DELNEIGH, 0, found - wanted), (rtnl.RTM_NEWNEIGH, raw_netlink.CREATE_OR_REPLACE, wanted - found))
     with raw_netlink.connect(raw_netlink.ROUTE) as netlink:

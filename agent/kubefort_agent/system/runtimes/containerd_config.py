@@ -51,7 +51,7 @@ Release = tuple[int, int]
 
 
 @dataclass(frozen=True)
-class Document:
+class ContainerdConfigFile:
     """One configuration file."""
 
     path: str
@@ -65,13 +65,13 @@ class Document:
 
 
 @dataclass(frozen=True)
-class Config:
+class LoadedContainerdConfig:
     """The files in the order of loading, the main file first, as one release of containerd combines them.
 
     Settings of the CRI plugin are named by their key in version 2 of the format, without the plugin's name.
     """
 
-    documents: Sequence[Document]
+    documents: Sequence[ContainerdConfigFile]
     release: Release
 
     @property
@@ -84,7 +84,7 @@ class Config:
         """Whether files have versions 2 and 3. containerd 2.0 and 2.1 then ignore settings of version 2."""
         return {2, 3} <= {each.version for each in self.documents}
 
-    def key(self, document: Document, setting: Key) -> Key:
+    def key(self, document: ContainerdConfigFile, setting: Key) -> Key:
         """Return the key under which containerd reads a CRI setting from this file."""
         if self.release < (2, 0):
             return ("plugins", CRI if self.version >= 2 else "cri", *setting)
@@ -97,18 +97,18 @@ class Config:
         return ("plugins", "cri" if short else CRI, *setting)
 
     @property
-    def with_section(self) -> list[Document]:
+    def with_section(self) -> list[ContainerdConfigFile]:
         """The files that have a section for the CRI plugin."""
         return [each for each in self.documents if get(each.data, self.key(each, ())) is not None]
 
     @property
-    def effective(self) -> Sequence[Document]:
+    def effective(self) -> Sequence[ContainerdConfigFile]:
         """The files whose CRI settings count. Before 2.0, a section replaces the whole section of earlier files."""
         if self.release < (2, 0):
             return self.with_section[-1:] or self.documents[:1]
         return [each for each in self.documents if each.version != 2 or self.version < 3]
 
-    def sources(self, setting: Key) -> list[Document]:
+    def sources(self, setting: Key) -> list[ContainerdConfigFile]:
         """Return the effective files that have a CRI setting."""
         return [each for each in self.effective if get(each.data, self.key(each, setting)) is not None]
 
@@ -240,9 +240,9 @@ def release_of(version: str) -> Release:
     return (int(found[1]), int(found[2])) if found else (2, 0)
 
 
-def load(root: Path, main: str, text_of: Callable[[str], bytes | None]) -> list[Document]:
+def load(root: Path, main: str, text_of: Callable[[str], bytes | None]) -> list[ContainerdConfigFile]:
     """Return the main file and everything that it imports, breadth first. Raises InvalidInput."""
-    documents: dict[str, Document] = {}
+    documents: dict[str, ContainerdConfigFile] = {}
     pending = [main]
     while pending:
         path = pending.pop(0)
@@ -250,12 +250,12 @@ def load(root: Path, main: str, text_of: Callable[[str], bytes | None]) -> list[
             continue
         if len(documents) == MAX_FILES:
             raise InvalidInput(f"{main} imports more than {MAX_FILES} files", f"correct `imports` in {main}")
-        documents[path] = Document(path, TOML.parse(text_of(path) or b"", path))
+        documents[path] = ContainerdConfigFile(path, TOML.parse(text_of(path) or b"", path))
         pending += _imports(root, documents[path])
     return list(documents.values())
 
 
-def _imports(root: Path, document: Document) -> Iterator[str]:
+def _imports(root: Path, document: ContainerdConfigFile) -> Iterator[str]:
     patterns = document.data.get("imports")
     for pattern in patterns if isinstance(patterns, list) else ():
         path = os.path.normpath(os.path.join(os.path.dirname(document.path), str(pattern)))
@@ -265,7 +265,7 @@ def _imports(root: Path, document: Document) -> Iterator[str]:
             yield path
 
 
-def last_valid(root: Path, main: str) -> list[Document]:
+def last_valid(root: Path, main: str) -> list[ContainerdConfigFile]:
     """Like `load`, but replace a deleted or invalid file by the text that the agent last wrote.
 
     containerd keeps running while its owner is editing a file, and the agent must still find its socket.
@@ -282,7 +282,7 @@ def last_valid(root: Path, main: str) -> list[Document]:
     try:
         return load(root, main, text_of)
     except (KubefortError, OSError):
-        return [Document(main, {})]
+        return [ContainerdConfigFile(main, {})]
 
 
 def locations(root: Path) -> Locations:
@@ -308,6 +308,6 @@ async def certs_directory(root: Path) -> str:
     return older if older == newer or release_of(await installed_version(command(root).binary)) < (2, 0) else newer
 
 
-def current(root: Path, version: str) -> Config:
+def current(root: Path, version: str) -> LoadedContainerdConfig:
     """Return the configuration on disk. See `last_valid`."""
-    return Config(last_valid(root, command(root).config), release_of(version))
+    return LoadedContainerdConfig(last_valid(root, command(root).config), release_of(version))

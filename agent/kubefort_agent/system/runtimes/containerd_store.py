@@ -38,7 +38,7 @@ _IN_A_POD = re.compile(r"^.*?kubepods.*?([0-9a-f]{64})", re.MULTILINE)
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class LayerSnapshot:
     """An unpacked layer if `committed`, otherwise a writable one. `size` is its disk usage at the commit, in bytes."""
 
     parent: str
@@ -48,7 +48,7 @@ class Snapshot:
 
 
 @dataclass(frozen=True)
-class Container:
+class StoredContainer:
     """`kind` is "sandbox", "container", or "" if it is not the kubelet's. Values of `created` sort by time."""
 
     id: str
@@ -72,7 +72,7 @@ class Token:
         return is_recent and all(fingerprint(path) == known for path, known in self.files.items())
 
 
-class Store:
+class ContainerdStore:
     """One view of containerd's data. Each database is read on first use, which can raise as `bolt.read` does.
 
     Attributes:
@@ -116,16 +116,16 @@ class Store:
         return bolt.at(bolt.read(self._host.path(self.snapshots_file)), "v1", "snapshots")
 
     @cached_property
-    def snapshots(self) -> dict[str, Snapshot | None]:
+    def snapshots(self) -> dict[str, LayerSnapshot | None]:
         """Kubernetes' snapshots by key. The value is None if the snapshotter does not know the snapshot."""
-        found: dict[str, Snapshot | None] = {}
+        found: dict[str, LayerSnapshot | None] = {}
         for key, record in bolt.at(self.records, NAMESPACE, "snapshots", self.snapshotter).items():
             found[key] = None
             if own := self.numbered.get(bolt.text(record, "name")):
                 number, inner = str(bolt.number(own, "id")), SNAPSHOTTERS.get(self.snapshotter, "")
                 directory = self._host.path(self.snapshots_file.with_name("snapshots") / number / inner)
                 size = bolt.number(own, "size") // 2  # a signed varint
-                found[key] = Snapshot(bolt.text(record, "parent"), directory, own.get("kind") == _COMMITTED, size)
+                found[key] = LayerSnapshot(bolt.text(record, "parent"), directory, own.get("kind") == _COMMITTED, size)
         return found
 
     @cached_property
@@ -135,10 +135,10 @@ class Store:
         return {name: bolt.text(bolt.at(each, "target"), "digest") for name, each in records.items()}
 
     @cached_property
-    def containers(self) -> list[Container]:
+    def containers(self) -> list[StoredContainer]:
         """The containers in Kubernetes' namespace, oldest first."""
         found = (
-            Container(
+            StoredContainer(
                 id,
                 bolt.text(each, "image"),
                 bolt.text(each, "snapshotKey"),

@@ -24,7 +24,7 @@ _UNIT_DIRECTORIES = ("etc", "usr/local/lib", "usr/lib", "lib")
 
 
 @dataclass(frozen=True)
-class Installed:
+class InstalledParts:
     """The parts that the host has of its own, and those that the agent installed. A part can be in both sets.
 
     `blocker` says why the bundle's containerd cannot run with the host's unit files; it is empty if it can.
@@ -35,7 +35,7 @@ class Installed:
     blocker: str = ""
 
 
-def installed(root: Path) -> Installed:
+def installed(root: Path) -> InstalledParts:
     own: set[Part] = {part for part in BINARIES if own_binary(part)}
     bundled: set[Part] = {part for part in BINARIES if any(_below(root, BUNDLED).glob(f"v*/{part}"))}
     if has_bundled_unit(root):  # a deleted binary is installed again
@@ -46,7 +46,7 @@ def installed(root: Path) -> Installed:
         own.add("cni")
     if any(_below(root, CNI_RECORDS).glob("[!.]*")):
         bundled.add("cni")
-    return Installed(frozenset(own), frozenset(bundled), bundle_blocker(root))
+    return InstalledParts(frozenset(own), frozenset(bundled), bundle_blocker(root))
 
 
 def own_binary(name: str) -> Path | None:

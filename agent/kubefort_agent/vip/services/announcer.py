@@ -9,7 +9,7 @@ from kubefort.errors import Unavailable
 from kubefort.model.network.bgp import Preference
 from kubefort.model.network.vip_services import Forwarding, ServicesFile
 
-from kubefort_agent.vip.announce import Announcements, Owner
+from kubefort_agent.vip.announce import Announcements, RouteOwner
 from kubefort_agent.vip.realtime import log
 
 WITHDRAW_S = 2.0
@@ -21,16 +21,16 @@ _NEVER = float("inf")
 def left_over() -> dict[str, Preference]:
     """Return the routes that an earlier process wrote. A kernel that cannot list them must not stop layer 2 pools."""
     try:
-        return Announcements(Owner.SERVICES).read()
+        return Announcements(RouteOwner.SERVICES).read()
     except Unavailable:
         return {}
 
 
-class Announcer:
+class ServiceAnnouncer:
     """Call `want` whenever its arguments change, and `step` after that and at `deadline`."""
 
     def __init__(self) -> None:
-        self._table = Announcements(Owner.SERVICES)
+        self._table = Announcements(RouteOwner.SERVICES)
         self.routes = left_over()
         self._wanted = dict(self.routes)
         self._leaving_since: dict[str, float] = {}

@@ -33,7 +33,7 @@ _CONFLICT_AFTER_S = 3.0
 _CONFLICT_KEPT_S = 60.0
 
 
-class Entry:
+class AddressElection:
     """One address on this node.
 
     Attributes:
@@ -81,10 +81,10 @@ class Entry:
 class Decision(msgspec.Struct):
     """What to send, and when to decide again if nothing else happens. `taken` are also in `announce`."""
 
-    probe: list[Entry] = []
-    announce: list[Entry] = []
-    taken: list[Entry] = []
-    released: list[Entry] = []
+    probe: list[AddressElection] = []
+    announce: list[AddressElection] = []
+    taken: list[AddressElection] = []
+    released: list[AddressElection] = []
     again: float = float("inf")
 
 
@@ -92,17 +92,17 @@ class Election:
     """The addresses and peers of this node. Both keep their state when the configuration changes."""
 
     def __init__(self, config: ServicesFile) -> None:
-        self.entries: dict[bytes, Entry] = {}
+        self.entries: dict[bytes, AddressElection] = {}
         self.peers: dict[bytes, Peer] = {}
         self.listen_until = 0.0
         self.configure(config)
 
     def configure(self, config: ServicesFile) -> None:
         self.config, self.source = config, pack(config.source)
-        entries: dict[bytes, Entry] = {}
+        entries: dict[bytes, AddressElection] = {}
         peers: dict[bytes, Peer] = {}
         for each in config.addresses:
-            entry = entries[pack(each.address)] = self.entries.get(pack(each.address)) or Entry(each)
+            entry = entries[pack(each.address)] = self.entries.get(pack(each.address)) or AddressElection(each)
             if each.revision != entry.config.revision:
                 entry.preempt_at = 0.0  # The coordinator waits for this move.
             if each.interface != entry.config.interface:
@@ -114,7 +114,9 @@ class Election:
             entry.peers = tuple(peers[node] for node in nodes)
         self.entries, self.peers = entries, peers
 
-    def set_ability(self, now: float, entry: Entry, *, able: bool, sure: bool = True, present: bool = True) -> None:
+    def set_ability(
+        self, now: float, entry: AddressElection, *, able: bool, sure: bool = True, present: bool = True
+    ) -> None:
         """Set whether this node can forward the address, and whether it can answer for the address at all."""
         candidates, source = entry.config.candidates, self.config.source
         entry.present = present and bool(candidates)
@@ -170,7 +172,7 @@ class Election:
             peer.tell(second, claims[address], successor=address in successors)
         return decision
 
-    def _keep(self, now: float, entry: Entry, decision: Decision, release: bool, contested: bool) -> None:
+    def _keep(self, now: float, entry: AddressElection, decision: Decision, release: bool, contested: bool) -> None:
         if release:
             entry.held = entry.contested = False
             entry.previous, entry.handed_over, entry.drain_until = b"", True, now + self.config.drain_s
@@ -190,7 +192,12 @@ class Election:
             decision.again = min(decision.again, entry.drain_until)
 
     def _preempt(
-        self, now: float, entry: Entry, decision: Decision, holder: tuple[int, bytes], forwarded: Mapping[bytes, bytes]
+        self,
+        now: float,
+        entry: AddressElection,
+        decision: Decision,
+        holder: tuple[int, bytes],
+        forwarded: Mapping[bytes, bytes],
     ) -> None:
         rank, node = holder
         if entry.rank >= rank:
@@ -203,7 +210,7 @@ class Election:
                 entry.contested = True
                 self._take(now, entry, decision)
 
-    def _probe(self, now: float, entry: Entry, decision: Decision) -> None:
+    def _probe(self, now: float, entry: AddressElection, decision: Decision) -> None:
         entry.previous = b""
         waits = _FAILOVER_PROBES if entry.had_holder and not entry.foreign else _FIRST_PROBES
         entry.probe_at = max(entry.probe_at, self.listen_until)
@@ -216,7 +223,7 @@ class Election:
             decision.probe.append(entry)
         decision.again = min(decision.again, entry.probe_at)
 
-    def _take(self, now: float, entry: Entry, decision: Decision) -> None:
+    def _take(self, now: float, entry: AddressElection, decision: Decision) -> None:
         entry.held, entry.handed_over, entry.foreign, entry.probes = True, False, b"", 0
         entry.drain_until = now + self.config.drain_s
         decision.taken.append(entry)

@@ -19,13 +19,13 @@ from kubefort.model.network.vip_services import Forwarding, ServicesFile, Servic
 from kubefort_agent.vip import arp, codec
 from kubefort_agent.vip.netlink import AddressRemoved, Kernel
 from kubefort_agent.vip.realtime import file_stamp, log, monotonic
-from kubefort_agent.vip.services.announcer import Announcer
-from kubefort_agent.vip.services.election import UNABLE, Election, Entry
+from kubefort_agent.vip.services.announcer import ServiceAnnouncer
+from kubefort_agent.vip.services.election import UNABLE, AddressElection, Election
 from kubefort_agent.vip.services.group import ServiceGroup
 from kubefort_agent.vip.services.responder import Responder
-from kubefort_agent.vip.services.rules import Rules, ruleset
+from kubefort_agent.vip.services.rules import NftRunner, ruleset
 from kubefort_agent.vip.sockets import VrrpSockets
-from kubefort_agent.vip.status import Client, StatusServer
+from kubefort_agent.vip.status import StatusConnection, StatusServer
 
 _POLL_INTERVAL_S = 0.45
 _RETRY_S = 0.5
@@ -47,15 +47,15 @@ class Services:
         self._election = Election(config)
         self._group = ServiceGroup(run_dir, state_dir)
         self._group.configure(config, self._election.peers)
-        self._rules = Rules(run_dir)
-        self._announcer, self._guarded = Announcer(), dict[str, tuple[str, ...]]()
+        self._rules = NftRunner(run_dir)
+        self._announcer, self._guarded = ServiceAnnouncer(), dict[str, tuple[str, ...]]()
         self._kernel = Kernel()
         self._sockets: VrrpSockets | None = None
         self._responders: dict[tuple[str, int], Responder] = {}
         self._links: set[int] = set()
         self._forwarding, self._fresh = Forwarding(), False
         self._stamp = self._forwarding_stamp = (0, 0)
-        self._repeats: list[tuple[float, list[Entry]]] = []
+        self._repeats: list[tuple[float, list[AddressElection]]] = []
         self.deadline = self._tick_at = self._read_at = monotonic()
         self._decide_at = self._poll_at = self._open_at = self._refresh_at = self._fresh_until = 0.0
         self._stop_at: float | None = None
@@ -187,7 +187,7 @@ class Services:
             if self._rules.step(now):
                 self._decide_at = 0.0
 
-    def _announce(self, entries: Iterable[Entry], forms: int) -> None:
+    def _announce(self, entries: Iterable[AddressElection], forms: int) -> None:
         for form in range(forms):
             for entry in entries:
                 responder = self._responder(entry)
@@ -205,10 +205,10 @@ class Services:
                 entry.answered(now, mac)
                 self._decide_at = self._decide_at if entry.held else 0.0
 
-    def _responder(self, entry: Entry) -> Responder | None:
+    def _responder(self, entry: AddressElection) -> Responder | None:
         return self._responders.get((entry.config.interface, len(entry.address)))
 
-    def _held(self) -> list[Entry]:
+    def _held(self) -> list[AddressElection]:
         return [entry for entry in self._election.entries.values() if entry.held]
 
     def _poll(self, now: float) -> None:
@@ -338,7 +338,7 @@ class Services:
         for peer in self._election.peers.values():
             peer.forget()
 
-    def _command(self, client: Client, request: VipRequest) -> None:
+    def _command(self, client: StatusConnection, request: VipRequest) -> None:
         now, entries, auth = monotonic(), self._election.entries.values(), self.config.auth
         routes, able = self._announcer.routes, self._forwarding.ready | self._forwarding.unsure
         warnings = (self._load_warning, self._link_warning, self._rules.warning, self._announcer.warning)
@@ -363,5 +363,5 @@ class Services:
         client.reply(ServicesReply(ok=request.command in ("status", "move"), status=status))
 
 
-def _texts(entries: Iterable[Entry]) -> tuple[str, ...]:
+def _texts(entries: Iterable[AddressElection]) -> tuple[str, ...]:
     return tuple(entry.config.address for entry in entries)

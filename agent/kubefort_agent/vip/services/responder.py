@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 
 from kubefort_agent.vip import arp, bpf_filter
-from kubefort_agent.vip.netlink import Link
+from kubefort_agent.vip.netlink import NetworkLink
 
 _PROTOCOLS = {4: 0x0806, 16: 0x86DD}
 _SO_SNDBUFFORCE = 32
@@ -25,7 +25,7 @@ _BATCH = 512
 class Responder:
     """The packet socket for the addresses of one IP family on one interface. Raises OSError if it cannot be opened."""
 
-    def __init__(self, link: Link, size: int) -> None:
+    def __init__(self, link: NetworkLink, size: int) -> None:
         self.link, self._size = link, size
         self._groups: dict[bytes, socket.socket] = {}
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)

@@ -104,7 +104,7 @@ flush {table}
 """
 
 
-class Rules:
+class NftRunner:
     """Runs nft without blocking. Call `step` if `fileno` (-1 if idle) is readable, and now and then for its timeout.
 
     `forwarded` is the value of the last `want` that nft has finished with. If nft fails, addresses move all the same,

@@ -40,7 +40,7 @@ from kfctl.actions.adoption.adopt_config import (
     mirrored,
     unseen_losses,
 )
-from kfctl.actions.adoption.adopt_fields import Loss
+from kfctl.actions.adoption.adopt_fields import LostSetting
 from kfctl.actions.adoption.adopt_pods import EDITS_CHECK
 from kfctl.actions.setup.init import join_command, join_first
 from kfctl.actions.upgrades import bundles
@@ -211,13 +211,13 @@ def _fixed_errors(found: ClusterFile) -> list[str]:
     return [str(each) for each in errors if not each.path.startswith(free)]
 
 
-def require_decisions(lost: Sequence[Loss], found: Object, file: ClusterFile, ignored: Sequence[str]) -> None:
+def require_decisions(lost: Sequence[LostSetting], found: Object, file: ClusterFile, ignored: Sequence[str]) -> None:
     """Raise Refused if the cluster has a setting that `file` does not mention, unless its check is ignored.
 
     `found` is the discovered cluster.yaml.
     """
     omitted = [
-        Loss(EDITS_CHECK, f"{name}: {field} {key}".rstrip() + " is missing from the file", name, field, key)
+        LostSetting(EDITS_CHECK, f"{name}: {field} {key}".rstrip() + " is missing from the file", name, field, key)
         for name in CONTROL_PLANE_COMPONENTS
         for field, key in _mentioned(found.get("components", {}).get(name, {}))
     ]

@@ -20,7 +20,7 @@ from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, CAName, Clust
 from kubefort.model.versions import FORMER_ROLE_KEY, OLDEST, ROLE_KEY, not_supported, parse
 
 from kfctl.actions.adoption import adopt_fields
-from kfctl.actions.adoption.adopt_fields import Loss
+from kfctl.actions.adoption.adopt_fields import LostSetting
 from kfctl.actions.adoption.adopt_pods import EDITS_CHECK, Adopted, adopt_component, subnets
 
 _SECTIONS = {
@@ -189,13 +189,13 @@ def _same_or_older_patch(kubelet: str, cluster: str) -> bool:
     return found.minor == expected.minor and found.patch <= expected.patch
 
 
-def losses(found: KubeadmState) -> list[Loss]:
+def losses(found: KubeadmState) -> list[LostSetting]:
     """Return the settings of the cluster that `cluster_file` leaves out."""
     edits = (loss for each in _control_plane(found).values() for loss in each.losses)
     return [*adopt_fields.losses(found.cluster), *edits]
 
 
-def unseen_losses(found: KubeadmState, left: Collection[str] = ()) -> Iterator[Loss]:
+def unseen_losses(found: KubeadmState, left: Collection[str] = ()) -> Iterator[LostSetting]:
     """Yield what runs differently from what kubeadm's configuration and the mirror pods tell.
 
     `left` names the add-ons that the owner keeps maintaining.
@@ -204,16 +204,16 @@ def unseen_losses(found: KubeadmState, left: Collection[str] = ()) -> Iterator[L
         for name in _control_plane(found):
             if not any(pod["spec"]["nodeName"] == host for pod in found.pods_of(name)):
                 message = f"{name} on {host} has no mirror pod with the label tier=control-plane"
-                yield Loss(EDITS_CHECK, f"{message}, so the edits in its manifest are unknown")
+                yield LostSetting(EDITS_CHECK, f"{message}, so the edits in its manifest are unknown")
     keys = ("imageRepository", "dns.imageRepository", "etcd.local.imageRepository")
     known = (*adopt_fields.REGISTRIES, *filter(None, (adopt_fields.lookup(found.cluster, key) for key in keys)))
     for name, image in sorted({*_running_images(found)}):
         if name not in left and not image.startswith(tuple(f"{each.rstrip('/')}/" for each in known)):
-            yield Loss("Images", f"{name} runs {image}, but will run the bundle's image")
+            yield LostSetting("Images", f"{name} runs {image}, but will run the bundle's image")
     kubeconfig = "" if PROXY in left else found.maps.get(PROXY, {}).get("kubeconfig.conf", "")
     if other := adopted.other_server(kubeconfig, f"https://{found.endpoint}"):
         message = f"the kube-proxy ConfigMap has {other}, but kube-proxy would use only {found.endpoint}"
-        yield Loss(adopted.ADDONS_CHECK, f"{message}, the controlPlaneEndpoint in the kubeadm-config ConfigMap")
+        yield LostSetting(adopted.ADDONS_CHECK, f"{message}, the controlPlaneEndpoint in the kubeadm-config ConfigMap")
 
 
 def left_to_owner(dns: object, kube_proxy: object) -> list[str]:

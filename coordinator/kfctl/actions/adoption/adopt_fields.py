@@ -38,7 +38,7 @@ _YEAR_S = 8760 * 3600
 
 
 @dataclass(frozen=True)
-class Loss:
+class LostSetting:
     """A setting that adoption would not keep. The operator accepts that by ignoring the preflight check `check`.
 
     If `component` is set, the operator can instead decide in cluster.yaml, by listing `key` under `field`.
@@ -72,20 +72,20 @@ def blockers(config: Object) -> Iterator[str]:
             yield f"{path} is {actual} (expected {expected}): {how} {where}"
 
 
-def losses(config: Object) -> Iterator[Loss]:
+def losses(config: Object) -> Iterator[LostSetting]:
     """Yield each field that Kubefort has no equivalent for, including any that it does not know."""
     for section, fields in _FIELDS.items():
         for key, value in (lookup(config, section) or {}).items():
             if key not in fields.split() and value not in (None, "", [], {}) and value is not False:
-                yield Loss(CONFIG_CHECK, f"{section}{section and '.'}{key} is not supported")
+                yield LostSetting(CONFIG_CHECK, f"{section}{section and '.'}{key} is not supported")
     for path in ("imageRepository", "dns.imageRepository", "etcd.local.imageRepository"):
         if (repository := lookup(config, path)) and repository.partition("/")[0] not in REGISTRIES:
             message = f"{path} is {repository}, but the components will run the bundle's images"
-            yield Loss(CONFIG_CHECK, f"{message}; to take them from there, use `kfctl bundle create --registry`")
+            yield LostSetting(CONFIG_CHECK, f"{message}; to take them from there, use `kfctl bundle create --registry`")
     period = str(config.get("certificateValidityPeriod") or "8760h")
     if sum(float(n) * _SECONDS[unit] for n, unit in re.findall(r"(\d+(?:\.\d+)?)([hms])", period)) != _YEAR_S:
         message = f"certificateValidityPeriod is {period}, but Kubefort issues certificates for a year and renews them"
-        yield Loss(CONFIG_CHECK, message)
+        yield LostSetting(CONFIG_CHECK, message)
 
 
 def key_algorithm(config: Object) -> str:

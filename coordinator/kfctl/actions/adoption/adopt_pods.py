@@ -26,9 +26,9 @@ from kubefort.kubeadm.flags import (
 from kubefort.kubeadm.names import PORTS, REQUESTS
 from kubefort.model.document import Object
 from kubefort.model.settings.cluster import Cluster, ComponentSettings
-from kubefort.model.versions import NEWEST, OLDEST, Rules, Version, parse, rules
+from kubefort.model.versions import NEWEST, OLDEST, Version, VersionRules, parse, rules
 
-from kfctl.actions.adoption.adopt_fields import Loss
+from kfctl.actions.adoption.adopt_fields import LostSetting
 
 EDITS_CHECK = "ManifestEdits"
 FIELDS = ("extraArgs", "extraVolumes", "extraEnvs", "patch")
@@ -45,7 +45,7 @@ _DANGEROUS = {
     ("etcd", "extraArgs", "initial-advertise-peer-urls"): "move the member to its node's address and port 2380",
     ("kube-apiserver", "extraArgs", "secure-port"): "move the API server to port 6443",
 }
-_FORMER_ETCD = Rules(OLDEST, beyond_table=False, etcd_liveness_path="/health", etcd_startup_path="/health")
+_FORMER_ETCD = VersionRules(OLDEST, beyond_table=False, etcd_liveness_path="/health", etcd_startup_path="/health")
 """etcd's probes before 1.25. They stay in a cluster that was upgraded with `kubeadm upgrade --etcd-upgrade=false`."""
 _SPEC_DEFAULTS = {
     "dnsPolicy": "ClusterFirst",
@@ -83,7 +83,7 @@ class Adopted:
     """A component's entry in cluster.yaml, what that entry lacks, and what prevents the adoption."""
 
     settings: Object = field(default_factory=dict)
-    losses: list[Loss] = field(default_factory=list)
+    losses: list[LostSetting] = field(default_factory=list)
     blockers: list[str] = field(default_factory=list)
 
 
@@ -113,16 +113,16 @@ def adopt_component(
         else:
             common |= {key: configured[key]} if key in configured else {}
             message = f"{name}: {what} is not the same on all hosts; see the manifest on {', '.join(having)}"
-            found.losses.append(Loss(EDITS_CHECK, message, name, *key))
+            found.losses.append(LostSetting(EDITS_CHECK, message, name, *key))
     for (kind, item), value in configured.items() if hosts else ():
         is_default = any(each.get(item) == value for each in usual.values())
         is_used = any((kind, item) in each for each in by_host.values())
         if kind in ("extraArgs", "extraEnvs") and not is_default and not is_used:
             message = f"{name}: {kind} {item} is in the kubeadm-config ConfigMap, but no host runs with it"
-            found.losses.append(Loss(EDITS_CHECK, message, name, kind, item))
+            found.losses.append(LostSetting(EDITS_CHECK, message, name, kind, item))
     for host, pod in running.items():
         if (binary := (_container(name, pod).get("command") or [""])[0]).rpartition("/")[2] != name:
-            found.losses.append(Loss(EDITS_CHECK, f'{name} on {host} runs "{binary}" (expected {name})'))
+            found.losses.append(LostSetting(EDITS_CHECK, f'{name} on {host} runs "{binary}" (expected {name})'))
     named = {each: {key: value for (kind, key), value in common.items() if kind == each} for each in FIELDS}
     entry = named | {"extraVolumes": [*named["extraVolumes"].values()], "patch": named["patch"].get("")}
     found.settings = {key: value for key, value in entry.items() if value}
@@ -155,7 +155,7 @@ def _on_host(
     pod: Object | None,
     defaults: Mapping[str, str],
     addresses: Collection[str],
-    table: Rules,
+    table: VersionRules,
     address: str,
 ) -> Settings:
     """Return what differs from the defaults on one host. The pod wins if it and the configuration differ."""
@@ -283,7 +283,7 @@ def _resources(name: str, resources: Object) -> Object:
     return _set(resources | {"requests": _changed(resources.get("requests") or {}, usual)})
 
 
-def _probes(name: str, container: Object, table: Rules, address: str) -> Iterator[tuple[str, object]]:
+def _probes(name: str, container: Object, table: VersionRules, address: str) -> Iterator[tuple[str, object]]:
     # A path of an older version is no edit: kubeadm's patch versions and its etcd decide when it changes.
     older = (rules(Version(minor, 0)) for minor in range(OLDEST, table.minor + 1))
     usual = [_probe_paths(name, each) for each in (table, *older, _FORMER_ETCD)]
@@ -319,7 +319,7 @@ def _target(name: str, container: Object, request: Object, address: str) -> Obje
     return {"host": None if host == address else host, "port": port, "scheme": request.get("scheme", scheme)}
 
 
-def _probe_paths(name: str, table: Rules) -> dict[str, str]:
+def _probe_paths(name: str, table: VersionRules) -> dict[str, str]:
     """Return the path of each of kubeadm's probes, or "" if the component has no such probe."""
     paths = {
         "etcd": (table.etcd_liveness_path, table.etcd_readiness_path, table.etcd_startup_path),

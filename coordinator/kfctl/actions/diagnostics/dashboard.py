@@ -16,7 +16,7 @@ from kfctl.api import credentials
 from kfctl.cli.options import Output
 from kfctl.dashboard import server
 from kfctl.dashboard.guard import TICKET_S, Sessions
-from kfctl.dashboard.source import Source
+from kfctl.dashboard.source import DashboardSource
 from kfctl.output.formatting import clock, duration
 
 STDIN = 0
@@ -25,7 +25,7 @@ STDIN = 0
 async def serve(config: Path, port: int, output: Output) -> None:
     """Serve until interrupted. The page, not this function, reports a coordinator that is unavailable."""
     credentials.load(config)
-    source, sessions = Source(config), Sessions()
+    source, sessions = DashboardSource(config), Sessions()
     with server.listen(port) as listener:
         port = listener.getsockname()[1]
 

@@ -60,7 +60,7 @@ class HostFiles:
 
 
 @dataclass
-class Bundle:
+class SupportArchive:
     """The content of an archive.
 
     Attributes:
@@ -75,7 +75,7 @@ class Bundle:
     secrets: list[bytes] = field(default_factory=list)
 
 
-def write(bundle: Bundle, path: Path) -> list[str]:
+def write(bundle: SupportArchive, path: Path) -> list[str]:
     """Write the archive atomically, readable only by its owner. Return the problems that its index lists."""
     known, everything = KnownValues(bundle.secrets), KnownValues(bundle.secrets, patterns=True)
     buffer, now, problems, hosts = io.BytesIO(), time.time(), [*bundle.problems], []

@@ -24,7 +24,7 @@ from kubefort.redaction.settings import outline
 from kubefort.system.process import stream_lines
 
 from kfctl.actions.diagnostics import doctor
-from kfctl.actions.diagnostics.support_archive import MAX_BYTES, Bundle, HostFiles
+from kfctl.actions.diagnostics.support_archive import MAX_BYTES, HostFiles, SupportArchive
 from kfctl.api.client import Client, connect
 
 AT_ONCE = 8
@@ -37,7 +37,7 @@ Note = Callable[[str], None]
 
 
 @dataclass(frozen=True)
-class Request:
+class SupportBundleRequest:
     """What to collect. Without `names` and `selector`, the hosts are the control plane and the unhealthy ones."""
 
     names: tuple[str, ...]
@@ -49,7 +49,7 @@ class Request:
     timeout_s: float
 
 
-async def collect(config: Path, request: Request, note: Note) -> Bundle:
+async def collect(config: Path, request: SupportBundleRequest, note: Note) -> SupportArchive:
     """Collect from the cluster or, if the coordinator cannot be used, from this host.
 
     Raises InvalidInput for a bad selector, and Refused if only this host remains and kfctl does not run as root.
@@ -68,11 +68,11 @@ async def collect(config: Path, request: Request, note: Note) -> Bundle:
 
 
 class _Collection:
-    def __init__(self, request: Request, note: Note) -> None:
+    def __init__(self, request: SupportBundleRequest, note: Note) -> None:
         self._request, self._note = request, note
         self._end = time.monotonic() + request.timeout_s
         self._name = socket.gethostname()
-        self.bundle = Bundle()
+        self.bundle = SupportArchive()
 
     def _left(self, most: float) -> float:
         return max(0.0, min(most, self._end - time.monotonic()))

@@ -21,7 +21,7 @@ from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.cli.options import Output
 from kfctl.local import enrolment, this_host
-from kfctl.local.enrolment import Member
+from kfctl.local.enrolment import EnrolledHost
 from kfctl.output.formatting import print_result
 
 
@@ -77,7 +77,7 @@ async def _reconnect_operator(config: Path, host: str, dry_run: bool, output: Ou
     print_result(output, text, "dry-run" if dry_run else "connected", host="", coordinator=host)
 
 
-async def _verify(member: Member, enrolment_address: str) -> None:
+async def _verify(member: EnrolledHost, enrolment_address: str) -> None:
     """Raise Refused unless the server has this host's fleet CA and accepts the host, or Unavailable."""
     for ca in fleet_ca.certificates(member.identity.ca):
         try:
@@ -93,7 +93,7 @@ async def _verify(member: Member, enrolment_address: str) -> None:
     )
 
 
-def point_operator_at(config: Path, member: Member) -> None:
+def point_operator_at(config: Path, member: EnrolledHost) -> None:
     """Write the coordinator's address to kfctl.json, if this host has one for the same cluster."""
     with contextlib.suppress(Unavailable):
         operator = credentials.read(config)

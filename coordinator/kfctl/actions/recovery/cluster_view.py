@@ -13,7 +13,7 @@ from kubefort.model.hosts.coordinators import ReplicaStatus
 from kubefort.model.reports.etcd_status import EtcdMember
 
 from kfctl.local import probes
-from kfctl.local.probes import Answer, Own
+from kfctl.local.probes import AddressResponse, Own
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class ClusterView:
     """
 
     host: str
-    answers: Mapping[str, Answer] = field(default_factory=dict)
+    answers: Mapping[str, AddressResponse] = field(default_factory=dict)
     is_member: bool = True
     has_replica: bool = False
     etcd: tuple[EtcdMember, ...] | None = None
@@ -91,7 +91,7 @@ async def gather(own: Own, more: Mapping[str, str] | None = None, cas: str = "",
 
     `cas` has further CA certificates (PEM) of the cluster. Takes about 6 seconds for each round if hosts are silent.
     """
-    stored, answers = own.stored, dict[str, Answer]()
+    stored, answers = own.stored, dict[str, AddressResponse]()
     cas = "\n".join((cas, own.ca, stored.cas if stored else ""))
 
     async def ask(name: str, address: str) -> None:

@@ -51,7 +51,7 @@ async def ask_and_take_over(config: Path, without: Sequence[str], yes: bool, dry
         if own.state == "single":
             return print_result(output, f"{own.host} already has the only coordinator.", "unchanged", host=own.host)
         step = restore_decision.take_over(await cluster_view.gather(own), without)
-        if isinstance(step, restore_decision.Refusal):
+        if isinstance(step, restore_decision.RestoreRefusal):
             raise Refused(step.message, step.hint)
         click.echo("\n".join((f"Next: {step.title}.", *(f"Warning: {each}." for each in step.loses))), err=True)
         if dry_run:

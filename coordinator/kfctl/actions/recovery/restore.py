@@ -31,10 +31,10 @@ from kfctl.actions.recovery.cluster_view import ClusterView
 from kfctl.actions.recovery.restore_cluster import RestoreOptions
 from kfctl.actions.recovery.restore_decision import (
     Facts,
-    Refusal,
-    Request,
+    RestoreChoices,
+    RestoreRefusal,
+    RestoreStep,
     Served,
-    Step,
     Unserved,
     decide,
     found,
@@ -52,17 +52,17 @@ AGENTS_S = 300.0
 
 
 @dataclass
-class Restore:
+class RestoreCommand:
     """One run of the command. Call `run` outside the event loop, because a step may download a bundle."""
 
-    request: Request
+    request: RestoreChoices
     options: RestoreOptions
     sources: Sources
     timeout: float
     output: Output
     yes: bool
     dry_run: bool
-    _done: list[Step] = field(default_factory=list)
+    _done: list[RestoreStep] = field(default_factory=list)
     _is_claimed: bool = False
     _only_reads: bool = False
     _cleanup: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
@@ -73,7 +73,7 @@ class Restore:
             while True:
                 facts = asyncio.run(self._look())
                 step = decide(facts, self.request, [each.action for each in self._done])
-                if isinstance(step, Refusal):
+                if isinstance(step, RestoreRefusal):
                     click.echo(_section("Found:", [*found(facts)]), err=True)
                     raise Refused(step.message, step.hint)
                 if step is None:
@@ -140,7 +140,7 @@ class Restore:
             self.options = replace(self.options, downloads=str(downloads))
         self._is_claimed = True
 
-    def _restore_cluster(self, facts: Facts, step: Step) -> bool:
+    def _restore_cluster(self, facts: Facts, step: RestoreStep) -> bool:
         """Return False if an earlier run's restore had already ended, so that anything may have happened since."""
         if isinstance(facts, Unserved) and facts.unverified:  # the checks already use its settings and trusted keys
             self._agree(facts, step)
@@ -152,7 +152,7 @@ class Restore:
             )
             return plan is None or asyncio.run(restore_cluster.finish(plan, self.options, self.timeout, report))
 
-    async def _take(self, facts: Facts, step: Step) -> None:
+    async def _take(self, facts: Facts, step: RestoreStep) -> None:
         if isinstance(facts, Served):
             async with connect(self.options.operator_config) as client:
                 return await self._operate(client, facts, step)
@@ -195,7 +195,7 @@ class Restore:
             for each in disconnected.hosts
         )
 
-    async def _operate(self, client: Client, facts: Served, step: Step) -> None:
+    async def _operate(self, client: Client, facts: Served, step: RestoreStep) -> None:
         """Preview an operation, ask, and then start or resume it and follow it."""
         earlier = facts.unfinished
         if step.action == "resume" and earlier:
@@ -217,7 +217,7 @@ class Restore:
         if id := (await client.start(kind, arguments)).id:
             await follow_queue(client, id, self.timeout, self.output)
 
-    def _operation(self, facts: Served, step: Step) -> tuple[str, Document]:
+    def _operation(self, facts: Served, step: RestoreStep) -> tuple[str, Document]:
         if step.action == "confirm":
             return "confirm-restore", ConfirmRestoreArguments()
         if step.action == "sync":
@@ -227,14 +227,16 @@ class Restore:
         hosts = tuple(name for name in facts.connected if name not in facts.diverged)
         return "etcd-restore", RestoreArguments(step.host, hosts, self.request.snapshot, self.request.discard)
 
-    def _agree(self, facts: Facts, step: Step, phases: Sequence[str] = (), warnings: Sequence[str] = ()) -> bool:
+    def _agree(self, facts: Facts, step: RestoreStep, phases: Sequence[str] = (), warnings: Sequence[str] = ()) -> bool:
         """Say what was found and what follows. Return False in a dry run. Raises Refused if the operator declines."""
         self._announce(facts, step, phases, warnings)
         if not self.yes and not self.dry_run:
             confirm("Continue?")
         return not self.dry_run
 
-    def _announce(self, facts: Facts, step: Step, phases: Sequence[str] = (), warnings: Sequence[str] = ()) -> None:
+    def _announce(
+        self, facts: Facts, step: RestoreStep, phases: Sequence[str] = (), warnings: Sequence[str] = ()
+    ) -> None:
         seen, loses = [*found(facts)], [*step.loses, *warnings]
         loses += [facts.unverified] if isinstance(facts, Unserved) and facts.unverified else []
         if self.output == "json":
@@ -262,7 +264,7 @@ class Restore:
         reporter(self.output).result(text, status="restored" if actions else "unchanged", actions=actions, found=seen)
 
 
-def _next_steps(facts: Served, request: Request, *, has_changed: bool) -> Iterator[str]:
+def _next_steps(facts: Served, request: RestoreChoices, *, has_changed: bool) -> Iterator[str]:
     if facts.operators_unconfirmed:
         yield "to give the restored operators and hosts their access again, run `kfctl restore` without a backup"
     if facts.diverged:

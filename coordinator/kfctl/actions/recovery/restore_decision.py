@@ -51,7 +51,7 @@ _ON_A_NEW_HOST = "run `kfctl restore BACKUP` on a new host"
 
 
 @dataclass(frozen=True)
-class Request:
+class RestoreChoices:
     """What the operator has said. `new_addresses` is set by flags such as --vip."""
 
     backup: str = ""
@@ -156,7 +156,7 @@ Facts = Unserved | Served
 
 
 @dataclass(frozen=True)
-class Step:
+class RestoreStep:
     """One change, in words, and what it `loses`. The coordinator adds the warnings of its own operations."""
 
     action: Action
@@ -166,7 +166,7 @@ class Step:
 
 
 @dataclass(frozen=True)
-class Refusal:
+class RestoreRefusal:
     """Why nothing can be done until the operator acts or decides."""
 
     reason: RefusalReason
@@ -174,16 +174,16 @@ class Refusal:
     hint: str
 
 
-def decide(facts: Facts, request: Request, done: Collection[Action] = ()) -> Step | Refusal | None:
+def decide(facts: Facts, request: RestoreChoices, done: Collection[Action] = ()) -> RestoreStep | RestoreRefusal | None:
     """Return the next step, or None if there is none. `done` has the actions that this command has already taken."""
     return _without_coordinator(facts, request) if isinstance(facts, Unserved) else _with_one(facts, request, {*done})
 
 
-def _without_coordinator(facts: Unserved, request: Request) -> Step | Refusal:
+def _without_coordinator(facts: Unserved, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
     if facts.state == "restoring":
-        return Step("cluster", f"Continue the restore of the cluster on {facts.host}")
+        return RestoreStep("cluster", f"Continue the restore of the cluster on {facts.host}")
     if facts.state == "restored":
-        return Step("start", f"Start the restored coordinator on {facts.host}")
+        return RestoreStep("start", f"Start the restored coordinator on {facts.host}")
     if refusal := has_leader(facts.view):
         return refusal
     if facts.state == "single":
@@ -193,7 +193,7 @@ def _without_coordinator(facts: Unserved, request: Request) -> Step | Refusal:
     if facts.survivors and facts.host not in facts.survivors and (facts.replicated or not facts.has_its_address):
         return _wrong_host(facts, request)
     if not request.backup:
-        return Refusal(
+        return RestoreRefusal(
             "NeedsBackup",
             f"no coordinator answers, and {facts.host} has no coordinator state",
             "run `kfctl restore` as root on a host that runs a coordinator\n"
@@ -202,29 +202,29 @@ def _without_coordinator(facts: Unserved, request: Request) -> Step | Refusal:
     return _from_backup(facts, request)
 
 
-def has_leader(view: ClusterView) -> Refusal | None:
+def has_leader(view: ClusterView) -> RestoreRefusal | None:
     """Refuse to start a coordinator while any host sees one. No flag overrides this."""
     if not view.with_leader:
         return None
-    return Refusal(
+    return RestoreRefusal(
         "NoAccess",
         f"the coordinator is not lost: one runs on, or is seen from, {listed(view.with_leader)}",
         "run `kfctl doctor` as root there; to replace that coordinator, stop it or cut its host off first",
     )
 
 
-def _wrong_host(facts: Unserved, request: Request) -> Refusal:
+def _wrong_host(facts: Unserved, request: RestoreChoices) -> RestoreRefusal:
     """Agents look for a restored coordinator only at its old address and on the control-plane hosts."""
     host = facts.coordinator if facts.coordinator in facts.survivors else facts.survivors[0]
-    return Refusal(
+    return RestoreRefusal(
         "WrongHost",
         f"{facts.host} is not a control-plane host, and {listed(facts.survivors)} survived",
         f"{'copy the backup and the bundle, and ' if request.backup else ''}run the command as root on {host}",
     )
 
 
-def _stopped(host: str) -> Refusal:
-    return Refusal(
+def _stopped(host: str) -> RestoreRefusal:
+    return RestoreRefusal(
         "CoordinatorStopped",
         f"the coordinator's host {host} is not lost, but kfctl cannot use its coordinator",
         f"on {host}, run `systemctl start kubefort-coordinator` and `kfctl doctor`, which also finds damaged state\n"
@@ -232,7 +232,7 @@ def _stopped(host: str) -> Refusal:
     )
 
 
-def take_over(view: ClusterView, without: Collection[str]) -> Step | Refusal:
+def take_over(view: ClusterView, without: Collection[str]) -> RestoreStep | RestoreRefusal:
     """Decide whether this host may continue as the only coordinator, from its copy of the state.
 
     If a host in `without` returns with a leader, that leader finds this coordinator and stops. The agents follow the
@@ -242,15 +242,17 @@ def take_over(view: ClusterView, without: Collection[str]) -> Step | Refusal:
         return refusal
     if view.host not in view.copies:
         hint = "run `kfctl doctor`, or run the command as root on another control-plane host"
-        return Refusal("WrongHost", f"{view.host} has no readable copy of the coordinator state", hint)
+        return RestoreRefusal("WrongHost", f"{view.host} has no readable copy of the coordinator state", hint)
     if view.newest != view.host:
         message = f"{view.newest} has a newer copy of the coordinator state than {view.host}"
-        return Refusal("WrongHost", message, f"run the command as root on {view.newest}")
+        return RestoreRefusal("WrongHost", message, f"run the command as root on {view.newest}")
     if rejecting := [name for name in view.rejecting if name not in without]:
         message = f"{listed(rejecting)} rejected {view.host}, which may have been revoked or removed"
-        return Refusal("WrongHost", message, f"run `kfctl doctor` as root on {rejecting[0]}, and do what it says")
+        return RestoreRefusal(
+            "WrongHost", message, f"run `kfctl doctor` as root on {rejecting[0]}, and do what it says"
+        )
     if silent := [name for name in view.silent if name not in without]:
-        return Refusal(
+        return RestoreRefusal(
             "NotAnswering",
             f"no answer from the coordinator on {listed(silent)}, which may lead or have newer state",
             "power those hosts on, or repair the network; if a host runs, run `kfctl doctor` on it\n"
@@ -264,10 +266,12 @@ def take_over(view: ClusterView, without: Collection[str]) -> Step | Refusal:
         )
     if not view.has_majority:
         loses += _keep_off(view.down, "their coordinators could elect a leader, whose changes would be lost")
-    return Step("take-over", f"Run the only coordinator on {view.host}, from its copy of the state", loses=(*loses,))
+    return RestoreStep(
+        "take-over", f"Run the only coordinator on {view.host}, from its copy of the state", loses=(*loses,)
+    )
 
 
-def _take_over(facts: Unserved, request: Request) -> Step | Refusal:
+def _take_over(facts: Unserved, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
     return (
         _unknown_snapshot(facts, request)
         or _not_answering(facts.silent, request)
@@ -276,11 +280,11 @@ def _take_over(facts: Unserved, request: Request) -> Step | Refusal:
     )
 
 
-def _may_recover(view: ClusterView, request: Request) -> Refusal | None:
+def _may_recover(view: ClusterView, request: RestoreChoices) -> RestoreRefusal | None:
     """An etcd that is starting, full or overloaded elects a leader again, and so does one behind a firewall."""
     if (view.etcd and all(each.healthy for each in view.etcd)) or request.lost or request.snapshot or request.from_host:
         return None
-    return Refusal(
+    return RestoreRefusal(
         "Repairable",
         "no coordinator leads, but nothing shows that the data of etcd is lost",
         "wait a few minutes, or run `kfctl doctor` on each control-plane host and repair its member\n"
@@ -288,13 +292,13 @@ def _may_recover(view: ClusterView, request: Request) -> Refusal | None:
     )
 
 
-def _from_backup(facts: Unserved, request: Request) -> Step | Refusal:
+def _from_backup(facts: Unserved, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
     others = [name for name in facts.view.up if name != facts.host and name not in request.lost]
     if copies := [*facts.view.copies]:
         message = f"the coordinator state on {listed(copies)} is newer than any backup"
-        return Refusal("ReplicaSurvives", message, "run `kfctl restore` as root there")
+        return RestoreRefusal("ReplicaSurvives", message, "run `kfctl restore` as root there")
     if facts.replicated and others:
-        return Refusal(
+        return RestoreRefusal(
             "ReplicaSurvives",
             f"cannot tell whether the coordinator state on {listed(others)} has survived; it is newer than any backup",
             "run `kfctl restore` as root there; only for a host that has no state either, add --lost with its name",
@@ -306,64 +310,74 @@ def _from_backup(facts: Unserved, request: Request) -> Step | Refusal:
     if facts.survivors:
         return _restore_coordinator(facts, request)
     if facts.view.is_member:
-        return Refusal("NoControlPlane", "no control-plane host has survived, and this is a worker", _ON_A_NEW_HOST)
+        return RestoreRefusal(
+            "NoControlPlane", "no control-plane host has survived, and this is a worker", _ON_A_NEW_HOST
+        )
     if request.snapshot or request.from_host:
-        return Refusal("WrongFlags", "only the backup has etcd data", "omit --snapshot and --from-host")
-    return Step("cluster", f"Restore the whole cluster on {facts.host}, from the backup")
+        return RestoreRefusal("WrongFlags", "only the backup has etcd data", "omit --snapshot and --from-host")
+    return RestoreStep("cluster", f"Restore the whole cluster on {facts.host}, from the backup")
 
 
-def _restore_coordinator(facts: Unserved, request: Request) -> Step | Refusal:
+def _restore_coordinator(facts: Unserved, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
     what = f"only the coordinator is restored, because {listed(facts.survivors)} survived"
     if request.new_addresses:
-        return Refusal("WrongFlags", what, "omit --vip, --endpoint and --service-addresses")
+        return RestoreRefusal("WrongFlags", what, "omit --vip, --endpoint and --service-addresses")
     if request.backup.startswith("s3://"):
-        return Refusal("WrongFlags", what, "download the backup from S3, and pass its file")
+        return RestoreRefusal("WrongFlags", what, "download the backup from S3, and pass its file")
     loses = [
         f"settings, hosts and operators return to the backup from {facts.saved}, and all join tokens are deleted",
         *_keep_off([name for name in request.lost if name == facts.coordinator], "a second coordinator would run"),
     ]
-    return Step("coordinator", f"Restore the coordinator on {facts.host}, without changing etcd", loses=(*loses,))
+    return RestoreStep(
+        "coordinator", f"Restore the coordinator on {facts.host}, without changing etcd", loses=(*loses,)
+    )
 
 
-def _with_one(facts: Served, request: Request, done: set[Action]) -> Step | Refusal | None:
+def _with_one(facts: Served, request: RestoreChoices, done: set[Action]) -> RestoreStep | RestoreRefusal | None:
     if facts.unconfirmed:  # the confirmation fetches newer keys from the control-plane hosts
         away = [each.name for each in facts.control_planes if each.agent == "disconnected"]
-        return _not_answering(away, request, facts.running) or Step("confirm", "Confirm the restored coordinator state")
+        return _not_answering(away, request, facts.running) or RestoreStep(
+            "confirm", "Confirm the restored coordinator state"
+        )
     if request.sync:
         if request.sync in facts.diverged:
             return _sync(request.sync)
         message = f"{request.sync} is not connected, or already matches the coordinator state"
-        return None if done else Refusal("NotDiverged", message, "run `kfctl doctor` to list the diverged hosts")
+        return None if done else RestoreRefusal("NotDiverged", message, "run `kfctl doctor` to list the diverged hosts")
     if not done & {"resume", "restore-etcd"} and (found := _etcd(facts, request, done)):
         blocking = [each.name for each in facts.control_planes if each.name in facts.diverged]
-        return _sync(blocking[0]) if blocking and isinstance(found, Step) else found
+        return _sync(blocking[0]) if blocking and isinstance(found, RestoreStep) else found
     # Never as a side effect, also not of a script that repeats the restore of the cluster.
     if facts.operators_unconfirmed and not done and not request.backup:
-        return Step("confirm", "Confirm the restored operators")
+        return RestoreStep("confirm", "Confirm the restored operators")
     # After any other step, the operator first gets the chance to give the coordinator what the hosts have.
     # That chance must also survive a script that runs the same command again.
     return _sync(facts.diverged[0]) if facts.diverged and done <= {"sync"} and not request.yes else None
 
 
-def _sync(host: str) -> Step:
-    return Step("sync", f"Revert {host} to the coordinator state; it keeps its keys, versions and etcd data", host)
+def _sync(host: str) -> RestoreStep:
+    return RestoreStep(
+        "sync", f"Revert {host} to the coordinator state; it keeps its keys, versions and etcd data", host
+    )
 
 
-def _etcd(facts: Served, request: Request, done: set[Action]) -> Step | Refusal | None:
+def _etcd(facts: Served, request: RestoreChoices, done: set[Action]) -> RestoreStep | RestoreRefusal | None:
     is_chosen, earlier = bool(request.snapshot or request.from_host), facts.unfinished
     if facts.external_etcd:
         if is_chosen or not (facts.has_quorum or done):
-            return Refusal("ExternalEtcd", "cannot restore an external etcd", "repair or restore it with its own tools")
+            return RestoreRefusal(
+                "ExternalEtcd", "cannot restore an external etcd", "repair or restore it with its own tools"
+            )
         return None
     needs_lost = earlier is not None and any(each.host in request.lost for each in earlier.phases)
     if earlier and earlier.status != "aborted" and not is_chosen and not needs_lost:
-        return Step("resume", f"Continue the operation {earlier.id} ({earlier.title})")
+        return RestoreStep("resume", f"Continue the operation {earlier.id} ({earlier.title})")
     if refusal := _unknown_snapshot(facts, request):
         return refusal
     if facts.has_quorum and not is_chosen:
         return _unexpected_data(facts) if facts.data_problem else None
     if facts.has_quorum and not request.discard and not earlier:  # the coordinator resumes an identical request
-        return Refusal(
+        return RestoreRefusal(
             "HasQuorum",
             "etcd still has quorum: a restore would discard its current data",
             "omit --snapshot and --from-host, or add --discard-current-data to restore anyway",
@@ -373,41 +387,41 @@ def _etcd(facts: Served, request: Request, done: set[Action]) -> Step | Refusal 
         return refusal
     if len(facts.silent) == len(facts.control_planes):
         hint = f"{_ON_A_NEW_HOST}, or join one with `kfctl token create --role control-plane` and re-run the command"
-        return Refusal("NoControlPlane", "no control-plane host is connected", hint)
+        return RestoreRefusal("NoControlPlane", "no control-plane host is connected", hint)
     return _chosen(facts, request) if is_chosen else _best_survivor(facts, len(members))
 
 
-def _chosen(facts: Served, request: Request) -> Step:
+def _chosen(facts: Served, request: RestoreChoices) -> RestoreStep:
     if not request.snapshot:
         return _from_host(request.from_host)
     survivors = [] if facts.has_quorum else [each.name for each in facts.with_data("present")]
     loses = (f"the data on {listed(survivors)} is probably newer; to keep it, omit --snapshot",) if survivors else ()
-    return Step("restore-etcd", f"Restore etcd from the snapshot {request.snapshot}", request.from_host, loses)
+    return RestoreStep("restore-etcd", f"Restore etcd from the snapshot {request.snapshot}", request.from_host, loses)
 
 
-def _from_host(host: str) -> Step:
+def _from_host(host: str) -> RestoreStep:
     loses = (f"writes that had not reached {host} are lost",)
-    return Step("restore-etcd", f"Restore etcd from the data on {host}", host, loses)
+    return RestoreStep("restore-etcd", f"Restore etcd from the data on {host}", host, loses)
 
 
-def _best_survivor(facts: Served, members: int) -> Step | Refusal:
+def _best_survivor(facts: Served, members: int) -> RestoreStep | RestoreRefusal:
     survivors, usable = facts.with_data("present"), facts.with_data("present", "disk-missing")
     choose = "choose the data with --from-host HOST or --snapshot NAME"
     if facts.unfinished:
         id = facts.unfinished.id
         hint = f"if all its hosts are back, run `kfctl operation resume {id}`; otherwise abort it, and {choose}"
-        return Refusal("Aborted", f"the restore {id} was aborted, or needs a host that is lost", hint)
+        return RestoreRefusal("Aborted", f"the restore {id} was aborted, or needs a host that is lost", hint)
     if len(usable) > members // 2 or (usable and not survivors):
-        return Refusal(
+        return RestoreRefusal(
             "Repairable",
             f"etcd has no quorum, but nothing shows that the data on {listed([each.name for each in usable])} is lost",
             f"run `kfctl doctor` and repair those members, which loses nothing; to restore anyway, {choose}",
         )
     if not survivors:
-        return Refusal("NeedsSnapshot", "no etcd member with intact data has survived", _snapshot_hint(facts))
+        return RestoreRefusal("NeedsSnapshot", "no etcd member with intact data has survived", _snapshot_hint(facts))
     if len(survivors) > 1 and not all(each.raft_index for each in survivors):
         names = listed([each.name for each in survivors])
-        return Refusal("ChooseHost", f"cannot tell which of {names} has the newest data", "add --from-host HOST")
+        return RestoreRefusal("ChooseHost", f"cannot tell which of {names} has the newest data", "add --from-host HOST")
     return _from_host(max(survivors, key=lambda each: each.raft_index).name)
 
 
@@ -418,8 +432,8 @@ def _snapshot_hint(facts: Served) -> str:
     return f"to return to the newest snapshot, add --snapshot {newest}; `kfctl etcd snapshot list` shows the others"
 
 
-def _unexpected_data(facts: Served) -> Refusal:
-    return Refusal(
+def _unexpected_data(facts: Served) -> RestoreRefusal:
+    return RestoreRefusal(
         "UnexpectedData",
         facts.data_problem,
         "if the right disks still exist, power off the control-plane hosts and reattach them\n"
@@ -428,22 +442,26 @@ def _unexpected_data(facts: Served) -> Refusal:
     )
 
 
-def _unknown_snapshot(facts: Facts, request: Request) -> Refusal | None:
+def _unknown_snapshot(facts: Facts, request: RestoreChoices) -> RestoreRefusal | None:
     if not request.snapshot or request.snapshot in facts.snapshots:
         return None
     hint = "run `kfctl etcd snapshot list`, or import the snapshot with `kfctl etcd snapshot add FILE`"
     if isinstance(facts, Unserved):
         hint += "\nan import needs a coordinator: to get one, first run `kfctl restore` without --snapshot"
-    return Refusal("UnknownSnapshot", f"snapshot {request.snapshot} not found", hint)
+    return RestoreRefusal("UnknownSnapshot", f"snapshot {request.snapshot} not found", hint)
 
 
-def _not_answering(silent: Sequence[str], request: Request, running: Collection[str] = ()) -> Refusal | None:
+def _not_answering(
+    silent: Sequence[str], request: RestoreChoices, running: Collection[str] = ()
+) -> RestoreRefusal | None:
     if not (names := [name for name in silent if name not in request.lost]):
         return None
     if live := [name for name in names if name in running]:
         message = f"the agent on {listed(live)} is not connected, although the host runs"
-        return Refusal("NotConnected", message, "wait a minute, or run `kfctl doctor` there; or power the host off")
-    return Refusal(
+        return RestoreRefusal(
+            "NotConnected", message, "wait a minute, or run `kfctl doctor` there; or power the host off"
+        )
+    return RestoreRefusal(
         "NotAnswering",
         f"no answer from {listed(names)}; a host that is only off or cut off may have the newest data",
         "power those hosts on, or repair the network; if a host runs, run `kfctl doctor` on it\n"

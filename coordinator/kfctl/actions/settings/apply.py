@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from kfctl.actions.operation import ask_once, assume_yes, follow_queue, try_dry_run
 from kfctl.actions.upgrades import bundles, upgrade_target
-from kfctl.actions.upgrades.upgrade_target import Target
+from kfctl.actions.upgrades.upgrade_target import UpgradeTarget
 from kfctl.api.client import Client, call
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
@@ -150,7 +150,7 @@ async def _read(client: Client, file: Path) -> tuple[bytes, loader.ClusterFile, 
 
 async def _upgrade(
     client: Client, file: Path, sources: Sources, note: Callable[[str], None], directories: Sequence[Path]
-) -> Target | None:
+) -> UpgradeTarget | None:
     """Return the version in the file and the bundles to download for it, or None if the cluster has that version."""
     content, parsed, current = await _read(client, file)
     if current is None or parsed.kubernetes_version in ("", current.kubernetes_version):

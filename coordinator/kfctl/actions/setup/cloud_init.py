@@ -138,7 +138,7 @@ rm -f {SCRIPT}
 
 
 @dataclass(frozen=True)
-class Source:
+class PackageSource:
     """The packages of one release: the URL of their directory, and a package for some of the PLATFORMS."""
 
     url: str
@@ -162,12 +162,12 @@ class Join:
     ca_cert_hash: str
     expires: float
     lifetime_s: float
-    source: Source | None
+    source: PackageSource | None
     hostname_prefix: str = ""
     ignored: tuple[str, ...] = ()
 
 
-def read_source(directory: Path, url: str, keys: Sequence[str]) -> Source:
+def read_source(directory: Path, url: str, keys: Sequence[str]) -> PackageSource:
     """Verify the release in `directory`, of which `url` serves a copy.
 
     Raises InvalidInput, or Refused if there are `keys` and none of them signed the release.
@@ -185,7 +185,7 @@ def read_source(directory: Path, url: str, keys: Sequence[str]) -> Source:
     }
     if not found:
         raise InvalidInput(f"{directory} has no package for amd64 or arm64", "run `make packages` to build them")
-    return Source(url.rstrip("/"), release.version, found)
+    return PackageSource(url.rstrip("/"), release.version, found)
 
 
 def script(join: Join) -> str:

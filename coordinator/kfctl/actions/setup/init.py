@@ -43,7 +43,7 @@ from kfctl.bundle.patches import Patches
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, disks, kubectl, this_host
-from kfctl.local.enrolment import JoinTarget, Member, enrol, enrolled, own_state, same_cluster, start_agent
+from kfctl.local.enrolment import EnrolledHost, JoinTarget, enrol, enrolled, own_state, same_cluster, start_agent
 from kfctl.output import losses
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
@@ -289,7 +289,9 @@ async def join_first(client: Client, host: str, address: str, ignored: tuple[str
     await start_agent(await _enrol_first(client, host, address, ignored, report))
 
 
-async def _enrol_first(client: Client, host: str, address: str, ignored: tuple[str, ...], report: Reporter) -> Member:
+async def _enrol_first(
+    client: Client, host: str, address: str, ignored: tuple[str, ...], report: Reporter
+) -> EnrolledHost:
     member = enrolled()
     if member is not None:
         try:

@@ -16,7 +16,16 @@ from kubefort.system.retry import backoff
 
 from kfctl.cli.options import Output
 from kfctl.local import disks, enrolment, kubectl, this_host
-from kfctl.local.enrolment import JoinTarget, Member, can_verify, enrol, enrolled, own_state, own_states, start_agent
+from kfctl.local.enrolment import (
+    EnrolledHost,
+    JoinTarget,
+    can_verify,
+    enrol,
+    enrolled,
+    own_state,
+    own_states,
+    start_agent,
+)
 from kfctl.output.formatting import duration, print_result
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
@@ -103,7 +112,7 @@ async def join(options: JoinOptions, timeout: float, output: Output) -> None:
     name = this_host.hostname()
     report = reporter(output)
 
-    async def start(chosen: JoinOptions) -> tuple[Member, OperationState | None]:
+    async def start(chosen: JoinOptions) -> tuple[EnrolledHost, OperationState | None]:
         async with this_host.wait_for_lock("join", "re-run the command in a moment to follow the same join"):
             member, state = await ensure_enrolled(chosen, name, report)
             await start_agent(member)
@@ -136,7 +145,9 @@ def needs_plugin(operation: OperationState) -> bool:
     return any(phase.name == PLUGIN_PHASE for phase in operation.phases)
 
 
-async def ensure_enrolled(options: JoinOptions, name: str, report: Reporter) -> tuple[Member, OperationState | None]:
+async def ensure_enrolled(
+    options: JoinOptions, name: str, report: Reporter
+) -> tuple[EnrolledHost, OperationState | None]:
     """Enrol this host unless its stored enrolment is still valid. Return the member and its newest operation."""
     member = enrolled()
     if member is not None and await can_verify(member, options.target):
@@ -159,7 +170,7 @@ async def ensure_enrolled(options: JoinOptions, name: str, report: Reporter) -> 
     return member, None
 
 
-async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, report: Reporter) -> OperationState:
+async def watch_own(member: EnrolledHost, ignored: tuple[str, ...], timeout: float, report: Reporter) -> OperationState:
     """Follow this host's operation, resuming it if it failed earlier. Raises KubefortError unless it succeeds."""
     resume, shown = member.earlier, set[str]()
 

@@ -108,7 +108,7 @@ def _check(token: TokenOptions, data: UserDataOptions) -> None:
         raise InvalidInput("invalid --ignore-preflight-errors (expected the names of checks)", "pass NumCPU,Mem")
 
 
-async def _source(client: Client, directory: Path, url: str) -> cloud_init.Source:
+async def _source(client: Client, directory: Path, url: str) -> cloud_init.PackageSource:
     overview = await client.overview(NO_HOSTS)
     source = cloud_init.read_source(directory, url, overview.cluster.trusted_keys if overview.cluster else ())
     if source.version != overview.version:

@@ -99,7 +99,7 @@ def download(
     Other downloads are deleted, except for the directories `keep`. `etcd` replaces the release that kubeadm names.
     Call this outside the event loop, which would delay Ctrl-C.
     """
-    from kfctl.bundle.create import Contents, balancer_images, create, own_architecture
+    from kfctl.bundle.create import BundleContents, balancer_images, create, own_architecture
     from kfctl.bundle.download import require_reachable
 
     version = cluster.kubernetes_version
@@ -107,7 +107,7 @@ def download(
     directory = _download_directory(version)
     base = paths.COORDINATOR / "bundles" / current
     has_base = bool(current) and (base / MANIFEST).is_file()
-    contents = Contents(
+    contents = BundleContents(
         version, own_architecture(), balancer_images(cluster), base=base if has_base else None, etcd=etcd
     )
     what, flags = (f"etcd {etcd}", f" --etcd {etcd}") if etcd else (f"Kubernetes {version}", "")

@@ -35,7 +35,7 @@ from msgspec.structs import replace
 from kfctl.actions.operation import ask_once, assume_yes, follow_queue, perform, preview, try_dry_run
 from kfctl.actions.upgrades.bundles import add as add_bundle
 from kfctl.actions.upgrades.bundles import require_download_allowed, use_proxy_of
-from kfctl.actions.upgrades.upgrade_target import Target, choose, newer_releases, steps_of_etcd
+from kfctl.actions.upgrades.upgrade_target import UpgradeTarget, choose, newer_releases, steps_of_etcd
 from kfctl.api.client import Client, connect
 from kfctl.bundle.patches import Patches
 from kfctl.cli.options import Output, confirm
@@ -244,7 +244,7 @@ async def show_plan(
     return True
 
 
-def _download_plan(target: Target, etcd_steps: Sequence[EtcdStep]) -> Plan:
+def _download_plan(target: UpgradeTarget, etcd_steps: Sequence[EtcdStep]) -> Plan:
     """Return the steps and warnings that are known without the bundles, which the coordinator needs for a dry run."""
     require_download_allowed(replace(target.cluster, kubernetes_version=target.version))
     missing = [step for step in etcd_steps if step.missing]

@@ -28,7 +28,7 @@ from kfctl.output.progress import Reporter
 
 
 @dataclass(frozen=True)
-class Target:
+class UpgradeTarget:
     """A full version, and the versions whose bundles this host should download first, in order.
 
     `can_download` is whether this host may download bundles at all.
@@ -48,7 +48,7 @@ async def choose(
     given: Sequence[Path] = (),
     *,
     multi_minor: bool = False,
-) -> Target:
+) -> UpgradeTarget:
     """Resolve `wanted`, a full or minor version, for the running cluster. Changes nothing.
 
     The download site is not used if bundles are `given` or must be signed. An unfinished upgrade keeps its patch.
@@ -63,21 +63,21 @@ async def choose(
     version = newest_patch(wanted, filter(None, [overview.upgrading_to]))
     version = version or patches.resolve(wanted, [*stored, cluster.kubernetes_version])
     if given or os.geteuid() != 0 or not paths.COORDINATOR.is_dir():
-        return Target(cluster, version)
+        return UpgradeTarget(cluster, version)
     current = parse(overview.upgrading_to or cluster.kubernetes_version)
     between = range(current.minor + 1, parse(version).minor) if multi_minor else ()
     if not between and blocker(current, parse(version)):
-        return Target(cluster, version)
+        return UpgradeTarget(cluster, version)
     path = [*(patches.resolve(f"v1.{minor}", stored) for minor in between), version]
-    return Target(cluster, version, tuple(each for each in path if each not in stored), not cluster.trusted_keys)
+    return UpgradeTarget(cluster, version, tuple(each for each in path if each not in stored), not cluster.trusted_keys)
 
 
-async def missing_etcd(client: Client, target: Target) -> list[EtcdStep]:
+async def missing_etcd(client: Client, target: UpgradeTarget) -> list[EtcdStep]:
     """Return the steps of etcd whose bundles this host should download, once those of Kubernetes are stored."""
     return [step for step in await steps_of_etcd(client, target) if step.missing]
 
 
-async def steps_of_etcd(client: Client, target: Target) -> list[EtcdStep]:
+async def steps_of_etcd(client: Client, target: UpgradeTarget) -> list[EtcdStep]:
     """Return all steps of etcd, with or without a bundle, if this host may have to download one."""
     if target.can_download and len({minor_of(each.etcd_version) for each in await client.bundles()}) > 1:
         with contextlib.suppress(Refused):  # the upgrade itself is refused too, and says why
@@ -87,7 +87,7 @@ async def steps_of_etcd(client: Client, target: Target) -> list[EtcdStep]:
     return []
 
 
-def download(config: Path, target: Target, sources: Sources, report: Reporter) -> None:
+def download(config: Path, target: UpgradeTarget, sources: Sources, report: Reporter) -> None:
     """Download and add the bundles that `target` and its steps of etcd lack. Call this outside the event loop."""
 
     def add(version: str, etcd: str = "") -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from kubefort_coordinator.core.util.budget import Budget
+from kubefort_coordinator.core.util.budget import TokenBucket
 
 UNIT_BYTES = 4096
 """A message costs one unit, and one more for each UNIT_BYTES."""
@@ -22,8 +22,8 @@ class HostBudgets:
         downloads: Artifacts, in bytes.
     """
 
-    reports: Budget = field(default_factory=lambda: Budget(10, 600))
-    peak: Budget = field(default_factory=lambda: Budget(150, 100))
-    calls: Budget = field(default_factory=lambda: Budget(10, 400))
-    logs: Budget = field(default_factory=lambda: Budget(2048, 8192))
-    downloads: Budget = field(default_factory=lambda: Budget(32 << 20, 2 << 30))
+    reports: TokenBucket = field(default_factory=lambda: TokenBucket(10, 600))
+    peak: TokenBucket = field(default_factory=lambda: TokenBucket(150, 100))
+    calls: TokenBucket = field(default_factory=lambda: TokenBucket(10, 400))
+    logs: TokenBucket = field(default_factory=lambda: TokenBucket(2048, 8192))
+    downloads: TokenBucket = field(default_factory=lambda: TokenBucket(32 << 20, 2 << 30))

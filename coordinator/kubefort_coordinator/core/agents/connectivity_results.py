@@ -9,14 +9,14 @@ from typing import Literal
 
 from kubefort.model.hosts.connectivity import Step
 
-from kubefort_coordinator.core.util.budget import Budget
+from kubefort_coordinator.core.util.budget import TokenBucket
 
 Kind = Literal["failed", "slow", "refused"]
 """There is evidence of a fault; or time ran out on a busy host; or a policy or a limit did not allow the step."""
 
 
 @dataclass(frozen=True)
-class Fault:
+class FailedStep:
     """A step that did not pass. `cause` is what the node's agent has found."""
 
     step: Step
@@ -26,20 +26,20 @@ class Fault:
 
 
 @dataclass(frozen=True)
-class Result:
+class NodeCheckResult:
     """One check of one node. `at` is when it began, in monotonic seconds. Other steps were left out."""
 
     worked: tuple[Step, ...]
-    faults: tuple[Fault, ...]
+    faults: tuple[FailedStep, ...]
     at: float = 0.0
     boot_id: str = ""
 
     @property
-    def open(self) -> tuple[Fault, ...]:
+    def open(self) -> tuple[FailedStep, ...]:
         """The faults that another check may clear."""
         return tuple(each for each in self.faults if each.kind != "refused")
 
-    def broken(self, needed: Collection[Step]) -> Fault | None:
+    def broken(self, needed: Collection[Step]) -> FailedStep | None:
         """Return the first open fault in one of these steps."""
         return next((each for each in self.open if each.step in needed), None)
 
@@ -55,14 +55,14 @@ class ConnectivityResults:
         requests: The checks that `kfctl doctor` may start: six a minute.
     """
 
-    by_node: dict[str, Result] = field(default_factory=dict)
+    by_node: dict[str, NodeCheckResult] = field(default_factory=dict)
     not_started: set[str] = field(default_factory=set)
     runs: set[str] = field(default_factory=set)
     has_leftovers: bool = True
-    requests: Budget = field(default_factory=lambda: Budget(0.1, 10))
+    requests: TokenBucket = field(default_factory=lambda: TokenBucket(0.1, 10))
     at_once: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(8))
 
-    def put(self, node: str, result: Result) -> None:
+    def put(self, node: str, result: NodeCheckResult) -> None:
         """Keep a result unless a later one is known. A check that was too slow does not clear a failure."""
         before = self.by_node.get(node)
         if before is not None and before.at > result.at:
@@ -71,7 +71,7 @@ class ConnectivityResults:
         if before is not None and before.boot_id == result.boot_id and is_slow:
             decided = {*result.worked, *(each.step for each in result.faults if each.kind != "slow")}
             if kept := tuple(each for each in before.faults if each.kind == "failed" and each.step not in decided):
-                result = Result(result.worked, (*kept, *result.faults), result.at, result.boot_id)
+                result = NodeCheckResult(result.worked, (*kept, *result.faults), result.at, result.boot_id)
         self.by_node[node] = result
 
     def passes(self, node: str, needed: Collection[Step]) -> bool:

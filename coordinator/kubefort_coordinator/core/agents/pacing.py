@@ -17,7 +17,7 @@ DEFAULT_PING_S, PING_TIMEOUT_S = 10.0, 5.0
 
 
 @dataclass(frozen=True)
-class Pace:
+class AgentPace:
     """The fields of the message Pace in fleet.proto. With 0, an agent keeps its default."""
 
     ping_s: float = 0.0
@@ -30,11 +30,11 @@ class Pace:
         return max(1, round(self.ping_s / 10))
 
 
-def pace_for(workers: int) -> Pace:
+def pace_for(workers: int) -> AgentPace:
     """Return the pace of each of this many workers."""
     if workers <= SMALL_FLEET:
-        return Pace()
-    return Pace(
+        return AgentPace()
+    return AgentPace(
         min(workers / PINGS_PER_S, MAX_PING_S),
         min(workers / REPORTS_PER_S, MAX_REPORT_S),
         min(workers / CONNECTS_PER_S, MAX_SPREAD_S),
@@ -56,15 +56,15 @@ class Pacing:
         self._stale: set[str] | None = None
         records.watchers.append(self._changed)
 
-    def workers(self) -> Pace:
+    def workers(self) -> AgentPace:
         """Return the current pace of workers."""
         self._refresh()
         return pace_for(len(self._address_of))
 
-    def of(self, host: str) -> Pace:
+    def of(self, host: str) -> AgentPace:
         """Return the pace of a host. Control-plane hosts always keep the defaults."""
         pace = self.workers()
-        return pace if host in self._address_of else Pace()
+        return pace if host in self._address_of else AgentPace()
 
     def is_worker_address(self, address: str) -> bool:
         self._refresh()

@@ -103,7 +103,9 @@ class Questions:
             Upgrade | VirtualIP | Bgp | ServiceLoadBalancer | tuple[str, ...], tuple[Check, ...]
         ] = RemoteChecks(notifier)
         self.health: RemoteChecks[None, HostHealth] = RemoteChecks(notifier)
-        self.pods: RemoteChecks[connectivity.Request, connectivity.Answer] = RemoteChecks(notifier)
+        self.pods: RemoteChecks[connectivity.ConnectivityRequest, connectivity.ConnectivityAnswer] = RemoteChecks(
+            notifier
+        )
         self.probes: RemoteChecks[ProbeHost, tuple[Life, str]] = RemoteChecks(notifier)
         self.keys: RemoteChecks[tuple[str, ...], Sequence[tuple[str, bytes]]] = RemoteChecks(notifier)
 

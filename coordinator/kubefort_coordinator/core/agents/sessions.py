@@ -12,7 +12,7 @@ from kubefort.model.hosts import reasons
 from kubefort.model.hosts.status import Condition, Facts, NodeStatus
 from kubefort.model.text import quoted
 
-from kubefort_coordinator.core.agents.pacing import DEFAULT_PING_S, Pace
+from kubefort_coordinator.core.agents.pacing import DEFAULT_PING_S, AgentPace
 from kubefort_coordinator.core.util.notifier import Notifier
 
 SILENT_S = 0.4
@@ -87,7 +87,10 @@ class AgentSessions:
     """Keeps an AgentSession per host, and notifies `changed` of every change."""
 
     def __init__(
-        self, changed: Notifier, clock: Callable[[], float] = time.time, pace: Callable[[str], Pace] = lambda _: Pace()
+        self,
+        changed: Notifier,
+        clock: Callable[[], float] = time.time,
+        pace: Callable[[str], AgentPace] = lambda _: AgentPace(),
     ) -> None:
         self._changed, self._pace = changed, pace
         self._clock = clock

@@ -328,7 +328,7 @@ class Fleet(FleetServiceServicer):
             return wire.ReportHealthResponse()
         if request.connectivity:
             answer = bounds.decode(
-                request.connectivity, connectivity.Answer, bounds.MAX_ANSWER_BYTES, f"pods of {host}"
+                request.connectivity, connectivity.ConnectivityAnswer, bounds.MAX_ANSWER_BYTES, f"pods of {host}"
             )
             self._coordinator.questions.pods.answer(host, request.id, answer)
             return wire.ReportHealthResponse()

@@ -26,7 +26,7 @@ from kubefort_coordinator.core.state.records.documents import ClusterRecord, Hos
 
 
 @dataclass(slots=True)
-class _Entry:
+class _CachedRow:
     """A row that is valid from `since` until `until` (Unix times), for as long as `sources` are the same."""
 
     sources: tuple[object, ...]
@@ -40,7 +40,7 @@ class FleetView:
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
-        self._entries: dict[str, _Entry] = {}
+        self._entries: dict[str, _CachedRow] = {}
         self._cluster: ClusterRecord | None = None
         self._holders: frozenset[str] = frozenset()
         self._modes: dict[object, dict[str, RunMode]] = {}
@@ -64,7 +64,7 @@ class FleetView:
             if entry is None or entry.sources != sources or not entry.since <= now < entry.until:
                 seen = self._describe(host, now, generation)
                 expiry = host.certificate_not_after if host.certificate_not_after > now else math.inf
-                entry = _Entry(sources, now, min(expiry, concerns.next_change(seen, now)), self._row(seen, now))
+                entry = _CachedRow(sources, now, min(expiry, concerns.next_change(seen, now)), self._row(seen, now))
             entries[name] = entry
             if answers and name in answers:
                 rows.append(self._row(_with_answer(self._describe(host, now, generation), answers[name]), now))

@@ -31,7 +31,7 @@ STALLED_S = 30.0
 
 
 @dataclass(eq=False)
-class _Host:
+class _DownloadingHost:
     """A host with downloads. `delayed` is set once it has had to wait for others, `active` by a request."""
 
     name: str
@@ -48,7 +48,7 @@ class _Host:
 class Download:
     """One download. `may_send` is set during its time slice."""
 
-    host: _Host
+    host: _DownloadingHost
     may_send: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def wait(self, timeout: float) -> None:
@@ -64,11 +64,11 @@ class DownloadQueue:
 
     def __init__(self, slots: int = SLOTS) -> None:
         self._slots = slots
-        self._hosts: dict[str, _Host] = {}
-        self._urgent: OrderedDict[_Host, None] = OrderedDict()
-        self._others: OrderedDict[_Host, None] = OrderedDict()
-        self._sending: set[_Host] = set()
-        self._overdue: set[_Host] = set()
+        self._hosts: dict[str, _DownloadingHost] = {}
+        self._urgent: OrderedDict[_DownloadingHost, None] = OrderedDict()
+        self._others: OrderedDict[_DownloadingHost, None] = OrderedDict()
+        self._sending: set[_DownloadingHost] = set()
+        self._overdue: set[_DownloadingHost] = set()
 
     @property
     def sending(self) -> int:
@@ -87,7 +87,7 @@ class DownloadQueue:
     @contextlib.contextmanager
     def download(self, name: str, *, urgent: bool) -> Iterator[Download]:
         """Yield a download of the host `name`. Call `request` before each chunk."""
-        host = self._hosts.setdefault(name, _Host(name, urgent))
+        host = self._hosts.setdefault(name, _DownloadingHost(name, urgent))
         host.downloads += 1
         download = Download(host)
         try:
@@ -116,7 +116,7 @@ class DownloadQueue:
             host.waiting.remove(download)
         self._advance(host, ended=host.current is download)
 
-    def _advance(self, host: _Host, *, ended: bool) -> None:
+    def _advance(self, host: _DownloadingHost, *, ended: bool) -> None:
         if ended:
             if host.timer is not None:
                 host.timer.cancel()
@@ -137,11 +137,11 @@ class DownloadQueue:
             host.current.may_send.set()
             self._start_turn(host, host.current)
 
-    def _start_turn(self, host: _Host, download: Download) -> None:
+    def _start_turn(self, host: _DownloadingHost, download: Download) -> None:
         host.active, host.timer = False, asyncio.get_running_loop().call_later(TURN_S, self._end_turn, host, download)
         self._sending.add(host)
 
-    def _end_turn(self, host: _Host, download: Download) -> None:
+    def _end_turn(self, host: _DownloadingHost, download: Download) -> None:
         if host.urgent and host.active:
             self._start_turn(host, download)
             return
@@ -151,7 +151,7 @@ class DownloadQueue:
         host.timer = asyncio.get_running_loop().call_later(STALLED_S, self._stall, host)
         self._admit()
 
-    def _stall(self, host: _Host) -> None:
+    def _stall(self, host: _DownloadingHost) -> None:
         self._overdue.remove(host)
         self._admit()
 

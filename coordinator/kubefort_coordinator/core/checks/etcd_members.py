@@ -13,7 +13,7 @@ from kubefort.model.hosts.spec import minor_of
 from kubefort.model.hosts.status import Condition
 
 from kubefort_coordinator.core.checks import vip
-from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient, EtcdClusterMember
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, stop_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.version_overrides import source
@@ -26,13 +26,13 @@ def peer_url(host: HostRecord) -> str:
     return f"https://{host_port(host.address, 2380)}"
 
 
-def member_of(members: Sequence[Member], host: HostRecord) -> Member | None:
+def member_of(members: Sequence[EtcdClusterMember], host: HostRecord) -> EtcdClusterMember | None:
     """Return the etcd member on a host, or None. It may still be listed with a previous address of the host."""
     urls = {f"https://{host_port(each, 2380)}" for each in (host.address, *host.previous_addresses)}
     return next((member for member in members if urls.intersection(member.peer_urls)), None)
 
 
-async def list_members(etcd: EtcdClient, records: Records) -> tuple[Member, ...]:
+async def list_members(etcd: EtcdClient, records: Records) -> tuple[EtcdClusterMember, ...]:
     """Return the members, each with the client URL of its host. The list itself can lack a member's name and URL."""
     members, external = await etcd.members(), records.require_cluster().cluster.external_etcd
     known = {
@@ -78,12 +78,12 @@ def can_return_to(coordinator: Coordinator, old: str) -> bool:
     return False
 
 
-async def member_health(etcd: EtcdClient, members: Sequence[Member]) -> tuple[MemberHealth, ...]:
+async def member_health(etcd: EtcdClient, members: Sequence[EtcdClusterMember]) -> tuple[MemberHealth, ...]:
     """Return the health of each member. A healthy member responds, has a leader, and reports no error or alarm."""
     return tuple(await asyncio.gather(*(_health_of(etcd, member) for member in members)))
 
 
-async def _health_of(etcd: EtcdClient, member: Member) -> MemberHealth:
+async def _health_of(etcd: EtcdClient, member: EtcdClusterMember) -> MemberHealth:
     name = member.name or member.peer_urls[0]
     if not member.client_urls:
         return MemberHealth(member.id, name, started=False, healthy=False, learner=member.is_learner)
@@ -122,7 +122,7 @@ async def is_in_quorum(etcd: EtcdClient, host: HostRecord) -> bool:
 
 
 async def transfer_leadership(
-    coordinator: Coordinator, etcd: EtcdClient, own: Member, health: Sequence[MemberHealth]
+    coordinator: Coordinator, etcd: EtcdClient, own: EtcdClusterMember, health: Sequence[MemberHealth]
 ) -> bool:
     """If `own` leads, transfer leadership, so that stopping it causes no election. Return whether it did lead.
 

@@ -9,11 +9,11 @@ from kubefort.model.operations.operation import DrainSettings, GateSettings
 from kubefort.model.operations.phases import GATE
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.clients.kubernetes.owners import Owner
+from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.rules import health, reader
 from kubefort_coordinator.core.rules.health import BatchStakes, WorkloadBaseline
-from kubefort_coordinator.core.rules.view import Pod, View
+from kubefort_coordinator.core.rules.view import PodView, View
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.state.records.table import Table
 
@@ -32,7 +32,7 @@ class UptimeWatch:
     def __init__(self) -> None:
         self._ready_since: dict[tuple[str, int], float] = {}
 
-    def observe(self, pods: Iterable[Pod], now: float) -> health.Uptimes:
+    def observe(self, pods: Iterable[PodView], now: float) -> health.Uptimes:
         """Return the uptimes of these pods, and forget all others. `now` is in monotonic seconds."""
         runs = [(pod.uid, pod.restarts) for pod in pods if pod.is_ready]
         self._ready_since = {run: self._ready_since.get(run, now) for run in runs}
@@ -159,7 +159,7 @@ def note_recovered(coordinator: Coordinator, view: View) -> None:
 # The checks
 
 
-async def waits(coordinator: Coordinator, view: View, next_batch: Collection[str]) -> dict[Owner, str]:
+async def waits(coordinator: Coordinator, view: View, next_batch: Collection[str]) -> dict[PodOwner, str]:
     """Return workload -> what the gate waits for, for each workload that the rollout has to account for."""
     gate = settings(coordinator)
     at_stake = stakes(coordinator)

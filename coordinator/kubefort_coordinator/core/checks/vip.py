@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kubefort.kubeadm.addresses import canonical
-from kubefort.model.hosts.spec import VipKey
+from kubefort.model.hosts.spec import VipKeyReference
 from kubefort.model.network.vip import VipStatus, status_of
 
 from kubefort_coordinator.core.checks.bgp_peers import not_established
@@ -108,12 +108,12 @@ def clear_preferences(coordinator: Coordinator) -> None:
         coordinator.publisher.update_cluster(vip_holder="", drained_api_server="")
 
 
-def send_key(keys: tuple[VipKey, ...], chosen: int) -> int:
+def send_key(keys: tuple[VipKeyReference, ...], chosen: int) -> int:
     """Return the ID of the key that signs advertisements, or 0 if there is none."""
     return chosen or (keys[-1].id if keys else 0)
 
 
-def free_key_id(keys: tuple[VipKey, ...]) -> int:
+def free_key_id(keys: tuple[VipKeyReference, ...]) -> int:
     """Return the first unused key ID after the newest key's, wrapping from 255 to 1."""
     used = {key.id for key in keys}
     start = keys[-1].id if keys else 0

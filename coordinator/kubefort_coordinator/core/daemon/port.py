@@ -15,7 +15,7 @@ from kubefort.errors import KubefortError
 
 from kubefort_coordinator.core.api.authorization import Caller
 from kubefort_coordinator.core.api.transport.limits import KIB, Limits
-from kubefort_coordinator.core.api.transport.listener import Listener
+from kubefort_coordinator.core.api.transport.listener import FairListener
 from kubefort_coordinator.core.api.transport.metering import MeteringInterceptor
 from kubefort_coordinator.core.state.records.access import Records
 
@@ -41,7 +41,7 @@ _OPTIONS = (
 )
 
 
-class Port:
+class GrpcPort:
     """A gRPC server with limits. Add the services to `server` before `start`."""
 
     def __init__(
@@ -58,7 +58,7 @@ class Port:
         own = (("grpc.max_concurrent_streams", streams), ("grpc.max_receive_message_length", message_bytes))
         metering = MeteringInterceptor(records, lambda: self.listener, turned_away)
         self.server = grpc.aio.server(interceptors=(metering, *interceptors), options=(*_OPTIONS, *own))
-        self.listener: Listener
+        self.listener: FairListener
         self._limits = limits
         self._open = contextlib.ExitStack()
 
@@ -69,7 +69,7 @@ class Port:
             self.server.add_secure_port(f"unix:{directory}/grpc", credentials)
             descriptor = os.open(f"{directory}/grpc", os.O_PATH)
         self._open.callback(os.close, descriptor)
-        self.listener = Listener(listen_on(listen, port), f"/proc/self/fd/{descriptor}", self._limits, is_worker)
+        self.listener = FairListener(listen_on(listen, port), f"/proc/self/fd/{descriptor}", self._limits, is_worker)
         self._open.callback(self.listener.close)
         return self.listener.port
 

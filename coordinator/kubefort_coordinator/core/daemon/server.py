@@ -21,7 +21,7 @@ from kubefort_coordinator.core.api.fleet import Fleet
 from kubefort_coordinator.core.api.transport.limits import KIB, MIB, Limits
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
-from kubefort_coordinator.core.daemon.port import Port
+from kubefort_coordinator.core.daemon.port import GrpcPort
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.operations.registry import operation_types
@@ -92,8 +92,8 @@ class Server:
         gate = AuthorizationInterceptor(coordinator.records, Auditor(coordinator))
         self.rpcs = gate.counts
         limits = limits or Limits()
-        self._enrolment = Port(coordinator.records, (gate,), limits, streams=4, message_bytes=64 * KIB)
-        self._fleet = Port(
+        self._enrolment = GrpcPort(coordinator.records, (gate,), limits, streams=4, message_bytes=64 * KIB)
+        self._fleet = GrpcPort(
             coordinator.records,
             (gate,),
             limits,

@@ -20,7 +20,7 @@ COMMON_NAME = "kubefort-coordinator"
 DAY_S = 86400
 
 
-class Credentials:
+class VersionedCredentials:
     """Read the keystore by key version. During a key rotation, the versions in use differ from host to host."""
 
     def __init__(self, records: Records, pki: Pki, clock: Callable[[], float]) -> None:

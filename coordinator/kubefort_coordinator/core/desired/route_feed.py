@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from kubefort.model.network.routes import RouteTable, RouteUpdate, difference, digest_of, encode_update
 
-from kubefort_coordinator.core.desired.routes import PodRoutes
+from kubefort_coordinator.core.desired.routes import PodRouteSource
 from kubefort_coordinator.core.state.records.access import Records
 
 MIN_DELAY_S, DELAY_PER_AGENT_S = 0.05, 0.002
@@ -54,7 +54,7 @@ class _Step:
 class RouteFeed:
     """The table that agents are offered. It follows the records with a delay, so a burst of joins is one update."""
 
-    def __init__(self, records: Records, routes: PodRoutes) -> None:
+    def __init__(self, records: Records, routes: PodRouteSource) -> None:
         self._records, self._routes = records, routes
         self._table: RouteTable | None = None
         self._is_stale = True

@@ -17,7 +17,7 @@ Routes = tuple[tuple[str, str], ...]
 """(pod CIDR, gateway) pairs."""
 
 
-class PodRoutes:
+class PodRouteSource:
     """The routes to each host from the stage "prepared" on. `changed` is called when they may have changed.
 
     A change increments the stored version in the transaction that changes the host.

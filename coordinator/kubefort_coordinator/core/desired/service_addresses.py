@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import msgspec
-from kubefort.model.hosts.spec import NodeSpec, VipKey
+from kubefort.model.hosts.spec import NodeSpec, VipKeyReference
 from kubefort.model.network.service_addresses import MAX_ANNOUNCERS, ServiceAddress, in_pool
 
 from kubefort_coordinator.core.pki.keystore import SERVICE_KEY
@@ -59,8 +59,8 @@ def in_term(version: int, term: int) -> int:
     return max(version, term * 255 + key_id(version))
 
 
-def _key(version: int) -> VipKey:
-    return VipKey(key_id(version), f"{SERVICE_KEY}{version}")
+def _key(version: int) -> VipKeyReference:
+    return VipKeyReference(key_id(version), f"{SERVICE_KEY}{version}")
 
 
 def key_names(spec: NodeSpec) -> list[str]:

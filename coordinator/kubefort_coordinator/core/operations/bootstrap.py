@@ -8,7 +8,7 @@ import msgspec
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, components_of
-from kubefort.model.hosts.spec import VipKey
+from kubefort.model.hosts.spec import VipKeyReference
 from kubefort.model.operations.operation import BootstrapArguments
 from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, HostEntry
 from kubefort.model.settings.removed_flags import unknown
@@ -129,7 +129,7 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
     stored_files.require_of_bmcs(coordinator, (each.bmc for each in arguments.hosts))
     given = {name: external_ca.read(each) for name, each in arguments.cluster.certificate_authorities.items()}
     coordinator.pki.ensure_cluster_keys(arguments.cluster.key_algorithm, given)
-    keys = (VipKey(1, coordinator.pki.ensure_vip_key(1)),) if arguments.cluster.vip else ()
+    keys = (VipKeyReference(1, coordinator.pki.ensure_vip_key(1)),) if arguments.cluster.vip else ()
     coordinator.records.put_cluster(
         ClusterRecord(
             cluster=arguments.cluster,

@@ -92,7 +92,9 @@ class DrainHost(Phase):
         return Wait(wait, POLL_INTERVAL_S) if wait else DONE
 
     async def _attempt(self, coordinator: Coordinator, eviction: Eviction) -> str:
-        if not self.force and (wait := await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))):
+        if not self.force and (
+            wait := await feature.prepare(coordinator, hooks.PlannedDrain((self.host,), self.settings))
+        ):
             return wait
         return await eviction.step() or await detach.await_volumes(coordinator, self.host, self.settings)
 
@@ -414,7 +416,7 @@ async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> 
         lost += (Loss("service", f'the API endpoint is the address of {host}; afterwards, apply `endpoint: ""`'),)
     if settings is None or (arguments.force and coordinator.sessions.disconnected_for(host) > OFFLINE_AFTER_S):
         return lost
-    drain = hooks.Drain((host,), settings.for_repair(arguments.force), ends_pods=True)
+    drain = hooks.PlannedDrain((host,), settings.for_repair(arguments.force), ends_pods=True)
     return *await feature.blockers(coordinator, drain), *lost
 
 

@@ -30,7 +30,7 @@ from kubefort_coordinator.core.state.records.documents import Attempt, HostRecor
 
 
 @dataclass
-class _Progress:
+class _ChangeProgress:
     """What a phase has seen. A restarted coordinator finds it out again.
 
     Attributes:
@@ -55,7 +55,7 @@ class ChangeHosts(BatchPhase):
         reverts: False for a change that cannot or must not be undone, such as a restart. A failure then only pauses.
     """
 
-    progress: _Progress = field(default_factory=_Progress, init=False, compare=False, repr=False)
+    progress: _ChangeProgress = field(default_factory=_ChangeProgress, init=False, compare=False, repr=False)
     deadline: ClassVar[float] = 3600.0
     reverts: ClassVar[bool] = True
 

@@ -15,7 +15,7 @@ from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks.etcd_members import etcd_source, list_members, member_health, member_of, peer_url
 from kubefort_coordinator.core.checks.host_health import not_converged
-from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member, NotInSync
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient, EtcdClusterMember, NotInSync
 from kubefort_coordinator.core.clients.etcd.quorum import add_blocker, remove_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import node_of
@@ -127,7 +127,7 @@ def _overrides(coordinator: Coordinator, host: HostRecord, others: Sequence[Host
     return host.overrides | ({"etcd": etcd_source(coordinator, oldest)} if minor(oldest) > minor(host) else {})
 
 
-async def _is_stale(etcd: EtcdClient, members: Sequence[Member], own: Member) -> bool:
+async def _is_stale(etcd: EtcdClient, members: Sequence[EtcdClusterMember], own: EtcdClusterMember) -> bool:
     """Return whether a member is left over from an earlier installation of its host.
 
     Such a member has lost its data, so it does not respond and must not start again. Raises Refused if it is stale but

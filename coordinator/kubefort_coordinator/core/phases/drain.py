@@ -77,7 +77,7 @@ class DrainNode(Phase):
 
         async def attempt() -> str:
             await cordons.hold(coordinator, self.host, keep=True)  # the eviction tries again, and reports a refusal
-            wait = await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))
+            wait = await feature.prepare(coordinator, hooks.PlannedDrain((self.host,), self.settings))
             return wait or await eviction.step()
 
         if wait := await eviction.with_deadline(attempt()):
@@ -99,7 +99,7 @@ async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings, *
 
 async def _vacate(coordinator: Coordinator, name: str, eviction: Eviction) -> str:
     settings = eviction.settings
-    if wait := await feature.prepare(coordinator, hooks.Drain((name,), settings, maintenance=True)):
+    if wait := await feature.prepare(coordinator, hooks.PlannedDrain((name,), settings, maintenance=True)):
         return wait
     if await cordons.is_only_node(coordinator):
         return ""

@@ -24,7 +24,7 @@ from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.rules import batches, drain, reader
 from kubefort_coordinator.core.rules.drain import DrainDecision, DrainStart, Hold, HoldReason, NodeDrain
 from kubefort_coordinator.core.rules.placement import Placement
-from kubefort_coordinator.core.rules.view import Pod, View
+from kubefort_coordinator.core.rules.view import PodView, View
 
 RETRY_S = 2.0
 """The time between two attempts to evict the same pods. Each reads their workloads."""
@@ -183,7 +183,7 @@ class Eviction:
         others = self.coordinator.memory(cordon.Drains)
         return {uid for name, progress in others.items() if name != self.name for uid in progress.leaving}
 
-    async def _remove(self, pods: list[Pod], *, delete: bool) -> list[tuple[Pod, str]]:
+    async def _remove(self, pods: list[PodView], *, delete: bool) -> list[tuple[PodView, str]]:
         """Evict or delete pods. Return each that stays, with the reason."""
         progress = self._progress
         progress.leaving.update(pod.uid for pod in pods)
@@ -195,7 +195,9 @@ class Eviction:
 
     # Deadlines
 
-    async def _check_deadlines(self, view: View, decision: DrainDecision, refused: list[Pod], waits: list[str]) -> None:
+    async def _check_deadlines(
+        self, view: View, decision: DrainDecision, refused: list[PodView], waits: list[str]
+    ) -> None:
         """Stop the drain if its time is over, or if only a node that does not exist could help."""
         last_pods = [hold for hold in decision.holds if hold.reason in _NEED_CONSENT]
         held = [*refused, *(hold.pod for hold in last_pods)]
@@ -232,7 +234,7 @@ class Eviction:
             not pod.has_controller and not pod.keeps_running for pod in pods
         )
 
-    def _note_workload_progress(self, view: View, held: list[Pod]) -> None:
+    def _note_workload_progress(self, view: View, held: list[PodView]) -> None:
         """Start the timeout again if a workload that holds the drain has a new ready pod, as in its rolling update."""
         progress = self._progress
         newest = drain.newest_ready_pod(view, held)
@@ -242,7 +244,7 @@ class Eviction:
             self.coordinator.timers.reset("drain", self.name)
         progress.newest_ready_pod = max(newest, progress.newest_ready_pod)
 
-    async def _missing_node(self, view: View, held: list[Pod]) -> str | None:
+    async def _missing_node(self, view: View, held: list[PodView]) -> str | None:
         """Return why the held pods wait for a node that does not exist, or None if they may not.
 
         A node that another drain holds will return. An autoscaler may add one too, so the scheduler's verdict neither
@@ -264,7 +266,7 @@ class Eviction:
     def _timed_out(self, wait: str) -> str:
         return f"timed out after {self.settings.timeout_s:.0f} s waiting for {wait}"
 
-    def _timeout_hint(self, advice: str, decision: DrainDecision, refused: list[Pod]) -> str:
+    def _timeout_hint(self, advice: str, decision: DrainDecision, refused: list[PodView]) -> str:
         if refused:
             hint = f"{advice}, relax the PodDisruptionBudget or satisfy the webhook; then resume"
         else:

@@ -42,7 +42,7 @@ def pods_left(daemon_set: Object) -> int | None:
 
 
 @dataclass
-class Pace:
+class DaemonSetPace:
     """Raises the DaemonSet's maxUnavailable from 1 to the number of new pods that work, up to the rollout's limit.
 
     The value is applied with the rest of the DaemonSet. Any other `install` therefore removes it in the same write,
@@ -123,7 +123,7 @@ class WaitForKubeProxy(Phase):
     """Wait until the kube-proxy DaemonSet has rolled out on every node."""
 
     max_unavailable: str = ""
-    _pace: Pace = field(default_factory=Pace, init=False, compare=False, repr=False)
+    _pace: DaemonSetPace = field(default_factory=DaemonSetPace, init=False, compare=False, repr=False)
     name: ClassVar[str] = "wait-for-kube-proxy"
     title: ClassVar[str] = "Wait for kube-proxy to roll out"
     timeout_hint: ClassVar[str] = (
@@ -149,7 +149,7 @@ class UpdateKubeProxy(Phase):
 
     max_unavailable: str = ""
     is_repair: bool = False
-    _pace: Pace = field(default_factory=Pace, init=False, compare=False, repr=False)
+    _pace: DaemonSetPace = field(default_factory=DaemonSetPace, init=False, compare=False, repr=False)
     _installed: list[Done] = field(default_factory=list, init=False, compare=False, repr=False)
     name: ClassVar[str] = "update-kube-proxy"
     title: ClassVar[str] = "Roll out kube-proxy"

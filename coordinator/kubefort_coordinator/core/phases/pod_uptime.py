@@ -16,7 +16,7 @@ from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import pods_gate
-from kubefort_coordinator.core.clients.kubernetes.owners import Owner
+from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Paused
 from kubefort_coordinator.core.rules import batches, health, reader
@@ -45,7 +45,7 @@ class UptimeCheck:
     can_prove: bool = False
     kept: dict[str | None, set[str]] | None = None
     verdict: health.UptimeVerdict = field(default_factory=lambda: health.UptimeVerdict({}, has_evidence=False))
-    under_way: list[Owner] = field(default_factory=list)
+    under_way: list[PodOwner] = field(default_factory=list)
     undrained: set[str] = field(default_factory=set)
     last_terminating: float = -inf
     next_poll: float = -inf

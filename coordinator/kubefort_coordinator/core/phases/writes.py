@@ -227,7 +227,7 @@ async def try_cordons(coordinator: Coordinator, hosts: Iterable[str]) -> DryRun:
     return await dry_run(coordinator, [of_node(name, _cordon_patch) for name in hosts])
 
 
-async def cordon_warnings(coordinator: Coordinator, drain: hooks.Drain) -> list[str]:
+async def cordon_warnings(coordinator: Coordinator, drain: hooks.PlannedDrain) -> list[str]:
     """Return what a plan says about the cordons of these drains."""
     if drain.maintenance and len(coordinator.hosts.members()) == 1:  # the only node is not cordoned
         return []

@@ -28,7 +28,7 @@ from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.shift_traffic import shift_traffic_phases
 from kubefort_coordinator.core.rollout.gate import CheckCluster, HealthGate, NextBatch, RecordProblems
 from kubefort_coordinator.core.rollout.order import in_journalled_order, rollout_order
-from kubefort_coordinator.core.rules.forecast import HostGroup
+from kubefort_coordinator.core.rules.forecast import InterchangeableHosts
 
 A = TypeVar("A", bound=RolloutOptions)
 Batch = tuple[str, ...]
@@ -144,7 +144,7 @@ def _groups(options: RolloutOptions, planes: Collection[str]) -> Callable[[str],
     return lambda name: numbers.get(name, len(options.groups))
 
 
-def host_groups(options: RolloutOptions, coordinator: Coordinator, hosts: Sequence[str]) -> list[HostGroup]:
+def host_groups(options: RolloutOptions, coordinator: Coordinator, hosts: Sequence[str]) -> list[InterchangeableHosts]:
     """Return hosts that are in rollout order as the groups from which the gates choose each batch."""
     planes = {host.name for host in coordinator.hosts.control_planes()}
     workers = sum(name not in planes for name in hosts)
@@ -152,9 +152,9 @@ def host_groups(options: RolloutOptions, coordinator: Coordinator, hosts: Sequen
     groups = []
     for number, names in groupby(hosts, _groups(options, planes)):
         if number == _CONTROL_PLANE_GROUP:
-            groups.append(HostGroup(list(names)))
+            groups.append(InterchangeableHosts(list(names)))
         else:
-            groups.append(HostGroup(list(names), largest_batch, is_size_fixed=bool(options.max_unavailable)))
+            groups.append(InterchangeableHosts(list(names), largest_batch, is_size_fixed=bool(options.max_unavailable)))
     return groups
 
 

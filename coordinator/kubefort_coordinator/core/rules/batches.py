@@ -10,10 +10,10 @@ from typing import NamedTuple
 from kubefort.model.operations.operation import DrainSettings
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.clients.kubernetes.owners import Owner
+from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
 from kubefort_coordinator.core.rules import drain
 from kubefort_coordinator.core.rules.placement import BudgetName, Placement
-from kubefort_coordinator.core.rules.view import Pod
+from kubefort_coordinator.core.rules.view import PodView
 
 STOP_THEN_START = 3
 """How much longer it takes to replace a pod if its replacement starts only after it has stopped."""
@@ -22,8 +22,8 @@ STOP_THEN_START = 3
 class _Moves(NamedTuple):
     """The replacements that were given a node, and the pods for which there is none."""
 
-    placed: list[Pod]
-    unplaced: list[Pod]
+    placed: list[PodView]
+    unplaced: list[PodView]
 
 
 def choose(
@@ -51,7 +51,7 @@ def unblocked(placement: Placement, hosts: Iterable[str], settings: DrainSetting
             yield host
 
 
-def unmovable(placement: Placement, batch: Sequence[str]) -> list[Pod]:
+def unmovable(placement: Placement, batch: Sequence[str]) -> list[PodView]:
     """Return the pods of a batch that are down from their eviction until a host of the batch returns."""
     cordoned = set(placement.cordoned)
     placement.cordoned.update(batch)
@@ -71,13 +71,13 @@ def _compatible(placement: Placement, candidates: Sequence[str], *, is_size_fixe
     cordoned = set(placement.cordoned)
     placement.cordoned.update(candidates)
     chosen: dict[str, _Moves] = {}
-    down = Counter[Owner | BudgetName]()
+    down = Counter[PodOwner | BudgetName]()
     for host in candidates:
         moves = _reserve(placement, host)
         is_full = not is_size_fixed and any(map(placement.lacks_only_capacity, moves.unplaced))
         doubtful = [pod for pod in moves.placed if _depends_on_more_than_its_node(pod)]
-        limits: dict[Owner | BudgetName, int] = {}
-        also_down = Counter[Owner | BudgetName]()
+        limits: dict[PodOwner | BudgetName, int] = {}
+        also_down = Counter[PodOwner | BudgetName]()
         for pod in (*moves.unplaced, *doubtful):
             pod_limits = _limits(placement, pod)
             limits.update(pod_limits)
@@ -96,17 +96,17 @@ def _compatible(placement: Placement, candidates: Sequence[str], *, is_size_fixe
     return list(chosen)
 
 
-def _depends_on_more_than_its_node(pod: Pod) -> bool:
+def _depends_on_more_than_its_node(pod: PodView) -> bool:
     """Return whether a volume or another pod may keep a replacement from starting, although a node seems to suit it."""
     constraints = pod.constraints
     depends_on_pods = constraints.affinity or constraints.anti_affinity or constraints.spread or constraints.host_ports
     return bool(pod.claims or depends_on_pods or not constraints.is_complete)
 
 
-def _limits(placement: Placement, pod: Pod) -> dict[Owner | BudgetName, int]:
+def _limits(placement: Placement, pod: PodView) -> dict[PodOwner | BudgetName, int]:
     """Return the workload and the budgets of a pod, each with how many of its pods may be down at once."""
     ready = sum(sibling.is_ready and sibling.keeps_running for sibling in placement.pods_of(pod.workload))
-    limits: dict[Owner | BudgetName, int] = {pod.workload: (ready - 1) // 2}  # a majority stays, for a quorum
+    limits: dict[PodOwner | BudgetName, int] = {pod.workload: (ready - 1) // 2}  # a majority stays, for a quorum
     for budget in placement.budgets_of(pod):
         limits[budget] = placement.spare(budget)
     return limits

@@ -16,8 +16,8 @@ from kubefort.model.operations.operation import DrainSettings
 from kubefort.model.text import quoted
 
 from kubefort_coordinator.core.clients.kubernetes.large import SAFE_TO_EVICT
-from kubefort_coordinator.core.clients.kubernetes.owners import Owner
-from kubefort_coordinator.core.rules.view import Pod, View
+from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
+from kubefort_coordinator.core.rules.view import PodView, View
 from kubefort_coordinator.core.util.fan_out import in_turns
 
 HEAD_START_S = 60.0
@@ -83,7 +83,7 @@ class HoldReason(Enum):
 class Hold(NamedTuple):
     """A pod that a drain waits for. `what` completes "waiting for ..."."""
 
-    pod: Pod
+    pod: PodView
     reason: HoldReason
     what: str
 
@@ -97,7 +97,7 @@ class DrainDecision:
         refusals: Why the drain must stop at once. The other lists are then empty.
     """
 
-    remove: list[Pod] = field(default_factory=list)
+    remove: list[PodView] = field(default_factory=list)
     holds: list[Hold] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
 
@@ -131,7 +131,7 @@ def decide(view: View, drain: NodeDrain) -> DrainDecision:
 
     decision = DrainDecision()
     crowded = _crowded_workloads(view, drain, pods)
-    leaving = Counter[Owner]()
+    leaving = Counter[PodOwner]()
     # A pod that was refused goes last, because it may have a budget of its own that waits for the others.
     for pod in sorted(pods, key=lambda pod: pod.uid in drain.refused):
         if hold := _hold_of(view, drain, pod, crowded, leaving[pod.workload]):
@@ -150,24 +150,24 @@ def decide(view: View, drain: NodeDrain) -> DrainDecision:
     return decision
 
 
-def listed_pods(view: View, drain: NodeDrain) -> list[Pod]:
+def listed_pods(view: View, drain: NodeDrain) -> list[PodView]:
     """Return the pods that a drain has yet to move. As in `kubectl drain`, one that came later is not among them."""
     pods = (pod for pod in view.pods_on(drain.node) if not pod.stays)
     return [pod for pod in pods if drain.start.lists(pod.uid) and pod.uid not in drain.kept]
 
 
-def _newcomers(view: View, drain: NodeDrain) -> list[Pod]:
+def _newcomers(view: View, drain: NodeDrain) -> list[PodView]:
     return [pod for pod in view.pods_on(drain.node) if not pod.stays and not drain.start.lists(pod.uid)]
 
 
-def _pods_left_behind(view: View, drain: NodeDrain) -> list[Pod]:
+def _pods_left_behind(view: View, drain: NodeDrain) -> list[PodView]:
     pods = listed_pods(view, drain)
     if drain.ends_pods:
         pods += _newcomers(view, drain)
     return pods
 
 
-def _hold_of(view: View, drain: NodeDrain, pod: Pod, crowded: Collection[Owner], leaving: int) -> Hold | None:
+def _hold_of(view: View, drain: NodeDrain, pod: PodView, crowded: Collection[PodOwner], leaving: int) -> Hold | None:
     """Return what holds a pod. `leaving` is the number of ready pods of its workload that go in the same step."""
     if pod.is_terminating:
         return Hold(pod, HoldReason.TERMINATING, f"pod {pod.full_name} to terminate")
@@ -187,23 +187,23 @@ def _hold_of(view: View, drain: NodeDrain, pod: Pod, crowded: Collection[Owner],
     return None
 
 
-def _finishing(pod: Pod) -> Hold:
+def _finishing(pod: PodView) -> Hold:
     return Hold(pod, HoldReason.FINISHING, f"pod {pod.full_name}, which has no controller, to finish")
 
 
-def _last_ready(pod: Pod) -> Hold:
+def _last_ready(pod: PodView) -> Hold:
     what = f"another pod of {pod.workload} to be ready, because {pod.name} on {pod.node} is the last one"
     return Hold(pod, HoldReason.LAST_READY_POD, what)
 
 
-def _unread(view: View, pod: Pod) -> Hold:
+def _unread(view: View, pod: PodView) -> Hold:
     return Hold(pod, HoldReason.UNREAD_WORKLOAD, f"{pod.workload} to be readable ({view.unread[pod.workload]})")
 
 
 # Pods without a controller, and emptyDir volumes
 
 
-def finishes_alone(pod: Pod) -> bool:
+def finishes_alone(pod: PodView) -> bool:
     """Return whether a pod has no controller, and ends by itself. Volume provisioners and CI runners create those."""
     return not pod.has_controller and not pod.keeps_running and not pod.is_terminating
 
@@ -213,7 +213,7 @@ def _may_remove_unfinished(drain: NodeDrain) -> bool:
     return drain.is_timed_out and (settings.delete_unmanaged_pods or settings.on_timeout == "delete")
 
 
-def refusals_of(pods: Iterable[Pod], settings: DrainSettings) -> list[str]:
+def refusals_of(pods: Iterable[PodView], settings: DrainSettings) -> list[str]:
     """Return why the settings forbid evicting these pods. A pod that may finish by itself is not refused yet."""
     refusals = []
     for pod in pods:
@@ -226,19 +226,19 @@ def refusals_of(pods: Iterable[Pod], settings: DrainSettings) -> list[str]:
     return refusals
 
 
-def refusals_without_drain(pods: Iterable[Pod], settings: DrainSettings) -> list[str]:
+def refusals_without_drain(pods: Iterable[PodView], settings: DrainSettings) -> list[str]:
     """Return why the settings forbid ending these pods at once, as the reboot of a cluster's only node does."""
     return refusals_of((replace(pod, keeps_running=True) for pod in pods), settings)
 
 
-def _unmanaged_refusal(pod: Pod, settings: DrainSettings) -> str:
+def _unmanaged_refusal(pod: PodView, settings: DrainSettings) -> str:
     refusal = f"pod {pod.full_name} has no controller to recreate it"
     if settings.scheduled:
         return refusal
     return f"{refusal} (allow it with --delete-unmanaged-pods)"
 
 
-def _empty_dir_refusal(pod: Pod, settings: DrainSettings) -> str | None:
+def _empty_dir_refusal(pod: PodView, settings: DrainSettings) -> str | None:
     if pod.empty_dir is None or settings.delete_emptydir_data:
         return None
     if pod.empty_dir == "scratch" and settings.confirmed:
@@ -254,7 +254,7 @@ def _empty_dir_refusal(pod: Pod, settings: DrainSettings) -> str | None:
 # The last ready pod
 
 
-def wanted_pods(view: View, workload: Owner) -> int:
+def wanted_pods(view: View, workload: PodOwner) -> int:
     """Return how many pods a workload wants. One of a custom kind wants at least those that it has."""
     state = view.owners.get(workload)
     if state is not None and state.wanted is not None:
@@ -265,17 +265,17 @@ def wanted_pods(view: View, workload: Owner) -> int:
     return existing
 
 
-def is_fully_ready(view: View, workload: Owner) -> bool:
+def is_fully_ready(view: View, workload: PodOwner) -> bool:
     """Return whether a workload is known to have as many ready pods as it wants."""
     return workload not in view.unread and len(view.ready_pods_of(workload)) >= wanted_pods(view, workload)
 
 
-def _served_by(pods: Iterable[Pod]) -> list[Owner]:
+def _served_by(pods: Iterable[PodView]) -> list[PodOwner]:
     """Return the workloads that have a ready pod among `pods`."""
     return list(dict.fromkeys(pod.workload for pod in pods if pod.is_replica and pod.is_ready))
 
 
-def _is_protected(view: View, drain: NodeDrain, pod: Pod) -> bool:
+def _is_protected(view: View, drain: NodeDrain, pod: PodView) -> bool:
     """Return whether a pod is a ready one of a workload that wants several, or that may do so."""
     if not pod.is_replica or not pod.is_ready or pod.workload.matches(drain.settings.ignored_workloads):
         return False
@@ -286,7 +286,7 @@ def _is_protected(view: View, drain: NodeDrain, pod: Pod) -> bool:
     return not states_its_size and str(pod.workload) in drain.start.replicated
 
 
-def _has_consent(drain: NodeDrain, workload: Owner) -> bool:
+def _has_consent(drain: NodeDrain, workload: PodOwner) -> bool:
     """Return whether the operator has agreed that a workload has no ready pod. No amount of waiting replaces that."""
     if str(workload) not in drain.settings.downtime:
         return False
@@ -294,7 +294,7 @@ def _has_consent(drain: NodeDrain, workload: Owner) -> bool:
     return drain.settings.answered or str(workload) in drain.start.fully_ready
 
 
-def _expects_replacement(view: View, drain: NodeDrain, workload: Owner) -> bool:
+def _expects_replacement(view: View, drain: NodeDrain, workload: PodOwner) -> bool:
     """Return whether this drain has evicted other pods of a workload, whose replacements may still become ready."""
     if str(workload) not in drain.start.fully_ready:
         return False
@@ -303,7 +303,7 @@ def _expects_replacement(view: View, drain: NodeDrain, workload: Owner) -> bool:
     return all(pod.unschedulable is None for pod in view.pods_of(workload))
 
 
-def _last_pods_among(view: View, drain: NodeDrain, pods: Collection[Pod]) -> list[Hold]:
+def _last_pods_among(view: View, drain: NodeDrain, pods: Collection[PodView]) -> list[Hold]:
     """Return a hold for each workload that has no ready pod but some of `pods`, unless it may do without."""
     uids = {pod.uid for pod in pods}
     one_of_each = {pod.workload: pod for pod in pods if _is_protected(view, drain, pod)}
@@ -329,7 +329,7 @@ def holds_before_cordon(view: View, node: str, settings: DrainSettings) -> list[
     return holds
 
 
-def _crowded_workloads(view: View, drain: NodeDrain, pods: Iterable[Pod]) -> set[Owner]:
+def _crowded_workloads(view: View, drain: NodeDrain, pods: Iterable[PodView]) -> set[PodOwner]:
     """Return the workloads that go first, because they have no pod on another node and may still get one."""
     if drain.elapsed_s >= min(HEAD_START_S, drain.settings.timeout_s / 2):
         return set()
@@ -342,7 +342,7 @@ def _crowded_workloads(view: View, drain: NodeDrain, pods: Iterable[Pod]) -> set
     return crowded
 
 
-def _has_yet_to_move(pod: Pod, drain: NodeDrain) -> bool:
+def _has_yet_to_move(pod: PodView, drain: NodeDrain) -> bool:
     if pod.node is None:
         return pod.unschedulable is None
     return pod.node == drain.node and drain.start.lists(pod.uid)
@@ -351,7 +351,7 @@ def _has_yet_to_move(pod: Pod, drain: NodeDrain) -> bool:
 # Whether waiting helps
 
 
-def missing_node(view: View, held: Collection[Pod]) -> str | None:
+def missing_node(view: View, held: Collection[PodView]) -> str | None:
     """Return why a held pod waits for a node that does not exist, or None if none of them is known to."""
     held_uids = {pod.uid for pod in held}
     for workload in dict.fromkeys(pod.workload for pod in held):
@@ -362,7 +362,7 @@ def missing_node(view: View, held: Collection[Pod]) -> str | None:
     return None
 
 
-def newest_ready_pod(view: View, held: Iterable[Pod]) -> str:
+def newest_ready_pod(view: View, held: Iterable[PodView]) -> str:
     """Return when the newest ready pod of the held pods' workloads was created. A later time means progress."""
     workloads = {pod.workload for pod in held}
     return max((pod.created for workload in workloads for pod in view.ready_pods_of(workload)), default="")

@@ -15,11 +15,11 @@ from kubefort.model.operations.operation import DrainSettings, GateSettings
 from kubefort.model.text import format_names
 from msgspec import structs
 
-from kubefort_coordinator.core.clients.kubernetes.owners import Owner
+from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
 from kubefort_coordinator.core.rules import batches, drain, health
 from kubefort_coordinator.core.rules.drain import HoldReason, NodeDrain
 from kubefort_coordinator.core.rules.placement import BudgetName, Placement
-from kubefort_coordinator.core.rules.view import Pod, View
+from kubefort_coordinator.core.rules.view import PodView, View
 
 AT_TIMEOUT = {"stop": "will stop", "delete": "will delete the pods", "ignore": "will leave the pods"}
 """What a drain does at its timeout, by DrainSettings.on_timeout."""
@@ -27,7 +27,7 @@ MAX_PENDING = 20
 """The most pods without a node that are considered. Each costs a search of all nodes after each batch."""
 
 
-class HostGroup(NamedTuple):
+class InterchangeableHosts(NamedTuple):
     """Hosts that can take each other's place, in their planned order.
 
     Attributes:
@@ -53,7 +53,7 @@ class PlannedDrains:
         is_rollback: The hosts may be why pods are not ready, so those can recover on any other host.
     """
 
-    groups: Sequence[HostGroup]
+    groups: Sequence[InterchangeableHosts]
     settings: DrainSettings
     gate: GateSettings | None = None
     ends_pods: bool = False
@@ -71,7 +71,7 @@ class Prediction(NamedTuple):
     """
 
     kind: Literal["downtime", "stop", "notice"]
-    workload: Owner
+    workload: PodOwner
     message: str
     is_degraded: bool = False
 
@@ -82,7 +82,7 @@ def predict(view: View, plan: PlannedDrains, now: float) -> Iterator[list[Predic
     The view needs everything that `reader.with_placement` adds. The consent in the settings has no effect.
     """
     rollout = _Rollout(view, plan, now)
-    known: set[tuple[str, Owner]] = set()
+    known: set[tuple[str, PodOwner]] = set()
     size = 1
     for group in plan.groups:
         remaining = list(group.hosts)
@@ -111,7 +111,7 @@ class _Rollout:
         self._failing = _failing_controllers(view, now - (plan.gate or GateSettings()).timeout_s / 2)
         self._unchanged = {host for group in plan.groups for host in group.hosts}
         self._exhausted = {(budget.namespace, budget.name) for budget in view.budgets if budget.spare <= 0}
-        self._unscheduled: list[Pod] = []
+        self._unscheduled: list[PodView] = []
         """The evicted pods whose replacements have no node yet."""
         self._pending = _pods_without_capacity(self._placement)
         """The pods that had no node before the rollout, and still have none."""
@@ -163,7 +163,7 @@ class _Rollout:
             else:
                 return
 
-    def _remove(self, pods: Sequence[Pod], refused: dict[str, BudgetName | None], *, delete: bool) -> bool:
+    def _remove(self, pods: Sequence[PodView], refused: dict[str, BudgetName | None], *, delete: bool) -> bool:
         """Evict or delete pods, and add those that stay to `refused`. Return whether anything has changed."""
         has_changed = False
         # The evictions are sent at once, so a pod that cannot move may be the one that gets a shared budget.
@@ -182,16 +182,16 @@ class _Rollout:
         self._schedule_waiting_pods()
         return has_changed
 
-    def _returns_its_budget(self, pod: Pod) -> bool:
+    def _returns_its_budget(self, pod: PodView) -> bool:
         """Return whether a pod has no budget, or a replacement can make up for its eviction."""
         return not self._placement.budgets_of(pod) or self._placement.find_node(pod) is not None
 
-    def _refusing_budget(self, pod: Pod) -> BudgetName | None:
+    def _refusing_budget(self, pod: PodView) -> BudgetName | None:
         if not pod.is_ready:  # the plan's dry run of its eviction knows more
             return None
         return next((budget for budget in self._placement.budgets_of(pod) if self._placement.spare(budget) == 0), None)
 
-    def _pending_copy(self, evicted: Pod) -> Pod:
+    def _pending_copy(self, evicted: PodView) -> PodView:
         return replace(self._placement.copy_of(evicted, None), uid=f"pending-{evicted.uid}")
 
     def _schedule_waiting_pods(self) -> None:
@@ -202,7 +202,7 @@ class _Rollout:
                 return
             self._unscheduled = still_waiting
 
-    def _schedule_pending_pods(self) -> list[Pod]:
+    def _schedule_pending_pods(self) -> list[PodView]:
         """Let the pods that were pending before the rollout take the capacity that a drain has freed. Return them.
 
         They have waited longer than the replacements, so the scheduler usually takes them first.
@@ -219,7 +219,7 @@ class _Rollout:
         self._pending = [pod for pod in self._pending if pod not in scheduled]
         return scheduled
 
-    def _schedule(self, evicted: Pod) -> bool:
+    def _schedule(self, evicted: PodView) -> bool:
         node = self._placement.find_node(evicted)
         if node is None or self._waits_for_earlier_pod(evicted):
             return False
@@ -229,19 +229,19 @@ class _Rollout:
         )
         return True
 
-    def _becomes_ready(self, evicted: Pod, node: str) -> bool:
+    def _becomes_ready(self, evicted: PodView, node: str) -> bool:
         if self._plan.is_rollback and node not in self._unchanged:
             return True
         return evicted.is_ready and evicted.owner not in self._failing
 
-    def _waits_for_earlier_pod(self, evicted: Pod) -> bool:
+    def _waits_for_earlier_pod(self, evicted: PodView) -> bool:
         owner = self._before.owners.get(evicted.workload)
         if owner is None or not owner.is_ordered:
             return False
         siblings = self._placement.pods_of(evicted.workload)
         return any(not pod.is_ready and _ordinal(pod) < _ordinal(evicted) for pod in siblings)
 
-    def _ask(self, pod: Pod) -> None:
+    def _ask(self, pod: PodView) -> None:
         """Predict the downtime of a workload, and go on as if the operator had agreed."""
         workload = pod.workload
         is_degraded = not drain.is_fully_ready(self._before, workload)
@@ -252,7 +252,7 @@ class _Rollout:
         self._predictions.append(Prediction("downtime", workload, message, is_degraded))
         self._settings = structs.replace(self._settings, downtime=(*self._settings.downtime, str(workload)))
 
-    def _note_budget(self, pod: Pod, budget: BudgetName | None) -> None:
+    def _note_budget(self, pod: PodView, budget: BudgetName | None) -> None:
         if budget is None or budget in self._exhausted:  # the dry run reports that, in the API server's words
             return
         settings = self._plan.settings
@@ -270,7 +270,7 @@ class _Rollout:
             Prediction("stop" if settings.on_timeout == "stop" else "notice", pod.workload, message)
         )
 
-    def _competitor_for_budget(self, pod: Pod, budget: BudgetName) -> Owner | None:
+    def _competitor_for_budget(self, pod: PodView, budget: BudgetName) -> PodOwner | None:
         """Return another workload that has used up the budget of a pod that could have moved."""
         for evicted in self._unscheduled:
             competes = evicted.workload != pod.workload and budget in self._placement.budgets_of(evicted)
@@ -278,7 +278,7 @@ class _Rollout:
                 return evicted.workload
         return None
 
-    def _why_not_replaced(self, pod: Pod) -> str:
+    def _why_not_replaced(self, pod: PodView) -> str:
         if pod.owner in self._failing:
             return "its newest pod is not ready, so a replacement may not become ready either"
         return "no other node can run the pods that are evicted before it"
@@ -296,7 +296,9 @@ class _Rollout:
                 )
                 self._predictions.append(Prediction("notice", workload, message))
 
-    def _check_gate(self, before: View, batch: Sequence[str], gate: GateSettings, competitors: Sequence[Pod]) -> None:
+    def _check_gate(
+        self, before: View, batch: Sequence[str], gate: GateSettings, competitors: Sequence[PodView]
+    ) -> None:
         if "pods" in gate.ignored:
             return
         record = health.BatchStakes("", batch=tuple(batch), visited=tuple(batch), is_rollback=self._plan.is_rollback)
@@ -334,7 +336,7 @@ def _without_stops(settings: DrainSettings) -> DrainSettings:
     )
 
 
-def _pods_without_capacity(placement: Placement) -> list[Pod]:
+def _pods_without_capacity(placement: Placement) -> list[PodView]:
     """Return pending pods that would keep a node for good. One with a negative priority is preempted again."""
     pending = [pod for pod in placement.pods_on(None) if pod.is_replica and pod.priority >= 0]
     refused = [pod for pod in pending if pod.unschedulable is not None][:MAX_PENDING]
@@ -342,7 +344,7 @@ def _pods_without_capacity(placement: Placement) -> list[Pod]:
     return [pod for pod in refused if placement.find_node(pod) is None]
 
 
-def _failing_controllers(view: View, started_before: float) -> set[Owner]:
+def _failing_controllers(view: View, started_before: float) -> set[PodOwner]:
     """Return the controllers whose older pods are ready, but whose newest one has had its time and is not."""
     deadline = datetime.fromtimestamp(started_before, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     failing = set()
@@ -357,6 +359,6 @@ def _failing_controllers(view: View, started_before: float) -> set[Owner]:
     return failing
 
 
-def _ordinal(pod: Pod) -> int:
+def _ordinal(pod: PodView) -> int:
     number = pod.name.rpartition("-")[2]
     return int(number) if number.isdecimal() else 0

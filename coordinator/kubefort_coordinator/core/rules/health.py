@@ -23,8 +23,8 @@ from kubefort.model.settings.rollout_defaults import MIN_POD_UPTIME_S
 from kubefort.model.text import printable
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.clients.kubernetes.owners import OWN, Owner
-from kubefort_coordinator.core.rules.view import Pod, View
+from kubefort_coordinator.core.clients.kubernetes.owners import OWN, PodOwner
+from kubefort_coordinator.core.rules.view import PodView, View
 from kubefort_coordinator.core.util.fan_out import in_turns
 
 MAX_STAKES_BYTES = 768 * 1024
@@ -53,8 +53,8 @@ class Stake(Document, frozen=True, array_like=True):
         unready: The number of its other pods, which the rollout does not answer for.
     """
 
-    owner: Owner
-    workload: Owner
+    owner: PodOwner
+    workload: PodOwner
     ready: int
     at_stake: int
     displaced: int
@@ -102,7 +102,7 @@ class WorkloadBaseline(Document, frozen=True):
     proven: tuple[Role, ...] = ()
 
 
-def digest(owner: Owner) -> str:
+def digest(owner: PodOwner) -> str:
     """Return a short name for an owner, so that a record can hold thousands."""
     return hashlib.sha256("/".join(owner).encode(errors="replace")).hexdigest()[:16]
 
@@ -119,24 +119,24 @@ def without_ignored(view: View, gate: GateSettings) -> View:
 # Changes by a workload's owner
 
 
-def can_change(owner: Owner) -> bool:
+def can_change(owner: PodOwner) -> bool:
     """Return whether a user can change the pods that a controller creates. Those of a ReplicaSet or a Job never do."""
     return owner.kind not in ("ReplicaSet", "Job", "Pod") and owner not in OWN
 
 
-def _spec_hash(view: View, owner: Owner) -> str:
+def _spec_hash(view: View, owner: PodOwner) -> str:
     state = view.owners.get(owner)
     if state is None or not can_change(owner):
         return ""
     return state.spec_hash
 
 
-def _has_new_spec(view: View, owner: Owner, old_hash: str) -> bool:
+def _has_new_spec(view: View, owner: PodOwner, old_hash: str) -> bool:
     state = view.owners.get(owner)
     return state is not None and old_hash not in ("", state.spec_hash)
 
 
-def _is_changed_by_owner(view: View, baseline: WorkloadBaseline, owner: Owner) -> bool:
+def _is_changed_by_owner(view: View, baseline: WorkloadBaseline, owner: PodOwner) -> bool:
     state = view.owners.get(owner)
     if state is None or not can_change(owner):
         return False
@@ -146,20 +146,20 @@ def _is_changed_by_owner(view: View, baseline: WorkloadBaseline, owner: Owner) -
 # The baseline
 
 
-def _quiet_time(pod: Pod, at_least_s: float) -> float:
+def _quiet_time(pod: PodView, at_least_s: float) -> float:
     """Return how long a pod must run to show that its restarts have stopped: well beyond its last run."""
     last_run_s = pod.last_run.seconds if pod.last_run else 0.0
     return max(at_least_s, min(2 * last_run_s, MAX_QUIET_S))
 
 
-def is_crash_looping(pod: Pod, now: float) -> bool:
+def is_crash_looping(pod: PodView, now: float) -> bool:
     """Return whether a pod has restarted after a short run, and has not run much longer since. `now` is Unix time."""
     if pod.last_run is None or pod.last_run.seconds >= LONG_RUN_S:
         return False
     return not pod.is_ready or now - pod.last_run.restarted_at < _quiet_time(pod, MIN_POD_UPTIME_S)
 
 
-def _is_stable(pods: Sequence[Pod], now: float) -> bool:
+def _is_stable(pods: Sequence[PodView], now: float) -> bool:
     running = [pod for pod in pods if pod.node is not None]
     return bool(running) and all(
         pod.keeps_running and pod.is_ready and not is_crash_looping(pod, now) for pod in running
@@ -190,11 +190,11 @@ def with_stable_workloads(view: View, baseline: WorkloadBaseline, now: float) ->
     return replace(baseline, stable=dict(islice(stable.items(), MAX_WORKLOADS)))
 
 
-def _fair_share(owners: Iterable[Owner]) -> list[Owner]:
+def _fair_share(owners: Iterable[PodOwner]) -> list[PodOwner]:
     return in_turns(owners, lambda owner: owner.namespace)[:MAX_WORKLOADS]
 
 
-def _nodes_of(view: View, workload: Owner) -> set[str]:
+def _nodes_of(view: View, workload: PodOwner) -> set[str]:
     return {pod.node for pod in view.pods_of(workload) if pod.node is not None}
 
 
@@ -255,7 +255,7 @@ def _that_fit(stakes: Iterable[Stake]) -> Iterator[Stake]:
         yield stake
 
 
-def _is_at_stake(pod: Pod, record: BatchStakes, visited: Collection[str], newest: str) -> bool:
+def _is_at_stake(pod: PodView, record: BatchStakes, visited: Collection[str], newest: str) -> bool:
     if record.everywhere or pod.namespace == "kube-system":
         return True
     return pod.node in visited or pod.created > newest
@@ -272,7 +272,7 @@ def after_recovery(view: View, record: BatchStakes) -> BatchStakes:
     return replace(record, stakes=tuple(stakes))
 
 
-def _working_pods(view: View, record: BatchStakes, stake: Stake) -> list[Pod]:
+def _working_pods(view: View, record: BatchStakes, stake: Stake) -> list[PodView]:
     """Return the ready pods of a controller. In a rollback, also return those that only the rollback can repair."""
     working = []
     for pod in view.by_owner.get(stake.owner, ()):
@@ -302,7 +302,7 @@ def short_stakes(view: View, record: BatchStakes, gate: GateSettings) -> list[St
     return short
 
 
-def missing(view: View, record: BatchStakes, short: Iterable[Stake]) -> dict[Owner, str]:
+def missing(view: View, record: BatchStakes, short: Iterable[Stake]) -> dict[PodOwner, str]:
     """Return workload -> what to wait for, for each of the `short_stakes` whose owner still wants the pods."""
     waits = {}
     for stake in short:
@@ -336,12 +336,12 @@ def _wanted_pods(view: View, stake: Stake) -> int:
 # Repeated restarts
 
 
-def _restarts_since_boot(baseline: WorkloadBaseline, pod: Pod) -> int:
+def _restarts_since_boot(baseline: WorkloadBaseline, pod: PodView) -> int:
     restarts_at_boot = baseline.changed.get(pod.node or "") or {}
     return pod.restarts - restarts_at_boot.get(pod.uid, 0)
 
 
-def restarted_pods(view: View, baseline: WorkloadBaseline, batch: Collection[str]) -> list[Pod]:
+def restarted_pods(view: View, baseline: WorkloadBaseline, batch: Collection[str]) -> list[PodView]:
     """Return the pods of stable workloads that have restarted repeatedly on a changed host, since that host booted.
 
     The hosts of the next `batch` are left out, because changing them again may be the repair.
@@ -358,8 +358,8 @@ def restarted_pods(view: View, baseline: WorkloadBaseline, batch: Collection[str
 
 
 def restarting(
-    view: View, baseline: WorkloadBaseline, restarted: Iterable[Pod], uptimes: Uptimes, gate: GateSettings
-) -> dict[Owner, str]:
+    view: View, baseline: WorkloadBaseline, restarted: Iterable[PodView], uptimes: Uptimes, gate: GateSettings
+) -> dict[PodOwner, str]:
     """Return workload -> what to wait for, for the `restarted_pods` that have not stopped. It needs their owners."""
     waits = {}
     for pod in restarted:
@@ -376,11 +376,11 @@ def restarting(
 class UptimeVerdict(NamedTuple):
     """`waits` maps workloads to what they have yet to show. `has_evidence` is False if no pod has moved."""
 
-    waits: dict[Owner, str]
+    waits: dict[PodOwner, str]
     has_evidence: bool
 
 
-def moved_pods(view: View, baseline: WorkloadBaseline, hosts: Iterable[str]) -> list[Pod]:
+def moved_pods(view: View, baseline: WorkloadBaseline, hosts: Iterable[str]) -> list[PodView]:
     """Return the pods of stable workloads that have started on these changed hosts during the rollout."""
     pods = (pod for host in hosts for pod in view.pods_on(host) if pod.is_replica and not pod.is_terminating)
     new_pods = (pod for pod in pods if pod.created >= baseline.newest)  # the timestamps have whole seconds
@@ -388,7 +388,7 @@ def moved_pods(view: View, baseline: WorkloadBaseline, hosts: Iterable[str]) -> 
 
 
 def judge_uptimes(
-    view: View, baseline: WorkloadBaseline, moved: Iterable[Pod], uptimes: Uptimes, gate: GateSettings
+    view: View, baseline: WorkloadBaseline, moved: Iterable[PodView], uptimes: Uptimes, gate: GateSettings
 ) -> UptimeVerdict:
     """Return whether the `moved_pods` have run for long enough. It needs their owners.
 
@@ -408,7 +408,9 @@ def judge_uptimes(
     return UptimeVerdict(waits, has_evidence=bool(evidence))
 
 
-def pods_under_way(view: View, baseline: WorkloadBaseline, record: BatchStakes, kept: Collection[str]) -> list[Owner]:
+def pods_under_way(
+    view: View, baseline: WorkloadBaseline, record: BatchStakes, kept: Collection[str]
+) -> list[PodOwner]:
     """Return the stable workloads with a pod that has yet to get from the batch to the scheduler.
 
     Such a pod may land on a changed host, so the check must wait for it. `kept` has the UIDs of pods that stay.
@@ -443,14 +445,14 @@ def _moving_stakes(baseline: WorkloadBaseline, record: BatchStakes) -> Iterator[
             yield stake
 
 
-def _must_leave(pod: Pod, record: BatchStakes, stake: Stake, kept: Collection[str]) -> bool:
+def _must_leave(pod: PodView, record: BatchStakes, stake: Stake, kept: Collection[str]) -> bool:
     return pod.node in record.batch and pod.created <= stake.newest and pod.uid not in kept
 
 
 # The end
 
 
-def concentrated_workloads(view: View, baseline: WorkloadBaseline) -> list[Owner]:
+def concentrated_workloads(view: View, baseline: WorkloadBaseline) -> list[PodOwner]:
     """Return the workloads that were on several nodes, and now have several pods on one."""
     spread = set(baseline.spread)
     workloads = []

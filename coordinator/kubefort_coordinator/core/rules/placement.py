@@ -13,10 +13,10 @@ from dataclasses import replace
 from kubefort.model.document import Object
 
 from kubefort_coordinator.core.clients.kubernetes import scheduling
-from kubefort_coordinator.core.clients.kubernetes.owners import Owner
-from kubefort_coordinator.core.rules.view import CORDON_TAINT, Budget, Node, Pod, View
+from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
+from kubefort_coordinator.core.rules.view import CORDON_TAINT, DisruptionBudget, NodeView, PodView, View
 
-NodeFilter = Callable[[Node], bool]
+NodeFilter = Callable[[NodeView], bool]
 BudgetName = tuple[str, str]
 
 MAX_BUDGETS = 200
@@ -35,15 +35,15 @@ class Placement:
         self._view = view
         self._nodes = {node.name: node for node in view.nodes}
         self._search_order = deque(node for node in view.nodes if node.is_ready)
-        self._by_node = defaultdict[str | None, dict[str, Pod]](dict)
-        self._by_workload = defaultdict[Owner, dict[str, Pod]](dict)
-        self._by_namespace = defaultdict[str, dict[str, Pod]](dict)
-        self._repelling = defaultdict[str, dict[str, Pod]](dict)
+        self._by_node = defaultdict[str | None, dict[str, PodView]](dict)
+        self._by_workload = defaultdict[PodOwner, dict[str, PodView]](dict)
+        self._by_namespace = defaultdict[str, dict[str, PodView]](dict)
+        self._repelling = defaultdict[str, dict[str, PodView]](dict)
         self._requested = defaultdict[str | None, Counter[str]](Counter)
         self._work = Counter[str]()
         self._copies = 0
 
-        self._budgets = defaultdict[str, list[Budget]](list)
+        self._budgets = defaultdict[str, list[DisruptionBudget]](list)
         for budget in view.budgets:
             self._budgets[budget.namespace].append(budget)
         self._cost_of_budgets = {
@@ -60,28 +60,28 @@ class Placement:
 
     # The pods
 
-    def add(self, pod: Pod) -> None:
+    def add(self, pod: PodView) -> None:
         for index in self._indexes_of(pod):
             index[pod.uid] = pod
         self._requested[pod.node].update(pod.constraints.requests)
         if pod.is_ready:
             self._spare.update(self.budgets_of(pod))
 
-    def remove(self, pod: Pod) -> None:
+    def remove(self, pod: PodView) -> None:
         for index in self._indexes_of(pod):
             del index[pod.uid]
         self._requested[pod.node].subtract(pod.constraints.requests)
         if pod.is_ready:
             self._spare.subtract(self.budgets_of(pod))
 
-    def _indexes_of(self, pod: Pod) -> Iterator[dict[str, Pod]]:
+    def _indexes_of(self, pod: PodView) -> Iterator[dict[str, PodView]]:
         yield self._by_node[pod.node]
         yield self._by_workload[pod.workload]
         yield self._by_namespace[pod.namespace]
         if pod.constraints.anti_affinity:
             yield self._repelling[pod.namespace]
 
-    def copy_of(self, pod: Pod, node: str | None) -> Pod:
+    def copy_of(self, pod: PodView, node: str | None) -> PodView:
         """Return a replacement for a pod. It is not ready, is newer than every other pod, and has not been added."""
         self._copies += 1
         return replace(
@@ -95,25 +95,25 @@ class Placement:
             unschedulable=None if node else "no node is suitable",
         )
 
-    def pods_on(self, node: str | None) -> list[Pod]:
+    def pods_on(self, node: str | None) -> list[PodView]:
         """Return the pods on a node that a drain can evict. With None, return those that have no node."""
         return [pod for pod in self._by_node[node].values() if not pod.stays]
 
-    def pods_of(self, workload: Owner) -> Collection[Pod]:
+    def pods_of(self, workload: PodOwner) -> Collection[PodView]:
         return self._by_workload[workload].values()
 
     def view_around(self, nodes: Iterable[str]) -> View:
         """Return the view that a drain of these nodes needs."""
         return self.view_of(pod.workload for node in nodes for pod in self.pods_on(node))
 
-    def view_of(self, workloads: Iterable[Owner]) -> View:
+    def view_of(self, workloads: Iterable[PodOwner]) -> View:
         """Return a view with all pods of these workloads."""
         pods = [pod for workload in dict.fromkeys(workloads) for pod in self.pods_of(workload)]
         return View(pods, self._view.owners)
 
     # The budgets
 
-    def budgets_of(self, pod: Pod) -> Sequence[BudgetName]:
+    def budgets_of(self, pod: PodView) -> Sequence[BudgetName]:
         """Return the namespace and the name of each budget that selects a pod."""
         budgets = self._budgets[pod.namespace][:MAX_BUDGETS]
         if not budgets:
@@ -132,14 +132,14 @@ class Placement:
 
     # The scheduler
 
-    def find_node(self, pod: Pod) -> str | None:
+    def find_node(self, pod: PodView) -> str | None:
         """Return a node for a replacement of `pod`, or None if there is none."""
         owner = self._view.owners.get(pod.workload)
         if owner is not None and owner.node is not None:
             return owner.node
         filters = self._filters(pod)
 
-        def suits(node: Node) -> bool:
+        def suits(node: NodeView) -> bool:
             return self._is_open(node, pod) and self._has_capacity(node, pod) and all(fits(node) for fits in filters)
 
         # A node that is being drained is the emptiest, so a pod that tolerates the cordon must be expected to return.
@@ -156,23 +156,23 @@ class Placement:
                 break
         return min(candidates, key=lambda name: self._crowding(name, pod), default=None)
 
-    def lacks_only_capacity(self, pod: Pod) -> bool:
+    def lacks_only_capacity(self, pod: PodView) -> bool:
         """Return whether a node other than its own would suit a pod, if that were uncordoned and had free resources."""
         filters = self._filters(pod)
         others = (node for node in self._search_order if node.name != pod.node)
         return any(all(fits(node) for fits in filters) for node in others)
 
-    def _crowding(self, node: str, pod: Pod) -> tuple[bool, int, int]:
+    def _crowding(self, node: str, pod: PodView) -> tuple[bool, int, int]:
         """Rank a node for a pod; the lowest is chosen. The scheduler also prefers to spread a workload."""
         neighbors = self._by_node[node].values()
         siblings = sum(neighbor.workload == pod.workload for neighbor in neighbors)
         is_uncordoned = node not in self.cordoned  # a node that is being drained will be the emptiest
         return is_uncordoned, siblings, len(neighbors)
 
-    def _is_open(self, node: Node, pod: Pod) -> bool:
+    def _is_open(self, node: NodeView, pod: PodView) -> bool:
         return node.name not in self.cordoned or scheduling.tolerates(pod.constraints.node_rules, CORDON_TAINT)
 
-    def _has_capacity(self, node: Node, pod: Pod) -> bool:
+    def _has_capacity(self, node: NodeView, pod: PodView) -> bool:
         if not node.allocatable:
             return True
         requested = self._requested[node.name]
@@ -181,16 +181,16 @@ class Placement:
                 return False
         return True
 
-    def _may_spend(self, pod: Pod, comparisons: int) -> bool:
+    def _may_spend(self, pod: PodView, comparisons: int) -> bool:
         self._work[pod.namespace] += comparisons
         return self._work[pod.namespace] <= MAX_WORK
 
-    def _filters(self, pod: Pod) -> list[NodeFilter]:
+    def _filters(self, pod: PodView) -> list[NodeFilter]:
         """Return the conditions that a node must meet for a pod, other than free resources and the cordon."""
         constraints = pod.constraints
         cost = _cost(constraints.node_rules)
 
-        def is_admitted(node: Node) -> bool:
+        def is_admitted(node: NodeView) -> bool:
             if not self._may_spend(pod, cost):
                 return True
             return scheduling.admits(constraints.node_rules, node.labels, node.taints, node.name)
@@ -203,16 +203,16 @@ class Placement:
         filters.extend(self._spread_filter(pod, rule) for rule in constraints.spread)
         return filters
 
-    def _volume_filter(self, pod: Pod) -> NodeFilter:
+    def _volume_filter(self, pod: PodView) -> NodeFilter:
         claims = ((pod.namespace, claim) for claim in pod.claims)
         affinities = [self._view.volumes[claim] for claim in claims if claim in self._view.volumes]
         return lambda node: all(scheduling.matches_any(terms, node.labels, node.name) for terms in affinities)
 
-    def _has_free_ports(self, node: Node, pod: Pod) -> bool:
+    def _has_free_ports(self, node: NodeView, pod: PodView) -> bool:
         neighbors = self._by_node[node.name].values()
         return all(pod.constraints.host_ports.isdisjoint(neighbor.constraints.host_ports) for neighbor in neighbors)
 
-    def _affinity_filter(self, pod: Pod, term: Object) -> NodeFilter:
+    def _affinity_filter(self, pod: PodView, term: Object) -> NodeFilter:
         key = term.get("topologyKey", "")
         domains = self._count_by_domain(pod, term)
         if domains is None:
@@ -221,7 +221,7 @@ class Placement:
             return lambda node: key in node.labels
         return lambda node: node.labels.get(key) in domains
 
-    def _anti_affinity_filter(self, pod: Pod) -> NodeFilter:
+    def _anti_affinity_filter(self, pod: PodView) -> NodeFilter:
         """Return the filter for the pod's own terms, and for those of the other pods in its namespace."""
         forbidden: set[tuple[str, str]] = set()
         for term in pod.constraints.anti_affinity:
@@ -237,7 +237,7 @@ class Placement:
                     forbidden.add((term.get("topologyKey", ""), domain))
         return lambda node: forbidden.isdisjoint(node.labels.items())
 
-    def _spread_filter(self, pod: Pod, rule: Object) -> NodeFilter:
+    def _spread_filter(self, pod: PodView, rule: Object) -> NodeFilter:
         key = rule.get("topologyKey", "")
         counts = self._count_by_domain(pod, rule)
         if counts is None or not self._may_spend(pod, len(self._nodes) * _cost(pod.constraints.node_rules)):
@@ -259,7 +259,7 @@ class Placement:
             most -= 1
         return lambda node: key in node.labels and counts[node.labels[key]] <= most
 
-    def _count_by_domain(self, pod: Pod, term: Object) -> Counter[str] | None:
+    def _count_by_domain(self, pod: PodView, term: Object) -> Counter[str] | None:
         """Count the other pods that a term of `pod` selects, by topology domain. Return None if that is unknown."""
         if term.get("namespaceSelector") is not None:
             return None
@@ -275,7 +275,7 @@ class Placement:
                     counts[domain] += 1
         return counts
 
-    def _domain_of(self, pod: Pod, term: Object) -> str | None:
+    def _domain_of(self, pod: PodView, term: Object) -> str | None:
         if pod.node not in self._nodes:
             return None
         return self._nodes[pod.node].labels.get(term.get("topologyKey", ""))
@@ -286,7 +286,7 @@ def _cost(rule: object) -> int:
     return 1 + len(repr(rule)) // 250
 
 
-def _term_selects(term: Object, holder: Pod, candidate: Pod) -> bool:
+def _term_selects(term: Object, holder: PodView, candidate: PodView) -> bool:
     """Return whether a PodAffinityTerm or a TopologySpreadConstraint of the pod `holder` selects a pod."""
     selector = term.get("labelSelector")
     if selector is None or candidate.namespace not in (term.get("namespaces") or (holder.namespace,)):

@@ -14,11 +14,11 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core.clients.kubernetes import drain, owners
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.large import IS_OUTLINE
-from kubefort_coordinator.core.clients.kubernetes.owners import Owner
+from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
 from kubefort_coordinator.core.rules.view import (
-    Budget,
+    DisruptionBudget,
     OwnerState,
-    Pod,
+    PodView,
     View,
     parse_budget,
     parse_node,
@@ -35,8 +35,8 @@ MANY_OWNERS = 50
 
 async def read_pods(api: KubernetesClient) -> View:
     """Return the pods of the cluster, except for the control plane's and the connectivity check's."""
-    pods: list[Pod] = []
-    first_of_owner: dict[Owner, Pod] = {}
+    pods: list[PodView] = []
+    first_of_owner: dict[PodOwner, PodView] = {}
     async for page in api.pages("Pod"):
         for pod_object in page:
             if drain.is_finished(pod_object) or _is_checked_elsewhere(pod_object):
@@ -58,7 +58,7 @@ def _is_checked_elsewhere(pod: Object) -> bool:
 async def with_placement(api: KubernetesClient, view: View) -> View:
     """Add what decides where pods can move: nodes, budgets, volumes, and the state of the workloads."""
     nodes = [parse_node(node) async for page in api.pages("Node") for node in page]
-    budgets: list[Budget] = []
+    budgets: list[DisruptionBudget] = []
     async for page in api.pages("PodDisruptionBudget", "", "policy/v1"):
         budgets.extend(filter(None, map(parse_budget, page)))
     volumes = {}
@@ -80,10 +80,10 @@ async def _read_volumes(api: KubernetesClient) -> dict[tuple[str, str], Sequence
     return volumes
 
 
-async def with_owners(api: KubernetesClient, view: View, needed: Iterable[Owner]) -> View:
+async def with_owners(api: KubernetesClient, view: View, needed: Iterable[PodOwner]) -> View:
     """Add the state of these owners. One that cannot be read goes into `unread`."""
     missing = [owner for owner in dict.fromkeys(needed) if owner not in view.owners]
-    states: dict[Owner, OwnerState | None] = {}
+    states: dict[PodOwner, OwnerState | None] = {}
     for kind in ("Deployment", "StatefulSet"):
         of_kind = {owner for owner in missing if owner.has_replicas and owner.kind == kind}
         if len(of_kind) > MANY_OWNERS:
@@ -100,12 +100,12 @@ async def with_owners(api: KubernetesClient, view: View, needed: Iterable[Owner]
     return replace(view, owners={**view.owners, **states}, unread={**view.unread, **unread})
 
 
-async def _list_owners(api: KubernetesClient, kind: str, needed: set[Owner]) -> Mapping[Owner, OwnerState | None]:
-    states: dict[Owner, OwnerState | None] = dict.fromkeys(needed)
+async def _list_owners(api: KubernetesClient, kind: str, needed: set[PodOwner]) -> Mapping[PodOwner, OwnerState | None]:
+    states: dict[PodOwner, OwnerState | None] = dict.fromkeys(needed)
     async for page in api.pages(kind, "", "apps/v1"):
         for controller in page:
             metadata = controller["metadata"]
-            owner = Owner(metadata["namespace"], "apps/v1", kind, metadata["name"])
+            owner = PodOwner(metadata["namespace"], "apps/v1", kind, metadata["name"])
             if IS_OUTLINE in controller:  # its hash must not depend on how it was read
                 states.pop(owner, None)
             elif owner in needed and "deletionTimestamp" not in metadata:
@@ -131,8 +131,8 @@ async def with_replicas(api: KubernetesClient, view: View) -> View:
     replicas = [pod for pod in view.pods if pod.is_replica and not pod.is_terminating]
     by_key = {"/".join(pod.workload): pod.workload for pod in replicas}
     pods = {pod.uid: pod for pod in view.pods}
-    states: dict[Owner, OwnerState | None] = {}
-    unread: dict[Owner, str] = {}
+    states: dict[PodOwner, OwnerState | None] = {}
+    unread: dict[PodOwner, str] = {}
 
     async def read(key: str) -> None:
         workload = by_key[key]
@@ -156,7 +156,7 @@ async def with_replicas(api: KubernetesClient, view: View) -> View:
     return View(list(pods.values()), states, unread)
 
 
-def _label_selector(workload: Owner, controller: Object | None) -> str:
+def _label_selector(workload: PodOwner, controller: Object | None) -> str:
     """Return a selector that matches at least the pods of a workload. For a custom kind, that is every pod."""
     if controller is None or not workload.has_replicas:
         return ""

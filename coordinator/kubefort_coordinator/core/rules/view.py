@@ -16,7 +16,7 @@ from kubefort.model.document import Object
 from kubefort_coordinator.core.clients.kubernetes import drain, owners
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.clients.kubernetes.large import IS_OUTLINE, SAFE_TO_EVICT
-from kubefort_coordinator.core.clients.kubernetes.owners import COREDNS, Owner
+from kubefort_coordinator.core.clients.kubernetes.owners import COREDNS, PodOwner
 from kubefort_coordinator.core.clients.kubernetes.volumes import claim_names
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 
@@ -52,7 +52,7 @@ class LastRun(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Pod:
+class PodView:
     """A pod that has not finished.
 
     Attributes:
@@ -75,8 +75,8 @@ class Pod:
     name: str
     uid: str
     node: str | None
-    owner: Owner
-    workload: Owner
+    owner: PodOwner
+    workload: PodOwner
     labels: Mapping[str, str]
     created: str
     constraints: Constraints
@@ -103,7 +103,7 @@ class Pod:
         return self.keeps_running and not self.stays and self.workload.kind != "Pod"
 
 
-class Node(NamedTuple):
+class NodeView(NamedTuple):
     """A node. `taints` omits that of the cordon. `allocatable` is empty if the kubelet has not reported it."""
 
     name: str
@@ -114,7 +114,7 @@ class Node(NamedTuple):
     is_cordoned: bool
 
 
-class Budget(NamedTuple):
+class DisruptionBudget(NamedTuple):
     """A PodDisruptionBudget. `spare` is how many more ready pods it can lose, and is negative if it lacks some."""
 
     namespace: str
@@ -155,50 +155,50 @@ class View:
         volumes: (namespace, claim) -> the nodeSelectorTerms of its PersistentVolume, if that has a node affinity.
     """
 
-    pods: Sequence[Pod] = ()
-    owners: Mapping[Owner, OwnerState | None] = field(default_factory=dict)
-    unread: Mapping[Owner, str] = field(default_factory=dict)
-    nodes: Sequence[Node] = ()
-    budgets: Sequence[Budget] = ()
+    pods: Sequence[PodView] = ()
+    owners: Mapping[PodOwner, OwnerState | None] = field(default_factory=dict)
+    unread: Mapping[PodOwner, str] = field(default_factory=dict)
+    nodes: Sequence[NodeView] = ()
+    budgets: Sequence[DisruptionBudget] = ()
     volumes: Mapping[tuple[str, str], Sequence[Object]] = field(default_factory=dict)
 
-    def pods_on(self, node: str) -> Sequence[Pod]:
+    def pods_on(self, node: str) -> Sequence[PodView]:
         """Return the pods on a node, including those that are terminating."""
         return self._by_node.get(node, ())
 
-    def pods_of(self, workload: Owner) -> Sequence[Pod]:
+    def pods_of(self, workload: PodOwner) -> Sequence[PodView]:
         """Return the pods of a workload that are not terminating."""
         return self._by_workload.get(workload, ())
 
-    def ready_pods_of(self, workload: Owner) -> list[Pod]:
+    def ready_pods_of(self, workload: PodOwner) -> list[PodView]:
         return [pod for pod in self.pods_of(workload) if pod.is_ready and pod.keeps_running]
 
     @cached_property
-    def by_owner(self) -> Mapping[Owner, Sequence[Pod]]:
+    def by_owner(self) -> Mapping[PodOwner, Sequence[PodView]]:
         """The pods of each controller that are not terminating."""
-        index = defaultdict[Owner, list[Pod]](list)
+        index = defaultdict[PodOwner, list[PodView]](list)
         for pod in self.pods:
             if not pod.is_terminating:
                 index[pod.owner].append(pod)
         return dict(index)
 
     @cached_property
-    def _by_node(self) -> Mapping[str | None, Sequence[Pod]]:
-        index = defaultdict[str | None, list[Pod]](list)
+    def _by_node(self) -> Mapping[str | None, Sequence[PodView]]:
+        index = defaultdict[str | None, list[PodView]](list)
         for pod in self.pods:
             index[pod.node].append(pod)
         return index
 
     @cached_property
-    def _by_workload(self) -> Mapping[Owner, Sequence[Pod]]:
-        index = defaultdict[Owner, list[Pod]](list)
+    def _by_workload(self) -> Mapping[PodOwner, Sequence[PodView]]:
+        index = defaultdict[PodOwner, list[PodView]](list)
         for pod in self.pods:
             if not pod.is_terminating:
                 index[pod.workload].append(pod)
         return index
 
 
-def parse_pod(pod: Object) -> Pod:
+def parse_pod(pod: Object) -> PodView:
     """Return what the rules need of a Pod object."""
     metadata = pod["metadata"]
     spec = pod["spec"]
@@ -206,7 +206,7 @@ def parse_pod(pod: Object) -> Pod:
     workload = owners.workload_of(pod)
     is_terminating = "deletionTimestamp" in metadata
     containers = [*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())]
-    return Pod(
+    return PodView(
         namespace=metadata["namespace"],
         name=metadata["name"],
         uid=drain.uid_of(pod),
@@ -317,11 +317,11 @@ def _amounts(resources: Object | None) -> dict[str, float]:
     return {name: quantity(value) or 0.0 for name, value in (resources or {}).items()}
 
 
-def parse_node(node: Object) -> Node:
+def parse_node(node: Object) -> NodeView:
     """Return what the rules need of a Node object."""
     spec = node.get("spec") or {}
     is_ready, _ = readiness(node)
-    return Node(
+    return NodeView(
         name=node["metadata"]["name"],
         labels=node["metadata"].get("labels") or {},
         taints=[taint for taint in spec.get("taints") or () if taint["key"] != CORDON_TAINT["key"]],
@@ -331,7 +331,7 @@ def parse_node(node: Object) -> Node:
     )
 
 
-def parse_budget(budget: Object) -> Budget | None:
+def parse_budget(budget: Object) -> DisruptionBudget | None:
     """Return what the rules need of a PodDisruptionBudget object, or None if it selects no pod."""
     selector = budget["spec"].get("selector")
     if selector is None:
@@ -339,10 +339,10 @@ def parse_budget(budget: Object) -> Budget | None:
     status = budget.get("status") or {}
     shortfall = max(0, status.get("desiredHealthy", 0) - status.get("currentHealthy", 0))
     spare = status.get("disruptionsAllowed", 0) - shortfall
-    return Budget(budget["metadata"]["namespace"], budget["metadata"]["name"], selector, spare)
+    return DisruptionBudget(budget["metadata"]["namespace"], budget["metadata"]["name"], selector, spare)
 
 
-def parse_owner(owner: Owner, controller: Object) -> OwnerState:
+def parse_owner(owner: PodOwner, controller: Object) -> OwnerState:
     """Return what the rules need of the object of a controller or a workload, which may be of any kind."""
     spec = controller.get("spec")
     if not isinstance(spec, dict):
@@ -360,7 +360,7 @@ def parse_owner(owner: Owner, controller: Object) -> OwnerState:
     )
 
 
-def _can_roll(owner: Owner, spec: Object) -> bool:
+def _can_roll(owner: PodOwner, spec: Object) -> bool:
     if not owner.has_replicas or spec.get("paused"):
         return False
     strategy = spec.get("strategy") or spec.get("updateStrategy") or {}

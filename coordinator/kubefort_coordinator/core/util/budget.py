@@ -13,7 +13,7 @@ T = TypeVar("T")
 MAX_DEBT_S = 10.0
 
 
-class Budget:
+class TokenBucket:
     """Holds `burst` units and gains `rate` units per second. It can go into debt, for at most MAX_DEBT_S seconds."""
 
     def __init__(self, rate: float, burst: float, monotonic: Callable[[], float] = time.monotonic) -> None:

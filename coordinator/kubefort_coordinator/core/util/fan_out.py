@@ -17,7 +17,7 @@ AT_ONCE = 64
 
 
 @dataclass(frozen=True)
-class Answers(Generic[T]):
+class FanOutResult(Generic[T]):
     """The outcome of `fan_out`. Each host is in exactly one field, and each field is in the order of the request.
 
     Attributes:
@@ -38,7 +38,7 @@ async def fan_out(
     timeout: float | None,
     at_once: int = AT_ONCE,
     total: float | None = None,
-) -> Answers[T]:
+) -> FanOutResult[T]:
     """Await `work(host)` for each host, in order, and at most `at_once` at a time.
 
     Each call has `timeout` seconds from its own start, and all together have `total` seconds. None means no limit.
@@ -69,7 +69,7 @@ async def fan_out(
         for each in workers:
             each.cancel()
         await asyncio.gather(*workers, return_exceptions=True)
-    return Answers(
+    return FanOutResult(
         {name: results[name] for name in names if name in results},
         {name: failures[name] for name in names if name in failures},
         tuple(remaining),

@@ -26,7 +26,7 @@ from kubefort_coordinator.core.operations.stored_files import proxy_variables
 from kubefort_coordinator.features.addons import content, helm, inventory, releases
 from kubefort_coordinator.features.addons.helm import Helm, HelmFailed
 from kubefort_coordinator.features.addons.inventory import MANAGED_BY_HELM, POLICY, SHIELDED
-from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectRef, Release
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, HelmRelease, ObjectRef
 from kubefort_coordinator.features.addons.releases import Revision
 
 _DESCRIPTION = "Installed by Kubefort"
@@ -237,7 +237,7 @@ async def _upgrade(
     # A pending revision makes helm refuse.
     unwanted = [each for each in history if each.status.startswith("pending-")] if is_upgrade(history) else history
     known = record.release.first_deployed if record.release and unwanted != history else ""
-    record = replace(record, release=Release(known))
+    record = replace(record, release=HelmRelease(known))
     ADDON_TABLE.put(coordinator.records, record)
     for revision in unwanted:  # the objects stay, and helm adopts them because they name this release
         await api.delete("Secret", revision.secret, revision.namespace)
@@ -387,10 +387,10 @@ async def is_own(api: KubernetesClient, record: AddonRecord, latest: Revision) -
 async def _observed(api: KubernetesClient, record: AddonRecord, history: Sequence[Revision]) -> AddonRecord:
     """Return the record with the objects of the latest revision, whether or not it succeeded."""
     if not history:
-        return replace(record, release=Release(_NO_RELEASE) if record.objects or record.stale else None)
+        return replace(record, release=HelmRelease(_NO_RELEASE) if record.objects or record.stale else None)
     latest = await releases.content(api, history[-1])
     objects = [ref for _, ref in await _refs(api, record, latest.manifest)]
-    release = replace(record.release or Release(), first_deployed=latest.info.first_deployed)
+    release = replace(record.release or HelmRelease(), first_deployed=latest.info.first_deployed)
     return replace(inventory.with_objects(record, objects), release=release)
 
 

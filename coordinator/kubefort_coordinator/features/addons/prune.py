@@ -34,7 +34,7 @@ def require_network_kept(coordinator: Coordinator, wanted: Sequence[Addon]) -> N
 
 
 @dataclass
-class Verdict:
+class PruneDecision:
     """What pruning does with the objects that an add-on gives up.
 
     Attributes:
@@ -55,9 +55,9 @@ class Verdict:
 
 async def judge(
     coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, refs: Sequence[ObjectRef], claims: Claims
-) -> Verdict:
+) -> PruneDecision:
     """Decide about these objects of an add-on. Changes nothing, so that a plan can use it."""
-    verdict = Verdict()
+    verdict = PruneDecision()
     for ref in refs:
         if ref.identity in claims:
             verdict.moved.append(ref)
@@ -110,7 +110,12 @@ class Pruning:
         return ""
 
     async def _uninstall(
-        self, coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, verdict: Verdict, skip_hooks: bool
+        self,
+        coordinator: Coordinator,
+        api: KubernetesClient,
+        record: AddonRecord,
+        verdict: PruneDecision,
+        skip_hooks: bool,
     ) -> None:
         hooks = await charts.delete_hooks(api, record)
         skipped = why_no_hooks(verdict, skip_hooks)
@@ -143,7 +148,7 @@ class Pruning:
         return not finalizers
 
 
-def why_no_hooks(verdict: Verdict, skip_hooks: bool) -> str:
+def why_no_hooks(verdict: PruneDecision, skip_hooks: bool) -> str:
     """Return why a release is uninstalled without its hooks, or "" if they run."""
     if verdict.heir:
         return f"{verdict.heir} stays in use"

@@ -36,7 +36,7 @@ _WORST_FIRST = (Reason.ADDON_CRASH_LOOP, Reason.ADDON_CANNOT_START, Reason.ADDON
 
 
 @dataclass(frozen=True)
-class Addon:
+class AddonWorkload:
     """A workload to check. `if_missing` is the severity if it does not exist; None if the cluster may do without it.
 
     If `hosts` is set, it is an error unless that many pods are ready.
@@ -52,14 +52,14 @@ class Addon:
         return f"{self.kind} {self.namespace}/{self.name}"
 
 
-COREDNS = Addon("Deployment", SYSTEM, "coredns")
+COREDNS = AddonWorkload("Deployment", SYSTEM, "coredns")
 
 
 @dataclass(frozen=True)
 class AddonState:
     """`ready` is the number of ready pods; None if the workload does not exist."""
 
-    addon: Addon
+    addon: AddonWorkload
     ready: int | None
     problem: Problem | None = None
 
@@ -74,7 +74,7 @@ class PodFault:
     container: str = ""
 
 
-def installed(coordinator: Coordinator, *, essential: bool) -> tuple[Addon, ...]:
+def installed(coordinator: Coordinator, *, essential: bool) -> tuple[AddonWorkload, ...]:
     """List the pod network's workloads, kube-proxy and CoreDNS, each of which depends on those before it.
 
     Unless `essential` is set, the workloads of the other add-ons follow.
@@ -82,7 +82,7 @@ def installed(coordinator: Coordinator, *, essential: bool) -> tuple[Addon, ...]
     # Another pod network may replace kube-proxy. The routed one cannot.
     cluster = coordinator.records.require_cluster().cluster
     routed = cluster.pod_network == "routed"
-    proxy = Addon("DaemonSet", SYSTEM, PROXY, "error" if routed else None)
+    proxy = AddonWorkload("DaemonSet", SYSTEM, PROXY, "error" if routed else None)
     records = [content.record_of(coordinator, each) for each in cluster.all_addons]
     network = [each for each in records if any(ref.network for ref in each.objects)]
     others = [] if essential else [each for each in records if each not in network]
@@ -95,13 +95,13 @@ def installed(coordinator: Coordinator, *, essential: bool) -> tuple[Addon, ...]
     )
 
 
-def workloads_of(record: AddonRecord, if_missing: Literal["error"] | None) -> list[Addon]:
+def workloads_of(record: AddonRecord, if_missing: Literal["error"] | None) -> list[AddonWorkload]:
     """Return the Deployments, StatefulSets and DaemonSets of an add-on."""
     found = (ref for ref in record.objects if ref.kind in workloads.KINDS and ref.api_version == "apps/v1")
-    return [Addon(ref.kind, ref.namespace, ref.name, if_missing) for ref in found]
+    return [AddonWorkload(ref.kind, ref.namespace, ref.name, if_missing) for ref in found]
 
 
-async def check(api: KubernetesClient, addon: Addon, node: str = "", away: Collection[str] = ()) -> AddonState:
+async def check(api: KubernetesClient, addon: AddonWorkload, node: str = "", away: Collection[str] = ()) -> AddonState:
     """Read a workload, and its pods only if some are not ready. Raises what the client raises.
 
     With `node`, check only what that node needs: its own pod of a DaemonSet, and one ready pod of other workloads.
@@ -154,7 +154,7 @@ async def _sample_pods(api: KubernetesClient, namespace: str, labels: str) -> li
     return [pod for pod in await asyncio.gather(*(api.get("Pod", name, namespace) for name in names)) if pod]
 
 
-def _problem(addon: Addon, ready: int, wanted: int, fault: PodFault | None, others: list[PodFault]) -> Problem:
+def _problem(addon: AddonWorkload, ready: int, wanted: int, fault: PodFault | None, others: list[PodFault]) -> Problem:
     """Pods that fail are an error. Pods that are only starting or pending are a warning while another one is ready."""
     reason, kubectl = fault.reason if fault else Reason.ADDON_NOT_READY, ("kubectl", "-n", addon.namespace)
     workload = f"{addon.kind.lower()}/{addon.name}"

@@ -26,7 +26,7 @@ class ObjectRef(Document, frozen=True):
         return f"{self.kind} {self.namespace}/{self.name}" if self.namespace else f"{self.kind} {self.name}"
 
 
-class Release(Document, frozen=True):
+class HelmRelease(Document, frozen=True):
     """A Helm release that the coordinator has installed, or is about to.
 
     Attributes:
@@ -63,7 +63,7 @@ class AddonRecord(Document, frozen=True):
     objects: tuple[ObjectRef, ...] = ()
     stale: tuple[ObjectRef, ...] = ()
     chart: tuple[str, str] = ("", "")
-    release: Release | None = None
+    release: HelmRelease | None = None
     position: int = 0
     timeout_seconds: int = TIMEOUT_S
     from_backup: bool = False

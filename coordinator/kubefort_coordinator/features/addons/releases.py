@@ -47,7 +47,7 @@ class Hook(msgspec.Struct):
     events: list[str] | None = None
 
 
-class Content(msgspec.Struct):
+class RevisionContent(msgspec.Struct):
     """The parts of a revision that Kubefort reads."""
 
     info: Info
@@ -62,10 +62,10 @@ async def history(api: KubernetesClient, namespace: str, name: str) -> list[Revi
     return [Revision(namespace, each["name"], each["uid"], each["labels"].get("status", "")) for each in found]
 
 
-async def content(api: KubernetesClient, revision: Revision) -> Content:
+async def content(api: KubernetesClient, revision: Revision) -> RevisionContent:
     """Return a revision's content. Raises KubefortError if its Secret holds none."""
     try:
-        return msgspec.json.decode(await _read(api, revision), type=Content)
+        return msgspec.json.decode(await _read(api, revision), type=RevisionContent)
     except (KeyError, ValueError, zlib.error, msgspec.DecodeError) as error:
         name = f"{revision.namespace}/{revision.secret}"
         raise KubefortError(f"the Secret {name} is not a valid Helm release", "delete the Secret") from error

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.checks.etcd_members import peer_url
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
-from kubefort_coordinator.core.state.records.documents import HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, HostRecord
 
 
 def is_lost(coordinator: Coordinator, host: HostRecord) -> bool:
@@ -241,7 +241,7 @@ def move(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster
                 message = f"the address of {host.name} changed from {old.address} to {host.address}"
                 coordinator.events.record(host.name, "AddressChanged", message)
                 if old.address == own and _runs_coordinator(coordinator, old):
-                    records.put_settings(Settings(host.address, moved=True))
+                    records.put_settings(CoordinatorSettings(host.address, moved=True))
                 if host.etcd is not None:  # it restarts anyway; other members keep their flags, which etcd ignores
                     members = tuple((name, urls.get(name, url)) for name, url in host.etcd.initial_cluster)
                     first = "" if host.etcd.restore else host.etcd.first_url or peer_url(old)

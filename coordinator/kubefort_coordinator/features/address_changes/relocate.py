@@ -25,7 +25,7 @@ from kubefort_coordinator.core.engine.operation import OperationType, checked_by
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases import kube_proxy
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
-from kubefort_coordinator.core.state.records.documents import HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, HostRecord
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.phases import InstallAddon
 from kubefort_coordinator.features.address_changes import host_addresses
@@ -36,7 +36,7 @@ from kubefort_coordinator.features.service_addresses.pool import UpdateServices
 
 
 @dataclass(frozen=True)
-class _Plan:
+class _RelocationPlan:
     """The records of the hosts that change, the new settings, and what is still missing for "waiting for ..."."""
 
     moved: list[HostRecord]
@@ -83,7 +83,7 @@ def _missing(arguments: RelocateArguments, coordinator: Coordinator) -> str:
     return f"{format_names(absent)} to connect: {how}" if absent else ""
 
 
-def _plan(arguments: RelocateArguments, coordinator: Coordinator) -> _Plan:
+def _plan(arguments: RelocateArguments, coordinator: Coordinator) -> _RelocationPlan:
     """Plan with the hosts that are connected now. Raises InvalidInput or Refused if the result cannot work."""
     moved, unclear = [], []
     for host in _included(arguments, coordinator):
@@ -105,14 +105,14 @@ def _plan(arguments: RelocateArguments, coordinator: Coordinator) -> _Plan:
         arguments, coordinator
     ):  # a host that is still missing may free an address, so only the settings can be checked
         host_addresses.check(coordinator, (), cluster)
-        return _Plan(moved, cluster, missing)
+        return _RelocationPlan(moved, cluster, missing)
     if not moved and cluster != coordinator.records.require_cluster().cluster:
         raise Refused(
             "no host has a new address, so the cluster is not being relocated",
             "run `kfctl apply -f cluster.yaml`, which changes these settings without downtime",
         )
     host_addresses.check(coordinator, moved, cluster, arguments.skipped)
-    return _Plan(moved, cluster, "")
+    return _RelocationPlan(moved, cluster, "")
 
 
 def _without_quorum(arguments: RelocateArguments, coordinator: Coordinator) -> str:
@@ -141,7 +141,7 @@ class SwitchAddresses(Phase):
             if plan.moved:  # an interrupted change of the virtual IP may have left addresses of the old network
                 coordinator.publisher.update_cluster(other_vips=())
             if plan.moved or coordinator.records.settings().address != canonical(self.arguments.address):
-                coordinator.records.put_settings(Settings(canonical(self.arguments.address), moved=True))
+                coordinator.records.put_settings(CoordinatorSettings(canonical(self.arguments.address), moved=True))
             for host in coordinator.records.hosts() if plan.moved else ():
                 if host.name in self.arguments.skipped or not host.joined:
                     coordinator.publisher.update_host(host.name, left_behind=True)

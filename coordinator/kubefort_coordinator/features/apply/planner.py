@@ -176,7 +176,9 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
         with contextlib.suppress(KubefortError, TimeoutError):
             hosts = tuple(host.name for host in coordinator.hosts.members())
             options = RolloutOptions(gate=gate_settings(schedule))
-            drain = hooks.Drain(hosts, drain_settings(schedule), maintenance=True, ends_pods=True, options=options)
+            drain = hooks.PlannedDrain(
+                hosts, drain_settings(schedule), maintenance=True, ends_pods=True, options=options
+            )
             return tuple(f"rebootSchedule: {each}" for each in await blockers.find(coordinator, drain, _PODS_TIMEOUT_S))
     return ()
 

@@ -15,7 +15,7 @@ from kubefort.system import files, paths
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.access import Records
-from kubefort_coordinator.core.state.records.documents import RoutesRecord, Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, RoutesRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
@@ -158,7 +158,7 @@ def _supersede(coordinator: Coordinator, address: str, how: str, running: str = 
     records, now = coordinator.records, coordinator.clock()
     with records.transaction():
         version, former = records.routes().version, records.settings().address
-        records.put_settings(Settings(address))
+        records.put_settings(CoordinatorSettings(address))
         for operation in records.operations():
             if operation.state.status == "running" and operation.state.kind != running:
                 hint = f"run `kfctl operation resume {operation.state.id}` if the operation is still needed"

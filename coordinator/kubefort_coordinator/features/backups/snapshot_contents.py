@@ -35,7 +35,7 @@ _LEASE = b"/registry/leases/kube-system/kube-controller-manager"
 
 
 @dataclass(frozen=True)
-class Contents:
+class SnapshotContents:
     """What a snapshot says about its cluster. A field is empty if the snapshot does not say.
 
     Attributes:
@@ -50,14 +50,14 @@ class Contents:
     cas: tuple[str, ...] = ()
 
 
-def read(snapshot: Path) -> Contents:
+def read(snapshot: Path) -> SnapshotContents:
     """Return the contents of a snapshot. Blocks. A format that only etcd understands must not prevent a backup."""
     try:
         with snapshot.open("rb") as file:
             return _contents(_current_values(file))
     except (ValueError, struct.error, DecodeError, RecursionError) as error:
         LOG.warning("cannot read the contents of the snapshot", error=str(error))
-        return Contents()
+        return SnapshotContents()
 
 
 def ca_digests(data: bytes) -> tuple[str, ...]:
@@ -66,13 +66,13 @@ def ca_digests(data: bytes) -> tuple[str, ...]:
     return tuple(hashlib.sha256(b"".join(each.split())).hexdigest() for each in found)
 
 
-def _contents(values: dict[bytes, bytes]) -> Contents:
+def _contents(values: dict[bytes, bytes]) -> SnapshotContents:
     secrets = {value for key, value in values.items() if key.startswith(_SECRETS)}
     keys = filter(None, (re.match(rb"k8s:enc:(\w+):v\d:([\w.-]+):", each) for each in secrets))
     version = re.search(rb"\nkubernetesVersion: (v\d+\.\d+\.\d+[\w.+-]{0,40})\n", values.get(_CONFIG, b""))
     # runtime.Unknown.raw, Lease.spec, LeaseSpec.renewTime, MicroTime.seconds
     renewed = _field(values[_LEASE][4:], 2, 2, 4, 1) if values.get(_LEASE, b"").startswith(b"k8s\0") else None
-    return Contents(
+    return SnapshotContents(
         kubernetes_version=version[1].decode() if version else "",
         taken=float(renewed) if isinstance(renewed, int) and renewed < LATEST_TIME else 0.0,
         encryption_keys=tuple(sorted({b":".join(each.groups()).decode() for each in keys})),

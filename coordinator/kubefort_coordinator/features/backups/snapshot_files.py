@@ -11,7 +11,7 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort.system import files
-from kubefort.system.etcdutl import Content, content, restore
+from kubefort.system.etcdutl import DatabaseSummary, content, restore
 
 _DIGEST = 32
 _PAGE = 512
@@ -52,7 +52,7 @@ async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
     return size
 
 
-async def check(tool: Path, snapshot: Path) -> Content:
+async def check(tool: Path, snapshot: Path) -> DatabaseSummary:
     """Restore a snapshot into a temporary directory next to it, read the result, and return what it contains.
 
     Raises KubefortError if the snapshot cannot be restored or is empty.

@@ -82,7 +82,9 @@ class RestartPods(Phase):
     """Restart each workload with its own update strategy, because pods load the CA bundle only at startup."""
 
     max_unavailable: str = ""
-    _pace: kube_proxy.Pace = field(default_factory=kube_proxy.Pace, init=False, compare=False, repr=False)
+    _pace: kube_proxy.DaemonSetPace = field(
+        default_factory=kube_proxy.DaemonSetPace, init=False, compare=False, repr=False
+    )
     name: ClassVar[str] = "restart-pods"
     title: ClassVar[str] = "Restart workloads that use the API so that they trust the new CA"
     deadline: ClassVar[float] = 14400.0

@@ -216,7 +216,7 @@ async def live_warnings(arguments: ComponentUpgradeArguments, coordinator: Coord
     drained = (name for name in hosts if component != "containerd" or runtimes.is_affected(coordinator, name, version))
     settings = arguments.drain.for_repair(bool(ahead))
     kind = None if ahead else OPERATION_TYPE.name  # nothing that the upgrade has broken holds its rollback
-    drain = hooks.Drain(
+    drain = hooks.PlannedDrain(
         tuple(drained), settings, maintenance=True, kind=kind, options=resolved, is_rollback=bool(ahead)
     )
     return await feature.blockers(coordinator, drain)

@@ -54,7 +54,7 @@ def seen(node: Object) -> Seen:
     )
 
 
-class DeletedNodes(Controller):
+class DeletedNodeController(Controller):
     name = "deleted-nodes"
     delay_s = interval_s = REST_S
 

@@ -7,4 +7,4 @@ from kubefort_coordinator.features.deleted_nodes import controller
 
 
 class DeletedNodes(Feature):
-    controllers = (controller.DeletedNodes,)
+    controllers = (controller.DeletedNodeController,)

@@ -11,7 +11,7 @@ from kubefort.errors import Unavailable
 from kubefort.system.paths import ETCD_DATA
 
 from kubefort_coordinator.core.checks.etcd_members import list_members
-from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member, MemberStatus
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient, EtcdClusterMember, MemberStatus
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, stop_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
@@ -75,7 +75,9 @@ def require_space(verb: str, host: str, size: int, free: Mapping[str, int]) -> N
         raise disk_full_error(ETCD_DATA, f"cannot {verb} the etcd member on {host}: {found}")
 
 
-async def statuses(etcd: EtcdClient, members: Sequence[Member]) -> list[tuple[Member, MemberStatus]]:
+async def statuses(
+    etcd: EtcdClient, members: Sequence[EtcdClusterMember]
+) -> list[tuple[EtcdClusterMember, MemberStatus]]:
     """Return the members that respond, each with its status."""
     found = []
     for member in (each for each in members if each.client_urls):
@@ -113,7 +115,9 @@ async def defragment_next(
     return Wait(f"{len(due) - 1} more etcd member(s) to be defragmented", 0.1) if len(due) > 1 else DONE
 
 
-def _member_health(members: Sequence[Member], found: Sequence[tuple[Member, MemberStatus]]) -> tuple[MemberHealth, ...]:
+def _member_health(
+    members: Sequence[EtcdClusterMember], found: Sequence[tuple[EtcdClusterMember, MemberStatus]]
+) -> tuple[MemberHealth, ...]:
     """Return the members' health as `etcd_members.member_health` does, but ignore the NOSPACE alarm."""
     healthy = {
         member.id

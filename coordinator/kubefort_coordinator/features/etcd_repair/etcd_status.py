@@ -14,7 +14,7 @@ from kubefort.system.retry import within
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import etcd_members
-from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member, MemberStatus
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient, EtcdClusterMember, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.etcd_repair.decision import may_be_alive
 
@@ -30,7 +30,7 @@ async def read(coordinator: Coordinator) -> EtcdStatus:
         return EtcdStatus()
     async with coordinator.etcd() as etcd:
         statuses = await _statuses(etcd, urls)
-        listed: dict[str, Member] = {}
+        listed: dict[str, EtcdClusterMember] = {}
         if answering := [url for url, status in statuses.items() if status and status.leader]:
             etcd.endpoints = tuple(answering)
             with contextlib.suppress(KubefortError, TimeoutError):
@@ -48,7 +48,7 @@ def _is_only_slow(coordinator: Coordinator, member: EtcdMember) -> bool:
     return bool(member.host) and not member.version and may_be_alive(coordinator, member.host)
 
 
-def _url(member: Member, hosts: dict[str, str]) -> str:
+def _url(member: EtcdClusterMember, hosts: dict[str, str]) -> str:
     """Return the client URL of a member. One that has never started has only a peer URL."""
     urls = member.client_urls or (f"https://{host_port(urlsplit(member.peer_urls[0]).hostname or '', 2379)}",)
     return next((url for url in urls if url in hosts), urls[0])
@@ -63,7 +63,7 @@ async def _statuses(etcd: EtcdClient, urls: list[str]) -> dict[str, MemberStatus
     return dict(zip(urls, await asyncio.gather(*map(ask, urls)), strict=True))
 
 
-def _member(url: str, host: str, listed: Member | None, status: MemberStatus | None) -> EtcdMember:
+def _member(url: str, host: str, listed: EtcdClusterMember | None, status: MemberStatus | None) -> EtcdMember:
     # The URL of an external member can hold a password.
     name = one_line(host or (listed and listed.name) or urlsplit(url).netloc.rpartition("@")[2], 253)
     if status is None:

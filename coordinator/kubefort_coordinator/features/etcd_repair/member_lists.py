@@ -17,7 +17,7 @@ from kubefort.system.paths import PKI
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.checks.etcd_members import member_of
-from kubefort_coordinator.core.clients.etcd.client import Member
+from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
@@ -34,7 +34,7 @@ _CHANGE_MEMBERS = (
     "relocate",
 )
 
-Lists = Mapping[str, Sequence[Member]]
+Lists = Mapping[str, Sequence[EtcdClusterMember]]
 """Host → the members that its etcd lists."""
 
 
@@ -44,7 +44,7 @@ async def check(coordinator: Coordinator) -> list[Problem]:
     if record is None or not record.bootstrapped or record.cluster.external_etcd or _is_changing(coordinator):
         return []
 
-    async def ask(host: HostRecord) -> Sequence[Member]:
+    async def ask(host: HostRecord) -> Sequence[EtcdClusterMember]:
         with contextlib.suppress(KubefortError, TimeoutError):
             async with coordinator.etcd(host) as etcd:
                 return await within(TIMEOUT_S, etcd.members())

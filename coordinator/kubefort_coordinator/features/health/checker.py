@@ -21,16 +21,16 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.background import Latest
 from kubefort_coordinator.features.health import cluster, hosts
-from kubefort_coordinator.features.health.hosts import Timeouts
+from kubefort_coordinator.features.health.hosts import AnswerTimeouts
 
 LIVE_WORKERS = 20
 """A quick check asks all control-plane hosts, and this many workers. A fleet with no more workers is small."""
 
-THOROUGH = Timeouts(silent_s=hosts.SILENT_ERROR_S, checking_s=math.inf, total_s=15.0)
-SMALL = Timeouts(checking_s=1.0)
+THOROUGH = AnswerTimeouts(silent_s=hosts.SILENT_ERROR_S, checking_s=math.inf, total_s=15.0)
+SMALL = AnswerTimeouts(checking_s=1.0)
 """A few hosts are often virtual machines that share processors, and their median says little."""
-LARGE = Timeouts(silent_s=0.5, checking_s=0.4)
-LARGE_AND_UNHEALTHY = Timeouts(silent_s=0.5, checking_s=0.2, limit_s=0.2)
+LARGE = AnswerTimeouts(silent_s=0.5, checking_s=0.4)
+LARGE_AND_UNHEALTHY = AnswerTimeouts(silent_s=0.5, checking_s=0.2, limit_s=0.2)
 """No answer can change the verdict."""
 
 STILL_SILENT_S = 1.5
@@ -102,7 +102,9 @@ class Checker:
         idle = _is_small(rows) and not any(each and each.busy for each in reports)
         return hosts.IDLE_SILENT_ERROR_S if idle else hosts.SILENT_ERROR_S
 
-    def _is_api_only_slow(self, api: cluster.ApiResult, rows: Sequence[fleet.Row], answers: hosts.Answers) -> bool:
+    def _is_api_only_slow(
+        self, api: cluster.ApiResult, rows: Sequence[fleet.Row], answers: hosts.HealthAnswers
+    ) -> bool:
         """Return whether a busy control-plane host explains that the API timed out, and has not done so for long."""
         if not api.timed_out:
             return False
@@ -197,7 +199,7 @@ def _has_error(row: fleet.Row) -> bool:
 
 
 def _host_checks(
-    rows: Sequence[fleet.Row], answers: hosts.Answers, members: Collection[str]
+    rows: Sequence[fleet.Row], answers: hosts.HealthAnswers, members: Collection[str]
 ) -> tuple[Mapping[str, Sequence[Check]], list[str]]:
     """Return each node's newest failed checks, and the nodes without any result. A joining host may lack kube-proxy."""
     failed, unchecked = {}, []

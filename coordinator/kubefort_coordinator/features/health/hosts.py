@@ -38,7 +38,7 @@ FAIR_SHARE = 0.2
 
 
 @dataclass(frozen=True)
-class Timeouts:
+class AnswerTimeouts:
     """The least seconds to wait for a late host once half of the others have answered. Until then, none is late.
 
     Attributes:
@@ -55,7 +55,7 @@ class Timeouts:
 
 
 @dataclass
-class Answers:
+class HealthAnswers:
     """Hosts by the outcome of asking them. `skipped` had no turn in time. Disconnected hosts appear in no field."""
 
     answered: dict[str, HostHealth] = field(default_factory=dict)
@@ -64,9 +64,9 @@ class Answers:
     skipped: list[str] = field(default_factory=list)
 
 
-async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts) -> Answers:
+async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: AnswerTimeouts) -> HealthAnswers:
     """Ask every connected host once. The question to a host that is late stays open for ANSWER_TIMEOUT_S."""
-    answers, durations, checks = Answers(), list[float](), coordinator.questions.health
+    answers, durations, checks = HealthAnswers(), list[float](), coordinator.questions.health
     asked = [name for name in names if coordinator.sessions.session(name).connections]
     asked_at: dict[str, float] = {}
 
@@ -99,17 +99,17 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts
     return answers
 
 
-async def ask_and_wait(coordinator: Coordinator, names: Sequence[str]) -> Answers:
+async def ask_and_wait(coordinator: Coordinator, names: Sequence[str]) -> HealthAnswers:
     """Ask every connected host once, and give each BUSY_GRACE_S to answer.
 
     Use this in a loop. `ask` returns at once for a host that is late, so a loop would add to its load.
     """
     asked = [name for name in names if coordinator.sessions.session(name).connections]
     found = await fan_out(asked, coordinator.questions.ask_health, timeout=None, at_once=AT_ONCE)
-    return Answers(answered=found.results, timed_out=[*found.failures])
+    return HealthAnswers(answered=found.results, timed_out=[*found.failures])
 
 
-def unchecked(coordinator: Coordinator, answers: Answers, silent_s: float) -> list[Problem]:
+def unchecked(coordinator: Coordinator, answers: HealthAnswers, silent_s: float) -> list[Problem]:
     """Report the hosts whose current health is unknown. Silence is an error only if it has lasted for `silent_s`."""
     found, checks, now = [], coordinator.questions.health, time.monotonic()
     stuck = {

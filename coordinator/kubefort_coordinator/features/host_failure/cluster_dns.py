@@ -22,7 +22,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.features.host_failure import dns_placement
-from kubefort_coordinator.features.host_failure.dns_placement import REPLICAS, Node
+from kubefort_coordinator.features.host_failure.dns_placement import REPLICAS, DnsCandidateNode
 
 NAME = "coredns"
 PLACED = "kubefort.io/placement"
@@ -78,7 +78,7 @@ class ClusterDns(Controller):
         if moving := [each for each in pods if MOVING in each["metadata"]["labels"]]:
             return await self._finish_move(api, deployment, moving[0], [each for each in pods if each not in moving])
         coordinator.timers.reset("dns-move", "")
-        template, nodes = deployment["spec"]["template"], dict[str, Node]()
+        template, nodes = deployment["spec"]["template"], dict[str, DnsCandidateNode]()
         async for page in api.pages("Node"):
             nodes |= {each["metadata"]["name"]: dns_placement.node_of(each, template["spec"]) for each in page}
         is_steady = len(pods) == deployment["spec"].get("replicas") and all(map(pod_ready, pods))
@@ -93,7 +93,7 @@ class ClusterDns(Controller):
             return False
         return await self._begin_move(api, deployment, pods, {name: self._usable(name, nodes[name]) for name in nodes})
 
-    def _usable(self, name: str, node: Node) -> Node:
+    def _usable(self, name: str, node: DnsCandidateNode) -> DnsCandidateNode:
         """Close a node that is Ready although its host is still joining, or has just died."""
         host = self._coordinator.records.host(name)
         is_doubtful = host is not None and not (host.joined and self._coordinator.sessions.answers(name))
@@ -117,7 +117,7 @@ class ClusterDns(Controller):
         return bool(spec)
 
     async def _begin_move(
-        self, api: KubernetesClient, deployment: Object, pods: list[Object], nodes: dict[str, Node]
+        self, api: KubernetesClient, deployment: Object, pods: list[Object], nodes: dict[str, DnsCandidateNode]
     ) -> bool:
         by_name = {each["metadata"]["name"]: each for each in pods if _HASH in each["metadata"]["labels"]}
         placed = {name: each["spec"]["nodeName"] for name, each in by_name.items()}

@@ -22,7 +22,7 @@ MIN_NODES_FOR_BUDGET = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class DnsCandidateNode:
     """`suits`: the pods' placement allows the node. `is_open`: it also accepts a pod now."""
 
     zone: str
@@ -30,7 +30,7 @@ class Node:
     is_open: bool
 
 
-def node_of(node: Object, pod: Object) -> Node:
+def node_of(node: Object, pod: Object) -> DnsCandidateNode:
     """Summarize a Node for pods with the spec `pod`. Taints that stand for a condition only close it."""
     labels, spec = node["metadata"].get("labels") or {}, node.get("spec") or {}
     taints = spec.get("taints") or []
@@ -38,7 +38,7 @@ def node_of(node: Object, pod: Object) -> Node:
         pod, labels, (each for each in taints if not each["key"].startswith("node.kubernetes.io/"))
     )
     is_open = scheduling.admits(pod, labels, taints) and readiness(node)[0] and not spec.get("unschedulable")
-    return Node(labels.get(ZONE, ""), suits, is_open)
+    return DnsCandidateNode(labels.get(ZONE, ""), suits, is_open)
 
 
 def replicas(deployment: Object, nodes: int) -> int:
@@ -49,12 +49,12 @@ def replicas(deployment: Object, nodes: int) -> int:
     return min(max(MIN_REPLICAS, math.ceil(nodes / NODES_PER_REPLICA)), MAX_REPLICAS)
 
 
-def needs_budget(nodes: Mapping[str, Node]) -> bool:
+def needs_budget(nodes: Mapping[str, DnsCandidateNode]) -> bool:
     """Return whether an evicted pod has somewhere to go, so that a disruption budget only delays a drain."""
     return sum(each.suits for each in nodes.values()) >= MIN_NODES_FOR_BUDGET and any(n.is_open for n in nodes.values())
 
 
-def to_move(pod: Object, placed: Mapping[str, str], nodes: Mapping[str, Node]) -> str:
+def to_move(pod: Object, placed: Mapping[str, str], nodes: Mapping[str, DnsCandidateNode]) -> str:
     """Return a pod that shares a node or a rack although another is free, or "". `placed` is pod → node.
 
     `pod` is the pods' spec. If that does not ask the scheduler to spread them, a replacement would go to the same node.
@@ -64,7 +64,7 @@ def to_move(pod: Object, placed: Mapping[str, str], nodes: Mapping[str, Node]) -
     if not spreads or affinity.get("podAffinity") or pod.get("nodeName") or not {*placed.values()} <= nodes.keys():
         return ""
     per_node, per_zone = Counter(placed.values()), Counter(nodes[node].zone for node in placed.values())
-    free: Sequence[Node] = [each for name, each in nodes.items() if each.is_open and name not in per_node]
+    free: Sequence[DnsCandidateNode] = [each for name, each in nodes.items() if each.is_open and name not in per_node]
     has_free_zone = any(each.zone and each.zone not in per_zone for each in free)
     for name, node in sorted(placed.items(), key=lambda each: (-per_node[each[1]], each[0])):
         if (free and per_node[node] > 1) or (has_free_zone and nodes[node].zone and per_zone[nodes[node].zone] > 1):

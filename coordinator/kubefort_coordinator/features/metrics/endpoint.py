@@ -25,7 +25,7 @@ from kubefort.system.supervisor import Watcher
 
 from kubefort_coordinator.core.api.transport.connection import Connection
 from kubefort_coordinator.core.api.transport.limits import KIB, Limits, Quota
-from kubefort_coordinator.core.api.transport.listener import Listener
+from kubefort_coordinator.core.api.transport.listener import FairListener
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.port import listen_on
 from kubefort_coordinator.core.util.sampled_log import SampledLog
@@ -70,7 +70,7 @@ class Endpoint(Watcher):
             stack.callback(os.close, descriptor)
             private.listen(128)
             private.setblocking(False)
-            listener = Listener(public, f"/proc/self/fd/{descriptor}", LIMITS, is_worker=lambda _: False)
+            listener = FairListener(public, f"/proc/self/fd/{descriptor}", LIMITS, is_worker=lambda _: False)
             stack.callback(listener.close)
             stack.callback(self.listening.clear)
             listener.start()
@@ -86,7 +86,7 @@ class Endpoint(Watcher):
                 for task in tasks:
                     task.cancel()
 
-    async def _handle(self, accepted: socket.socket, listener: Listener, name: str) -> None:
+    async def _handle(self, accepted: socket.socket, listener: FairListener, name: str) -> None:
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(REQUEST_BYTES)
         if (connection := listener.connections.get(name)) is None:
             accepted.close()
@@ -110,7 +110,7 @@ class Endpoint(Watcher):
         connection.close()
 
     async def _answer(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, listener: Listener, connection: Connection
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, listener: FairListener, connection: Connection
     ) -> None:
         exchange = h11.Connection(h11.SERVER)
         exchange.receive_data(await reader.readuntil(b"\r\n\r\n"))

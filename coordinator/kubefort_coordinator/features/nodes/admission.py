@@ -14,7 +14,7 @@ from kubefort.kubeadm.documents import quantity
 from kubefort.model.document import Object
 from kubefort.model.hosts.connectivity import NAMESPACE
 
-from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, Refusal
+from kubefort_coordinator.core.clients.kubernetes.client import ApiRefusal, KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.drain import AT_ONCE, full_name
 from kubefort_coordinator.core.clients.kubernetes.large import IS_OUTLINE
 from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
@@ -37,7 +37,7 @@ _ASSIGNED = ("nodeName", "ephemeralContainers", "overhead", "preemptionPolicy", 
 class Verdicts(NamedTuple):
     """`refused` has the pods of each workload that was refused. `unknown` has those without an answer, and why."""
 
-    refused: list[tuple[list[Object], Refusal]]
+    refused: list[tuple[list[Object], ApiRefusal]]
     unknown: list[tuple[list[Object], str]]
 
 
@@ -102,7 +102,7 @@ def replacement(pod: Object, template: Object | None) -> Object:
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata | {"annotations": annotations or {}}, "spec": spec}
 
 
-async def _try(api: KubernetesClient, pod: Object) -> Refusal | None:
+async def _try(api: KubernetesClient, pod: Object) -> ApiRefusal | None:
     owner, template = controller(pod), None
     if IS_OUTLINE in pod:
         if (whole := await api.get("Pod", pod["metadata"]["name"], pod["metadata"]["namespace"])) is None:
@@ -122,7 +122,7 @@ async def _try(api: KubernetesClient, pod: Object) -> Refusal | None:
     return None if waits_for_own_share(pod, quotas) else refusal
 
 
-async def is_inconclusive(api: KubernetesClient, refusal: Refusal) -> bool:
+async def is_inconclusive(api: KubernetesClient, refusal: ApiRefusal) -> bool:
     """Return whether a dry run failed only because it was one, or because its pod or its namespace is going away."""
     if refusal.reason == "BadRequest":  # a webhook that was created before 1.22 can still refuse dry runs
         listed = [each for kind in _WEBHOOKS for each in await api.list(kind, "", "admissionregistration.k8s.io/v1")]

@@ -36,7 +36,7 @@ MAX_DOWNTIME = 200
 """The most workloads whose downtime a plan names. A confirmation covers no others."""
 
 
-async def await_admission(coordinator: Coordinator, step: hooks.Drain) -> str:
+async def await_admission(coordinator: Coordinator, step: hooks.PlannedDrain) -> str:
     """Return what to wait for until the pods of the step's one host can be recreated, or "".
 
     Raises KubefortError after the drain's timeout, whatever `on_timeout` says: that is about pods that will not leave.
@@ -57,7 +57,7 @@ async def await_admission(coordinator: Coordinator, step: hooks.Drain) -> str:
     )
 
 
-async def _admission_blocker(coordinator: Coordinator, name: str, step: hooks.Drain) -> str:
+async def _admission_blocker(coordinator: Coordinator, name: str, step: hooks.PlannedDrain) -> str:
     api = coordinator.kubernetes()
     pods = _not_ignored(await api.list("Pod", fields=f"spec.nodeName={name}"), step.settings)
     cordon = coordinator.records.require_host(name).cordon
@@ -73,7 +73,7 @@ async def _admission_blocker(coordinator: Coordinator, name: str, step: hooks.Dr
     return f"the API server to admit a replacement for {_pods([each[0] for each, _ in found])} ({found[0][1]})"
 
 
-async def for_plan(coordinator: Coordinator, step: hooks.Drain) -> list[str | Loss]:
+async def for_plan(coordinator: Coordinator, step: hooks.PlannedDrain) -> list[str | Loss]:
     """Return the result of `find`, or that there is none."""
     try:
         return await find(coordinator, step, PLAN_S)
@@ -83,7 +83,7 @@ async def for_plan(coordinator: Coordinator, step: hooks.Drain) -> list[str | Lo
         return [f"cannot check what will block a drain: {error.message}"]
 
 
-async def find(coordinator: Coordinator, step: hooks.Drain, total_s: float) -> list[str | Loss]:
+async def find(coordinator: Coordinator, step: hooks.PlannedDrain, total_s: float) -> list[str | Loss]:
     """Return a line for each thing that would block the drains now, and one for what was left out for lack of time.
 
     What the operator's confirmation covers is a Loss, and does not block. A reboot schedule has no confirmation.
@@ -151,7 +151,7 @@ def _refused_eviction(pods: Sequence[Object], why: str, settings: DrainSettings)
     return f"{_pods(pods)} cannot be evicted now ({why}), so {_drain_of(pods)} {then}"
 
 
-async def _skipped_cordons(coordinator: Coordinator, step: hooks.Drain) -> set[str]:
+async def _skipped_cordons(coordinator: Coordinator, step: hooks.PlannedDrain) -> set[str]:
     """Return the hosts that would be changed although their cordon is refused."""
     if step.settings.on_timeout == "stop":
         return set()

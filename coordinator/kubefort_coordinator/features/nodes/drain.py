@@ -58,7 +58,7 @@ def _check_drain(arguments: NodeArguments, coordinator: Coordinator) -> None:
 
 
 async def _blockers(arguments: NodeArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
-    return await feature.blockers(coordinator, hooks.Drain((arguments.host,), arguments.drain))
+    return await feature.blockers(coordinator, hooks.PlannedDrain((arguments.host,), arguments.drain))
 
 
 CORDON = _kind("cordon", concurrency.CORDON, lambda arguments: CordonNode(arguments.host))

@@ -23,9 +23,9 @@ class Nodes(Feature):
         return await left_cordoned.problems(coordinator, hosts)
 
     async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:
-        return await blockers.await_admission(coordinator, step) if isinstance(step, hooks.Drain) else ""
+        return await blockers.await_admission(coordinator, step) if isinstance(step, hooks.PlannedDrain) else ""
 
-    async def blockers(self, coordinator: Coordinator, drain: hooks.Drain) -> Sequence[str | Loss]:
+    async def blockers(self, coordinator: Coordinator, drain: hooks.PlannedDrain) -> Sequence[str | Loss]:
         of_cordons, of_pods = await asyncio.gather(
             writes.cordon_warnings(coordinator, drain), blockers.for_plan(coordinator, drain)
         )

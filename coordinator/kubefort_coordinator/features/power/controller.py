@@ -10,7 +10,7 @@ from math import inf
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.access import AuditEntry
 from kubefort.model.operations.power_record import FenceArguments, PowerArguments
-from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.system import log
 from msgspec.structs import replace
 
@@ -19,7 +19,7 @@ from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.power import evidence
-from kubefort_coordinator.features.power.decision import FENCE_WAIT_S, SETTLE_S, Action, Evidence, decide
+from kubefort_coordinator.features.power.decision import FENCE_WAIT_S, SETTLE_S, Action, MissingHostEvidence, decide
 from kubefort_coordinator.features.power.evidence import Census, Checks
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.features.power.memory import Absence, PowerMemory
@@ -144,7 +144,7 @@ class MissingHosts(Controller):
             if self._is_connected(name) or evidence.excuse(coordinator, host):
                 return
             decision = decide(found)
-            refusal = decision if isinstance(decision, Refusal) else self._act(host, decision, found, hosts)
+            refusal = decision if isinstance(decision, PowerRefusal) else self._act(host, decision, found, hosts)
             if refusal is not None:
                 self._refuse(name, refusal)
                 if refusal.reason not in ("NoEvidence", "JustElected") or found.missing_s > FENCE_WAIT_S:
@@ -156,7 +156,7 @@ class MissingHosts(Controller):
             watch.checks, watch.checked, watch.due = Checks(), -inf, coordinator.monotonic() + RETRY_S
             raise
 
-    async def _collect(self, host: HostRecord, hosts: Census, watch: _Watch) -> Evidence:
+    async def _collect(self, host: HostRecord, hosts: Census, watch: _Watch) -> MissingHostEvidence:
         """Ask only for what can change the decision, so that an outage of many hosts costs about one call a second."""
         coordinator = self._coordinator
         found = evidence.weigh(coordinator, host, hosts, "", watch.checks)
@@ -173,7 +173,7 @@ class MissingHosts(Controller):
             watch.checked = coordinator.monotonic()
         return evidence.weigh(coordinator, host, hosts, found.ready, watch.checks)
 
-    def _act(self, host: HostRecord, action: Action, found: Evidence, hosts: Census) -> Refusal | None:
+    def _act(self, host: HostRecord, action: Action, found: MissingHostEvidence, hosts: Census) -> PowerRefusal | None:
         coordinator, name = self._coordinator, host.name
         if action == "hold":
             held = replace(host.power, held_off=True, off_at=host.power.off_at or coordinator.clock())
@@ -192,7 +192,7 @@ class MissingHosts(Controller):
         try:
             state = self._runner.begin(kind, arguments, replace_failed=True, requested_by="scheduler")
         except KubefortError as error:
-            return Refusal("AttemptFailed", error.message, error.hint)
+            return PowerRefusal("AttemptFailed", error.message, error.hint)
         record = coordinator.records.require_host(name).power
         powered_on_at = record.powered_on_at if found.spent else 0.0
         record = replace(record, powered_on_at=powered_on_at, running_boots=hosts.boots[:BOOTS_KEPT])
@@ -208,7 +208,7 @@ class MissingHosts(Controller):
         coordinator.audit.record(entry)
         return None
 
-    def _after_failure(self, name: str) -> Refusal | None:
+    def _after_failure(self, name: str) -> PowerRefusal | None:
         """Wait longer after each attempt that failed. What an operator has stopped stays stopped."""
         coordinator = self._coordinator
         absence, last = evidence.absence_of(coordinator, name), evidence.latest(coordinator, name, POWER, FENCE)
@@ -217,19 +217,19 @@ class MissingHosts(Controller):
         state = last.state if last and (last.state.ended > vanished if vanished else is_marked) else None
         if state and state.status in ("aborted", "paused"):
             hint = f"run `kfctl node power on {name}`, or `kfctl node fence {name}`"
-            return Refusal("InOperation", f"operation {state.id} ({state.title}) was {state.status}", hint)
+            return PowerRefusal("InOperation", f"operation {state.id} ({state.title}) was {state.status}", hint)
         if state and state.status == "succeeded" and state.id != absence.succeeded:
             absence.attempts, absence.succeeded = 0, state.id
         pause = min(MAX_RETRY_S, RETRY_S * 2 ** min(absence.attempts - 1, 10)) if absence.attempts else 0.0
         if coordinator.monotonic() - absence.attempted_at >= pause:
             return None
         if state and state.status == "failed":
-            return Refusal("AttemptFailed", f"operation {state.id} failed: {state.error}", state.hint)
-        return coordinator.memory(PowerMemory).fence_refusals.get(name) or Refusal(
+            return PowerRefusal("AttemptFailed", f"operation {state.id} failed: {state.error}", state.hint)
+        return coordinator.memory(PowerMemory).fence_refusals.get(name) or PowerRefusal(
             "AttemptFailed", "the last attempt failed"
         )
 
-    def _refuse(self, name: str, refusal: Refusal) -> None:
+    def _refuse(self, name: str, refusal: PowerRefusal) -> None:
         """Keep the refusal for the views. Record each reason once, but none that an ordinary restart or fence has."""
         coordinator, absence = self._coordinator, evidence.absence_of(self._coordinator, name)
         coordinator.memory(PowerMemory).fence_refusals[name] = refusal

@@ -7,7 +7,7 @@ from math import inf
 from typing import Literal
 
 from kubefort.model.reports.health import Life
-from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.power import PowerReading
 from kubefort.model.text import format_names
 
@@ -23,7 +23,7 @@ FENCE_WAIT_S = 90.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Evidence:
+class MissingHostEvidence:
     """What is known about a missing host and its cluster. The defaults mean "unknown" or "no".
 
     Attributes:
@@ -74,7 +74,7 @@ class Evidence:
         return self.is_off and not self.may_start and (self.reboot_timeout_s is None or self.was_on)
 
 
-def decide(evidence: Evidence, *, switch_off: bool = False) -> Action | Refusal:
+def decide(evidence: MissingHostEvidence, *, switch_off: bool = False) -> Action | PowerRefusal:
     """Return what to do now, or why nothing is done. With `switch_off`, only powering on is no alternative."""
     if evidence.reboot_timeout_s is not None:
         return _hung_reboot(evidence, evidence.reboot_timeout_s)
@@ -90,78 +90,80 @@ def decide(evidence: Evidence, *, switch_off: bool = False) -> Action | Refusal:
     return "hold" if evidence.spent else refusal if evidence.pods_remain else "power-on"
 
 
-def _hung_reboot(evidence: Evidence, timeout_s: float) -> Action | Refusal:
+def _hung_reboot(evidence: MissingHostEvidence, timeout_s: float) -> Action | PowerRefusal:
     """The probes do not count here: a host that hangs while it shuts down or boots often has a running kernel."""
     if evidence.missing_s < timeout_s:
-        return Refusal("Rebooting", f"it is rebooting, and gets one power cycle after {timeout_s:.0f} s")
+        return PowerRefusal("Rebooting", f"it is rebooting, and gets one power cycle after {timeout_s:.0f} s")
     if evidence.is_off and not evidence.lease_renewed and not evidence.pods_remain:
         return "hold" if evidence.is_unexplained else "power-on"
     return _about_cluster(evidence) or _kubelet(evidence) or _about_bmc(evidence) or "cycle"
 
 
-def _booting(evidence: Evidence) -> Refusal | None:
+def _booting(evidence: MissingHostEvidence) -> PowerRefusal | None:
     if evidence.started_s < (SETTLE_S if evidence.is_off else evidence.boot_timeout_s):
-        return Refusal("Booting", f"it may be booting, which can take {evidence.boot_timeout_s:.0f} s")
+        return PowerRefusal("Booting", f"it may be booting, which can take {evidence.boot_timeout_s:.0f} s")
     return None
 
 
-def _about_cluster(evidence: Evidence) -> Refusal | None:
+def _about_cluster(evidence: MissingHostEvidence) -> PowerRefusal | None:
     """Return what forbids switching any host off, whatever the host's own state is."""
     missing, limit = evidence.missing, evidence.max_missing
     if evidence.leading_s < SETTLE_S:
-        return Refusal("JustElected", f"this coordinator has served for less than {SETTLE_S:.0f} s")
+        return PowerRefusal("JustElected", f"this coordinator has served for less than {SETTLE_S:.0f} s")
     if len(missing) > limit:
         message = f"{len(missing)} hosts are missing ({format_names(missing)}), and fencing.maxMissing is {limit}"
-        return Refusal("TooManyMissing", message, f"check the network; {_by_hand(evidence)}")
+        return PowerRefusal("TooManyMissing", message, f"check the network; {_by_hand(evidence)}")
     if evidence.connected <= len(missing):
         total = evidence.connected + len(missing)
         message = f"the coordinator may be cut off: it reaches only {evidence.connected} of {total} hosts"
-        return Refusal("MayBeCutOff", message, f"check the network; {_by_hand(evidence)}")
+        return PowerRefusal("MayBeCutOff", message, f"check the network; {_by_hand(evidence)}")
     if evidence.quorum:
-        return Refusal("QuorumAtRisk", evidence.quorum, "run `kfctl doctor`")
+        return PowerRefusal("QuorumAtRisk", evidence.quorum, "run `kfctl doctor`")
     return None
 
 
-def _kubelet(evidence: Evidence) -> Refusal | None:
+def _kubelet(evidence: MissingHostEvidence) -> PowerRefusal | None:
     if evidence.lease_renewed:
-        return Refusal("SignsOfLife", "its kubelet renews its lease", _agent_hint(evidence))
+        return PowerRefusal("SignsOfLife", "its kubelet renews its lease", _agent_hint(evidence))
     if not evidence.ready:
-        return Refusal("NoEvidence", "the Kubernetes API does not report its node and lease", "run `kfctl doctor`")
+        return PowerRefusal("NoEvidence", "the Kubernetes API does not report its node and lease", "run `kfctl doctor`")
     if evidence.ready != "Unknown":
-        return Refusal("NoEvidence", f"Kubernetes reports Ready={evidence.ready} for its node, and not Unknown")
+        return PowerRefusal("NoEvidence", f"Kubernetes reports Ready={evidence.ready} for its node, and not Unknown")
     if evidence.lease_still_s < LEASE_STILL_S:
-        return Refusal("NoEvidence", f"its lease has been watched for less than {LEASE_STILL_S:.0f} s")
+        return PowerRefusal("NoEvidence", f"its lease has been watched for less than {LEASE_STILL_S:.0f} s")
     if evidence.quorum is None:
-        return Refusal("NoEvidence", "etcd has not been checked yet")
+        return PowerRefusal("NoEvidence", "etcd has not been checked yet")
     return None
 
 
-def _not_gone(evidence: Evidence) -> Refusal | None:
+def _not_gone(evidence: MissingHostEvidence) -> PowerRefusal | None:
     if evidence.life == "alive":
-        return Refusal("SignsOfLife", f"it answers other hosts ({evidence.witnesses})", _agent_hint(evidence))
+        return PowerRefusal("SignsOfLife", f"it answers other hosts ({evidence.witnesses})", _agent_hint(evidence))
     if refusal := _kubelet(evidence):
         return refusal
     if evidence.life != "gone":
         message = f"other hosts do not confirm that it is gone ({evidence.witnesses or 'none has answered yet'})"
-        return Refusal("NoEvidence", message, _by_hand(evidence))
+        return PowerRefusal("NoEvidence", message, _by_hand(evidence))
     return None
 
 
-def _about_bmc(evidence: Evidence) -> Refusal | None:
+def _about_bmc(evidence: MissingHostEvidence) -> PowerRefusal | None:
     power = evidence.power
     if power is None:
-        return Refusal("NoEvidence", "its BMC has not been read yet")
+        return PowerRefusal("NoEvidence", "its BMC has not been read yet")
     hint = f"run `kfctl node power status {evidence.host}`"
     if power.identity == "differs":
-        return Refusal("WrongBMC", f"its BMC belongs to another machine ({power.message})", hint)
+        return PowerRefusal("WrongBMC", f"its BMC belongs to another machine ({power.message})", hint)
     if power.host_state == "unknown":
-        return Refusal("BMCUnconfirmed", f"its BMC does not confirm its power ({power.message or 'no state'})", hint)
+        return PowerRefusal(
+            "BMCUnconfirmed", f"its BMC does not confirm its power ({power.message or 'no state'})", hint
+        )
     return None
 
 
-def _by_hand(evidence: Evidence) -> str:
+def _by_hand(evidence: MissingHostEvidence) -> str:
     return f"if the host is dead, run `kfctl node fence {evidence.host}`"
 
 
-def _agent_hint(evidence: Evidence) -> str:
+def _agent_hint(evidence: MissingHostEvidence) -> str:
     return f"on {evidence.host}, run `systemctl status kubefort-agent kubelet`"

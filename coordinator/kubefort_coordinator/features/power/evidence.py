@@ -11,7 +11,7 @@ from math import inf
 import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.operations.reboot import RebootArguments
-from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.power import PowerReading
 
 from kubefort_coordinator.core.checks import etcd_members
@@ -20,7 +20,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch as power
-from kubefort_coordinator.features.power.decision import LEASE_STILL_S, SETTLE_S, Evidence, decide
+from kubefort_coordinator.features.power.decision import LEASE_STILL_S, SETTLE_S, MissingHostEvidence, decide
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.features.power.memory import Absence, PowerMemory
 
@@ -86,50 +86,52 @@ def latest(coordinator: Coordinator, name: str, *kinds: str) -> OperationRecord 
     return next((each for each in operations if each.state.kind in kinds and name in each.hosts), None)
 
 
-def switched_off(host: HostRecord, since: float) -> Refusal | None:
+def switched_off(host: HostRecord, since: float) -> PowerRefusal | None:
     """Return why the host's record says to leave it as it is, or None. A pause counts if it ends after `since`."""
     power_on = f"run `kfctl node power on {host.name}`"
     if not host.key_hashes:
-        return Refusal("Revoked", "its client certificate was revoked", f"run `kfctl node readmit {host.name}`")
+        return PowerRefusal("Revoked", "its client certificate was revoked", f"run `kfctl node readmit {host.name}`")
     if host.power.before_restore:
         hint = f"if the restore has finished and the host may return, {power_on}"
-        return Refusal("BeforeRestore", "it has not connected since a restore", hint)
+        return PowerRefusal("BeforeRestore", "it has not connected since a restore", hint)
     if host.power.off_by:
-        return Refusal("SwitchedOff", f"{host.power.off_by} switched it off", power_on)
+        return PowerRefusal("SwitchedOff", f"{host.power.off_by} switched it off", power_on)
     if host.power.announced == "shutdown":
-        return Refusal("SwitchedOff", "it was shut down", power_on)
+        return PowerRefusal("SwitchedOff", "it was shut down", power_on)
     if host.paused_until > since:
-        return Refusal("Paused", "an operator has paused it", f"run `kfctl node unpause {host.name}`")
+        return PowerRefusal("Paused", "an operator has paused it", f"run `kfctl node unpause {host.name}`")
     return None
 
 
-def held_off(name: str) -> Refusal:
+def held_off(name: str) -> PowerRefusal:
     """Return the refusal for a host that has had its one power-on, or is off for an unknown reason."""
     hint = f"check its console and hardware, then run `kfctl node power on {name}`"
-    return Refusal("HeldOff", "it failed again after it was powered on, or someone may have switched it off", hint)
+    return PowerRefusal("HeldOff", "it failed again after it was powered on, or someone may have switched it off", hint)
 
 
-def excuse(coordinator: Coordinator, host: HostRecord) -> Refusal | None:
+def excuse(coordinator: Coordinator, host: HostRecord) -> PowerRefusal | None:
     """Return why a missing host is left alone whatever the evidence says, or None."""
     if coordinator.records.is_unconfirmed():
         message = "the coordinator was restored from a backup, and no operator has confirmed that"
-        return Refusal("Unconfirmed", message, "run `kfctl restore`")
+        return PowerRefusal("Unconfirmed", message, "run `kfctl restore`")
     if coordinator.records.settings().address in (host.address, *host.previous_addresses):
-        return Refusal("OwnHost", "it runs this coordinator", f"on {host.name}, run `systemctl status kubefort-agent`")
+        return PowerRefusal(
+            "OwnHost", "it runs this coordinator", f"on {host.name}, run `systemctl status kubefort-agent`"
+        )
     # Work on the hardware often takes longer than the pause.
     if refusal := switched_off(host, min(coordinator.clock(), vanished_at(coordinator, host.name) or inf)):
         return refusal
     if host.power.held_off and host.power.fence and host.power.fence.pods_gone:
         return held_off(host.name)
     if host.leaving or host.left_behind:
-        return Refusal("InOperation", "it is being reset" if host.leaving else "the cluster has left its network")
+        return PowerRefusal("InOperation", "it is being reset" if host.leaving else "the cluster has left its network")
     busy = latest(coordinator, host.name, *_TAKES_HOST_AWAY)
     if busy and busy.state.status == "running":
-        return Refusal("InOperation", f"operation {busy.state.id} ({busy.state.title}) is changing it")
+        return PowerRefusal("InOperation", f"operation {busy.state.id} ({busy.state.title}) is changing it")
     reboot = latest(coordinator, host.name, "reboot") if host.reboot.step == "updating" else None
     if reboot and reboot.state.status != "aborted":
         hint = f"check its console; if no update is running, run `kfctl operation abort {reboot.state.id}`"
-        return Refusal("InOperation", f"operation {reboot.state.id} is updating its packages", hint)
+        return PowerRefusal("InOperation", f"operation {reboot.state.id} is updating its packages", hint)
     return None
 
 
@@ -208,7 +210,7 @@ async def read_node(coordinator: Coordinator, name: str) -> str:
     return next((str(each.get("status")) for each in conditions if each.get("type") == "Ready"), "")
 
 
-def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str, checks: Checks) -> Evidence:
+def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str, checks: Checks) -> MissingHostEvidence:
     """Combine what has been observed with the records. `ready` is from `read_node`."""
     cluster, absence = coordinator.records.require_cluster().cluster, absence_of(coordinator, host.name)
     now, wall, record = coordinator.monotonic(), coordinator.clock(), host.power
@@ -236,7 +238,7 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
         timeout_s = boot_timeout_s if record.announced == "reboot" else None
         timeout_s = _requested_reboot(coordinator, host, vanished) or timeout_s
     still_s = now - absence.lease_at if absence.lease else 0.0
-    evidence = Evidence(
+    evidence = MissingHostEvidence(
         host=host.name,
         missing_s=now - absence.since,
         leading_s=coordinator.timers.elapsed("serving", ""),
@@ -293,7 +295,7 @@ def require_allowed(coordinator: Coordinator, host: HostRecord, verb: str) -> No
         raise Refused(f"cannot {verb} {host.name}: {refusal.message}", refusal.hint)
 
 
-async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = False) -> Evidence:
+async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = False) -> MissingHostEvidence:
     """Collect all evidence again, right before an unattended fence or power cycle switches a host off.
 
     Raises Refused if it no longer holds, and Unavailable while it is incomplete, as it is on a new leader.
@@ -309,7 +311,7 @@ async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = Fal
     if cycle:  # the timeout has passed already, possibly under another leader
         evidence = replace(evidence, reboot_timeout_s=evidence.reboot_timeout_s and 0.0)
     decision = decide(evidence, switch_off=True)
-    if isinstance(decision, Refusal):
+    if isinstance(decision, PowerRefusal):
         error = Unavailable if decision.reason in ("JustElected", "NoEvidence") else Refused
         raise error(f"cannot {verb} {name}: {decision.message}", decision.hint)
     if decision == "hold" or cycle == (decision in ("fence", "fence-and-hold")):

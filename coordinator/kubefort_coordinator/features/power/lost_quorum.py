@@ -42,7 +42,7 @@ NO_OUTAGE = "no-outage"
 """A file that exists while etcd lacks its quorum for another reason than an outage, so that a reboot proves none."""
 
 
-class Follower(Protocol):
+class ReplicaAccess(Protocol):
     """What this module needs of features.replication.replica.Replica."""
 
     @property
@@ -73,7 +73,7 @@ class LostQuorum:
                 (self.directory / NO_OUTAGE).unlink()
         self._due, self._has_worked, self._lost_power, self._kept_off = None, True, {}, set()
 
-    async def power_on_if_due(self, replica: Follower) -> None:
+    async def power_on_if_due(self, replica: ReplicaAccess) -> None:
         """Power on the members that are off, if an attempt is due. The replica must be closed afterwards."""
         self._due = self._due or time.monotonic() + INTERVAL_S
         if time.monotonic() < self._due:
@@ -89,7 +89,7 @@ class LostQuorum:
         finally:
             self._due = time.monotonic() + INTERVAL_S
 
-    async def _off_majority(self, replica: Follower) -> set[str]:
+    async def _off_majority(self, replica: ReplicaAccess) -> set[str]:
         """Return the members that are off, if the rest cannot have quorum."""
         records = Records(replica.store)
         members, pki = _members(records), Pki(self.directory)

@@ -7,7 +7,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from math import inf
 
-from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.power import Bmc, PowerReading
 
 
@@ -62,7 +62,7 @@ class PowerMemory:
 
     readings: dict[str, tuple[Bmc, PowerReading]] = field(default_factory=dict)
     absences: dict[str, Absence] = field(default_factory=dict)
-    fence_refusals: dict[str, Refusal] = field(default_factory=dict)
+    fence_refusals: dict[str, PowerRefusal] = field(default_factory=dict)
     outage_at: float = -inf
     locks: defaultdict[tuple[str, int], asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
     reads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(16))

@@ -12,7 +12,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.features.power.bmc.call import Action, PowerError, Request, call
+from kubefort_coordinator.features.power.bmc.call import Action, BmcRequest, PowerError, call
 from kubefort_coordinator.features.power.memory import PowerMemory
 
 HINTS: dict[PowerFailure, str] = {
@@ -89,8 +89,8 @@ async def ask_without_leader(records: Records, pki: Pki, host: HostRecord, actio
     forms = uuid_forms(host.facts.product_uuid)
     others = {each.facts.product_uuid.lower() for each in records.hosts() if each.name != host.name}
     if forms and not forms & others and not bmc.system_uuid:
-        return await call(Request(bmc, password, ca, host.facts.product_uuid, action))
-    return await call(Request(bmc, password, ca, "", action, tuple(others - forms)))
+        return await call(BmcRequest(bmc, password, ca, host.facts.product_uuid, action))
+    return await call(BmcRequest(bmc, password, ca, "", action, tuple(others - forms)))
 
 
 def record_uuid(coordinator: Coordinator, name: str) -> None:

@@ -112,7 +112,7 @@ def _warnings(arguments: RebootArguments, coordinator: Coordinator) -> Iterator[
 async def live_warnings(arguments: RebootArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
     resolved = resolve(arguments, coordinator)
     hosts = tuple(name for batch in rollout.batches(resolved, coordinator) for name in batch)
-    drains = hooks.Drain(
+    drains = hooks.PlannedDrain(
         hosts, arguments.drain, maintenance=True, ends_pods=True, kind=OPERATION_TYPE.name, options=resolved
     )
     return await feature.blockers(coordinator, drains)

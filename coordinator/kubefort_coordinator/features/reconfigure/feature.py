@@ -6,5 +6,5 @@ from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.reconfigure import convert, load_balancer, restart, settings
 
 
-class Reconfigure(Feature):
+class Reconfiguration(Feature):
     operations = (convert.OPERATION_TYPE, restart.OPERATION_TYPE, settings.OPERATION_TYPE, load_balancer.OPERATION_TYPE)

@@ -24,7 +24,7 @@ from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, Refused, Unavailable, describe
 from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, canonical, host_port, public_port, split_endpoint
 from kubefort.kubeadm.names import BALANCERS
-from kubefort.model.hosts.spec import BalancerKind, VipKey
+from kubefort.model.hosts.spec import BalancerKind, VipKeyReference
 from kubefort.model.operations.operation import ConfigureArguments, LoadBalancerArguments, Loss
 from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, RunMode, VirtualIP
 from kubefort.model.settings.removed_flags import in_version
@@ -362,7 +362,7 @@ class ServeVirtualIP(_EndpointPhase):
         record = coordinator.records.require_cluster()
         with coordinator.publisher.transaction():
             if not record.vips and not record.vip_keys:
-                key = VipKey(1, coordinator.pki.ensure_vip_key(1))
+                key = VipKeyReference(1, coordinator.pki.ensure_vip_key(1))
                 coordinator.publisher.update_cluster(vip_keys=(key,), vip_rotated=coordinator.clock())
             _serve(coordinator, record.cluster, *filter(None, (self.arguments.vip,)))
         return _wait_for_hosts(coordinator, [host.name for host in coordinator.hosts.control_planes()], virtual_ip=True)

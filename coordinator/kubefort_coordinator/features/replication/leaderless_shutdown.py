@@ -17,7 +17,7 @@ from kubefort.system import files, log, paths
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.state import audit
-from kubefort_coordinator.core.state.records.documents import Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.features.replication.replica import Replica
@@ -40,7 +40,7 @@ async def serve_if_requested(
         files.write(copy, await asyncio.to_thread(copy_database, directory / paths.REPLICA.name), 0o600)
         with contextlib.closing(make(SqliteStore(copy))) as coordinator:
             coordinator.shutdown.serve_without_leader()
-            coordinator.records.put_settings(Settings(replica.config.address))
+            coordinator.records.put_settings(CoordinatorSettings(replica.config.address))
             server = Server(coordinator)
             try:
                 await server.start(listen)

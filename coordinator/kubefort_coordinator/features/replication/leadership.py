@@ -24,7 +24,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.records.access import Records
-from kubefort_coordinator.core.state.records.documents import Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.backups.backup import roll_back, take_over
@@ -173,7 +173,7 @@ class LeaderElection:
         address = replica.config.address
         with contextlib.closing(self.make(replica.store)) as coordinator:
             with coordinator.records.transaction():
-                coordinator.records.put_settings(Settings(address))
+                coordinator.records.put_settings(CoordinatorSettings(address))
                 coordinator.events.record("", "CoordinatorElected", f"the coordinator at {address} is now the leader")
             await replica.store.durable()
             try:

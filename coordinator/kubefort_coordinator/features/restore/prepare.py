@@ -33,7 +33,7 @@ from kubefort_coordinator.core.desired.load_balancers import require_image
 from kubefort_coordinator.core.desired.render import free_pod_index, node_of, run_modes, running_version
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records.documents import HostRecord, LabelsAndTaints, Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, HostRecord, LabelsAndTaints
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.backups import (
@@ -318,7 +318,9 @@ def _replace_hosts(
             host = replace(host, **own)
         _require_peers(cluster, host, lost)
         records.put_host(host)
-        records.put_settings(Settings(host.address, moved=True))  # workers that reach the API read it from their Nodes
+        records.put_settings(
+            CoordinatorSettings(host.address, moved=True)
+        )  # workers that reach the API read it from their Nodes
         coordinator.publisher.update_cluster(
             cluster=replace(cluster, endpoint=endpoint(cluster, node_of(cluster, host))),
             first=host.name,

@@ -39,7 +39,7 @@ def for_host(available: Iterable[Artifact], version: str, host: str, machine: st
     return found
 
 
-class Packages:
+class PackageStore:
     """The stored packages. A version is available once its index, the last file to be written, exists."""
 
     def __init__(self, directory: Path) -> None:
@@ -96,8 +96,8 @@ class Packages:
             shutil.rmtree(self._directory / version)
 
 
-def stored_packages(coordinator: Coordinator) -> Packages:
-    return Packages(coordinator.directory / "packages")
+def stored_packages(coordinator: Coordinator) -> PackageStore:
+    return PackageStore(coordinator.directory / "packages")
 
 
 def missing(version: str) -> Refused:

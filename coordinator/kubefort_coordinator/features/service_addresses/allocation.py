@@ -22,7 +22,7 @@ from kubefort.model.network.service_addresses import (
 )
 from kubefort.model.reports.health import Problem, Reason
 
-from kubefort_coordinator.features.service_addresses.client import MAX_SHARED_PORTS, Service
+from kubefort_coordinator.features.service_addresses.client import MAX_SHARED_PORTS, LoadBalancerService
 from kubefort_coordinator.features.service_addresses.progress import problem
 
 MAX_SHARING = 100
@@ -42,13 +42,13 @@ class Allocation:
     """
 
     addresses: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    owners: dict[str, list[Service]] = field(default_factory=dict)
+    owners: dict[str, list[LoadBalancerService]] = field(default_factory=dict)
     problems: list[Problem] = field(default_factory=list)
 
 
 def allocate(
     pool: ServiceLoadBalancer | None,
-    services: Iterable[Service],
+    services: Iterable[LoadBalancerService],
     recorded: Mapping[str, str],
     reserved: Collection[str],
 ) -> Allocation:
@@ -81,7 +81,9 @@ def allocate(
     return result
 
 
-def _why_left(pool: ServiceLoadBalancer, service: Service, usable: Collection[str], own: bool) -> str | None:
+def _why_left(
+    pool: ServiceLoadBalancer, service: LoadBalancerService, usable: Collection[str], own: bool
+) -> str | None:
     """Return None if Kubefort serves the Service. Otherwise return what to report, or "" if all is as configured.
 
     Nothing shows whether another load balancer is still installed, so only the operator can end its claim.
@@ -113,7 +115,7 @@ def _all_usable(requested: str, usable: Collection[str]) -> bool:
         return False
 
 
-def _requests(service: Service) -> dict[int, str]:
+def _requests(service: LoadBalancerService) -> dict[int, str]:
     """Return IP version → the requested address. Raises ValueError with a message for the Service's author."""
     if service.unproxied:  # no node would hold its address, which is an error of the cluster
         raise ValueError(f"it gets no address, because kube-proxy ignores Services with the label {service.unproxied}")
@@ -138,7 +140,7 @@ def _family(address: str) -> int:
 
 @dataclass
 class _Want:
-    service: Service
+    service: LoadBalancerService
     requests: dict[int, str]
     got: dict[int, str] = field(default_factory=dict)
 
@@ -151,7 +153,7 @@ class _Owners:
     """The Services that have one address, with totals, so that a further one is not compared with each of them."""
 
     def __init__(self, address: str) -> None:
-        self.services: list[Service] = []
+        self.services: list[LoadBalancerService] = []
         self._address = address
         self._ports: set[tuple[str, int]] = set()
         self._by_key, self._by_request, self._by_both = Counter[str](), Counter[str](), Counter[tuple[str, str]]()

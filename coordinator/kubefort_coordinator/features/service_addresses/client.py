@@ -41,7 +41,7 @@ _MAX_TEXT, _MAX_INGRESS, MAX_SHARED_PORTS = 200, 16, 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Service:
+class LoadBalancerService:
     """A Service that is of type LoadBalancer, or that still has a status from Kubefort.
 
     Attributes:
@@ -114,7 +114,7 @@ class NodeState:
     excluded: bool = False
 
 
-def service_of(found: Object) -> Service | None:
+def service_of(found: Object) -> LoadBalancerService | None:
     """Summarize a Service, or return None if it does not concern a load balancer."""
     metadata, spec = found["metadata"], found.get("spec") or {}
     ingress = ((found.get("status") or {}).get("loadBalancer") or {}).get("ingress") or ()
@@ -127,7 +127,7 @@ def service_of(found: Object) -> Service | None:
     local = spec.get("externalTrafficPolicy") == "Local"
     requested_in = next((name for name in _REQUESTS if annotations.get(name, "").strip()), ADDRESSES_ANNOTATION)
     claims = (name for name in sorted(annotations) if name.startswith(_CLAIMS) and name not in _REQUESTS + _SHARING)
-    return Service(
+    return LoadBalancerService(
         key=key_of(found),
         uid=metadata.get("uid", ""),
         version=metadata.get("resourceVersion", ""),
@@ -185,7 +185,7 @@ def node_of(found: Object) -> NodeState:
     return NodeState(readiness(found)[0], cordoned, NO_BALANCERS in (found["metadata"].get("labels") or {}))
 
 
-async def write_status(api: KubernetesClient, service: Service, addresses: tuple[str, ...]) -> None:
+async def write_status(api: KubernetesClient, service: LoadBalancerService, addresses: tuple[str, ...]) -> None:
     """Set the addresses in a Service's status. Raises ApiError 409 if the Service has changed since it was read.
 
     API servers before 1.30 drop ipMode.
@@ -196,7 +196,9 @@ async def write_status(api: KubernetesClient, service: Service, addresses: tuple
     await api.request("PATCH", path, {"metadata": {"resourceVersion": service.version}, "status": status}, MERGE)
 
 
-async def write_event(api: KubernetesClient, service: Service, reason: str, message: str, *, warning: bool) -> None:
+async def write_event(
+    api: KubernetesClient, service: LoadBalancerService, reason: str, message: str, *, warning: bool
+) -> None:
     """Create an Event on a Service. Its name depends on its content, so a restarted coordinator adds no duplicate."""
     namespace, _, name = service.key.partition("/")
     digest = hashlib.sha256(f"{service.uid} {reason} {message}".encode()).hexdigest()[:16]

@@ -26,7 +26,7 @@ from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.util.fan_out import in_turns
 from kubefort_coordinator.features.service_addresses import client as api
 from kubefort_coordinator.features.service_addresses import holders
-from kubefort_coordinator.features.service_addresses.client import Endpoints, Service
+from kubefort_coordinator.features.service_addresses.client import Endpoints, LoadBalancerService
 from kubefort_coordinator.features.service_addresses.decision import decide
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 
@@ -73,11 +73,11 @@ class Addresses(Controller):
         self._nodes = Mirror("/api/v1/nodes", api.node_of, self._wake.set)
         self._slices: Mirror[Endpoints] | None = None
         self._local: frozenset[str] = frozenset()
-        self._statuses: list[tuple[Service, tuple[str, ...]]] = []
-        self._written: set[tuple[Service, tuple[str, ...]]] = set()
+        self._statuses: list[tuple[LoadBalancerService, tuple[str, ...]]] = []
+        self._written: set[tuple[LoadBalancerService, tuple[str, ...]]] = set()
         self._refused = ""
         self._noticed: dict[Problem, float] = {}
-        self._events: list[tuple[Service, Problem]] = []
+        self._events: list[tuple[LoadBalancerService, Problem]] = []
         self._announced: dict[tuple[str, Problem], float] = {}
 
     async def check(self) -> None:
@@ -243,6 +243,8 @@ class Addresses(Controller):
             self._wake.set()
 
 
-async def _event(client: KubernetesClient, service: Service, reason: str, message: str, *, warning: bool) -> None:
+async def _event(
+    client: KubernetesClient, service: LoadBalancerService, reason: str, message: str, *, warning: bool
+) -> None:
     with contextlib.suppress(ApiError):  # the namespace is being deleted, or has a quota
         await api.write_event(client, service, reason, message, warning=warning)

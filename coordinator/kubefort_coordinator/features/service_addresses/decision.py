@@ -26,8 +26,8 @@ from kubefort_coordinator.core.desired.service_addresses import by_node, in_term
 from kubefort_coordinator.core.state.records.documents import HostRecord, ServicesRecord
 from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses.allocation import allocate
-from kubefort_coordinator.features.service_addresses.client import Endpoints, NodeState, Service
-from kubefort_coordinator.features.service_addresses.placement import Demand, Member, place, spread
+from kubefort_coordinator.features.service_addresses.client import Endpoints, LoadBalancerService, NodeState
+from kubefort_coordinator.features.service_addresses.placement import Demand, EligibleNode, place, spread
 from kubefort_coordinator.features.service_addresses.progress import Lapse, ServiceProgress
 
 _ZONE = "topology.kubernetes.io/zone"
@@ -48,7 +48,7 @@ def require_no_host_address(
 
 def decide(
     coordinator: Coordinator,
-    services: Mapping[str, Service],
+    services: Mapping[str, LoadBalancerService],
     nodes: Mapping[str, NodeState],
     endpoints: Mapping[str, Endpoints],
 ) -> dict[str, tuple[str, ...]]:
@@ -157,7 +157,7 @@ def _demand(entry: ServiceAddress, in_network: frozenset[str] | None, endpoints:
     return Demand(entry.address, entry.candidates, nodes, endpoints.unready)
 
 
-def _networks(coordinator: Coordinator, members: Iterable[Member]) -> Callable[[str], frozenset[str] | None]:
+def _networks(coordinator: Coordinator, members: Iterable[EligibleNode]) -> Callable[[str], frozenset[str] | None]:
     """Return a function from an address to the names of the nodes that are in its network, or have not said.
 
     Its result is None if there are none. Any nodes are the candidates then, and report why they cannot hold it.
@@ -206,7 +206,7 @@ def _members(
     nodes: Mapping[str, NodeState],
     reports: holders.Reports,
     peers: Mapping[str, tuple[str, ...]],
-) -> Iterator[Member]:
+) -> Iterator[EligibleNode]:
     now, silent = coordinator.clock(), {node for each in reports.by_node.values() for node in each.silent_peers}
     for host in hosts.values():
         node, lapse = nodes.get(host.name, NodeState()), coordinator.memory(ServiceProgress).lapses.get(host.name)
@@ -217,7 +217,7 @@ def _members(
             excused = lapse is not None and coordinator.monotonic() < lapse.until and host.address not in silent
             ready, steady, leaving = node.ready or excused, reachable and lapse is None, host.cordon is not None
             rack = " ".join((host.labels.get(_ZONE, ""), *peers.get(host.name, ())))
-            yield Member(host.name, host.address, ready, steady, node.cordoned, leaving, node.excluded, rack)
+            yield EligibleNode(host.name, host.address, ready, steady, node.cordoned, leaving, node.excluded, rack)
 
 
 def _store(coordinator: Coordinator, record: ServicesRecord, hosts: list[HostRecord]) -> None:

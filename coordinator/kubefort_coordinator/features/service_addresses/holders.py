@@ -39,7 +39,7 @@ def involved(coordinator: Coordinator) -> list[HostRecord]:
 
 
 @dataclass(frozen=True)
-class Report:
+class HolderReport:
     """What one host says. If it is not `known`, the host is disconnected and may hold any of its addresses.
 
     `announced` are the addresses that BIRD sends to a peer and is not withdrawing, or `held` if BIRD has not said.
@@ -71,7 +71,7 @@ class Reports:
     """The hosts' reports. A host is believed only about the addresses that it was given."""
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self.by_node: dict[str, Report] = {}
+        self.by_node: dict[str, HolderReport] = {}
         for host in involved(coordinator):
             session, status = coordinator.sessions.session(host.name), reported(coordinator, host.name)
             status = status or ServiceAddressStatus()
@@ -79,11 +79,11 @@ class Reports:
             lists = (frozenset(status.held), frozenset(status.draining), frozenset(status.unable))
             exported = _exported(coordinator, host.name, leaving=False) if known else None
             announced = frozenset(status.held) if exported is None else exported
-            self.by_node[host.address] = Report(
+            self.by_node[host.address] = HolderReport(
                 host.name, known, *lists, status.conflicts, status.silent_peers, announced
             )
 
-    def of(self, *nodes: str) -> list[Report]:
+    def of(self, *nodes: str) -> list[HolderReport]:
         return [self.by_node[node] for node in nodes if node in self.by_node]
 
     def holders(self, entry: ServiceAddress) -> tuple[str, ...]:
@@ -161,7 +161,7 @@ def _fault(entry: ServiceAddress, reports: Reports) -> tuple[Reason, str] | None
     return Reason.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(each.name for each in nodes))} holds {address}"
 
 
-def _not_announced(entry: ServiceAddress, nodes: list[Report]) -> tuple[Reason, str]:
+def _not_announced(entry: ServiceAddress, nodes: list[HolderReport]) -> tuple[Reason, str]:
     address, start = entry.address, f"no node announces {entry.address}"
     if offering := sorted(each.name for each in nodes if address in each.held):
         return Reason.ADDRESS_NOT_HELD, f"{start}: no BGP session of {', '.join(offering)} carries the route"

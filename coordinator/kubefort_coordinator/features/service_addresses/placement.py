@@ -26,7 +26,7 @@ _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class EligibleNode:
     """A node that may hold addresses.
 
     Attributes:
@@ -65,12 +65,12 @@ class Demand:
 class _Choice:
     """The ready nodes that an address may use, in tiers from best to worst. Each tier is sorted by name."""
 
-    def __init__(self, members: Iterable[Member]) -> None:
+    def __init__(self, members: Iterable[EligibleNode]) -> None:
         ready = sorted((each for each in members if each.ready), key=lambda each: each.name)
         staying = [each for each in ready if not each.leaving]
         if sum(each.steady and not each.reserve and not each.cordoned for each in staying) >= ENOUGH:
             staying = [each for each in staying if not each.reserve]
-        tiers: dict[tuple[bool, bool], list[Member]] = {}
+        tiers: dict[tuple[bool, bool], list[EligibleNode]] = {}
         for each in staying or ready:
             tiers.setdefault((each.cordoned, each.reserve), []).append(each)
         ordered = [tiers[key] for key in sorted(tiers)]
@@ -79,7 +79,7 @@ class _Choice:
         self.tiers = steady or ordered
         self.best = [each.address for each in self.tiers[0]] if self.tiers else []
 
-    def backups(self, holder: Member) -> Iterator[str]:
+    def backups(self, holder: EligibleNode) -> Iterator[str]:
         for tier in self.tiers:
             start = bisect.bisect_right(tier, holder.name, key=lambda each: each.name)
             following = (tier[(start + step) % len(tier)] for step in range(min(len(tier), MAX_CANDIDATES)))
@@ -96,7 +96,7 @@ class _Slot:
     fixed: list[str] = field(default_factory=list)
 
 
-def place(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tuple[str, ...]]:
+def place(members: Sequence[EligibleNode], demands: Sequence[Demand]) -> dict[str, tuple[str, ...]]:
     """Return address → the advertise addresses of its candidates, the preferred holder first.
 
     `demands` are in order of age. To even out the load, the newest addresses move, which are the least relied on.
@@ -118,7 +118,7 @@ def place(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tup
     return {slot.demand.address: _candidates(slot, by_address) for slot in slots}
 
 
-def _keep(demand: Demand, choice: _Choice, members: Mapping[str, Member]) -> _Slot:
+def _keep(demand: Demand, choice: _Choice, members: Mapping[str, EligibleNode]) -> _Slot:
     """Keep the holder or else a backup, if it is still among the best nodes."""
     allowed = sorted((each for each in demand.previous if each in choice.rank), key=choice.rank.__getitem__)
     if any(not members[each].steady for each in allowed):
@@ -142,7 +142,7 @@ def _move_one(slots: Sequence[_Slot], load: Counter[str]) -> bool:
     return slot is not None
 
 
-def _candidates(slot: _Slot, members: Mapping[str, Member]) -> tuple[str, ...]:
+def _candidates(slot: _Slot, members: Mapping[str, EligibleNode]) -> tuple[str, ...]:
     chosen = slot.fixed
     if slot.holder and not chosen:
         backups = [*slot.choice.backups(members[slot.holder])][: MAX_CANDIDATES - 1]
@@ -152,7 +152,7 @@ def _candidates(slot: _Slot, members: Mapping[str, Member]) -> tuple[str, ...]:
     return _with_unready(chosen, slot.demand, members)[:MAX_CANDIDATES]
 
 
-def _with_unready(chosen: Sequence[str], demand: Demand, members: Mapping[str, Member]) -> tuple[str, ...]:
+def _with_unready(chosen: Sequence[str], demand: Demand, members: Mapping[str, EligibleNode]) -> tuple[str, ...]:
     previous = [members[each] for each in demand.previous if each in members]
     if not chosen:  # No node is better, so the open connections keep their address.
         return tuple(each.address for each in previous if not each.ready or each.name in demand.unready)
@@ -160,7 +160,7 @@ def _with_unready(chosen: Sequence[str], demand: Demand, members: Mapping[str, M
     return (*chosen, *(each.address for each in previous if not each.ready and not each.leaving))
 
 
-def spread(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tuple[str, ...]]:
+def spread(members: Sequence[EligibleNode], demands: Sequence[Demand]) -> dict[str, tuple[str, ...]]:
     """Return address → the advertise addresses of the nodes that announce it over BGP."""
     by_address, by_name = {each.address: each for each in members}, {each.name: each for each in members}
     tiers = {
@@ -169,7 +169,7 @@ def spread(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tu
     }
     found = {}
     for demand in demands:
-        chosen: list[Member] = []
+        chosen: list[EligibleNode] = []
         for tier in tiers[demand.nodes]:
             if len(chosen) < ENOUGH:
                 chosen += tier.offer(demand)
@@ -185,17 +185,17 @@ def spread(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tu
 class _Tier:
     """Ready nodes that are equally suitable. The cost of `offer` does not depend on their number."""
 
-    def __init__(self, members: Iterable[Member], *, any_steady: bool) -> None:
+    def __init__(self, members: Iterable[EligibleNode], *, any_steady: bool) -> None:
         self._members = {each.address: each for each in members}
-        self._new: dict[str, list[Member]] = {}
+        self._new: dict[str, list[EligibleNode]] = {}
         for each in self._members.values():
             if each.steady or not any_steady:
                 self._new.setdefault(each.rack, []).append(each)
         self._racks = sorted(self._new, key=lambda rack: zlib.crc32(rack.encode()))
 
-    def offer(self, demand: Demand) -> list[Member]:
+    def offer(self, demand: Demand) -> list[EligibleNode]:
         """Return at most MAX_ANNOUNCERS nodes, from each rack in turn. Present announcers come first in their rack."""
-        racks: dict[str, list[Member]] = {}
+        racks: dict[str, list[EligibleNode]] = {}
         for each in filter(None, map(self._members.get, demand.previous)):
             racks.setdefault(each.rack, []).append(each)
         number = zlib.crc32(demand.address.encode())
@@ -211,7 +211,7 @@ def _some(items: Sequence[_T], start: int) -> Iterator[_T]:
     return (items[(start + step) % len(items)] for step in range(min(len(items), MAX_ANNOUNCERS)))
 
 
-def _tiers(members: Iterable[Member]) -> list[_Tier]:
+def _tiers(members: Iterable[EligibleNode]) -> list[_Tier]:
     ready = [each for each in members if each.ready]
     usable = [each for each in ready if not each.leaving] or ready
     any_steady = any(each.steady for each in usable)

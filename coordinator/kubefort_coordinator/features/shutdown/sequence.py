@@ -54,7 +54,7 @@ class _TimedPhase(Phase):
 
 
 @dataclass(frozen=True)
-class Announce(_TimedPhase):
+class AnnounceShutdown(_TimedPhase):
     """Give every host the deadline first, so that each stops by itself whatever fails afterwards.
 
     If all hosts answer in time, tell them which tiers are empty on every one of them.
@@ -76,7 +76,7 @@ class Announce(_TimedPhase):
 
 
 @dataclass(frozen=True)
-class SaveSnapshot(_TimedPhase):
+class SaveFinalSnapshot(_TimedPhase):
     """Save a snapshot on this host. It gets one attempt, because the applications need the time."""
 
     name: ClassVar[str] = "save-snapshot"
@@ -124,8 +124,8 @@ class TakeStep(_TimedPhase):
 
 
 PHASES: tuple[_TimedPhase, ...] = (
-    Announce(),
-    SaveSnapshot(),
+    AnnounceShutdown(),
+    SaveFinalSnapshot(),
     TakeStep(step="applications", description="Stop the pods with priority 0 or less"),
     TakeStep(step="high-priority", description="Stop the pods with a priority below 1000000000"),
     TakeStep(step="highest-priority", description="Stop the pods with priority 1000000000"),

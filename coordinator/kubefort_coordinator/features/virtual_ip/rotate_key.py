@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from kubefort.errors import Refused
 from kubefort.model.document import Document
-from kubefort.model.hosts.spec import VipKey
+from kubefort.model.hosts.spec import VipKeyReference
 from kubefort.model.network.vip import VipStatus
 from kubefort.model.operations.operation import VipRotateKeyArguments
 from msgspec.structs import replace
@@ -40,11 +40,11 @@ class AcceptNewKey(Phase):
         record = coordinator.records.require_cluster()
         keys, sent = record.vip_keys, vip.send_key(record.vip_keys, record.vip_send_key)
         if not keys:
-            key = VipKey(1, coordinator.pki.ensure_vip_key(1))
+            key = VipKeyReference(1, coordinator.pki.ensure_vip_key(1))
             coordinator.publisher.update_cluster(vip_keys=(key,), vip_send_key=key.id, vip_auth="receive-only")
         elif keys[-1].id == sent and record.vip_auth != "receive-only":
             id = vip.free_key_id(keys)
-            key = VipKey(id, coordinator.pki.ensure_vip_key(id))
+            key = VipKeyReference(id, coordinator.pki.ensure_vip_key(id))
             coordinator.publisher.update_cluster(vip_keys=(*keys, key), vip_send_key=sent)
         newest = coordinator.records.require_cluster().vip_keys[-1].id
         return _wait_for_candidates(coordinator, lambda status: newest in status.auth_key_ids, f"accept key {newest}")

@@ -18,7 +18,7 @@ STEPS: tuple[Step, ...] = get_args(Step)
 """A failure of one step can cause those of the later ones. Only "kubelet" needs no pod, and stands alone."""
 
 
-class Target(Document, frozen=True):
+class ConnectivityTarget(Document, frozen=True):
     """Where to connect to. `node` owns the address, if any does. For the step "dns", the address to expect."""
 
     step: Step
@@ -27,7 +27,7 @@ class Target(Document, frozen=True):
     node: str = ""
 
 
-class Request(Document, frozen=True):
+class ConnectivityRequest(Document, frozen=True):
     """Serve in the pod named `pod`, and connect from it. Without `pod`, only trace, or choose a free host port.
 
     Attributes:
@@ -42,7 +42,7 @@ class Request(Document, frozen=True):
     pod: str = ""
     token: str = ""
     service: str = ""
-    targets: tuple[Target, ...] = ()
+    targets: tuple[ConnectivityTarget, ...] = ()
     seconds: float = 0.0
     explain: bool = False
     trace: tuple[str, ...] = ()
@@ -57,7 +57,7 @@ class Failure(AgentReport, frozen=True):
     dropped: bool = False
 
 
-class Answer(AgentReport, frozen=True):
+class ConnectivityAnswer(AgentReport, frozen=True):
     """An agent's answer to a Request.
 
     Attributes:

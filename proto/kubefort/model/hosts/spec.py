@@ -110,7 +110,7 @@ class EtcdMembership(Document, frozen=True):
     first_url: str = ""
 
 
-class VipKey(Document, frozen=True):
+class VipKeyReference(Document, frozen=True):
     """A key that authenticates VRRP advertisements: its ID and the name of the secret that holds it."""
 
     id: int
@@ -228,7 +228,7 @@ class NodeSpec(Document, frozen=True):
     etcd: EtcdMembership | None = None
     artifacts: tuple[Artifact, ...] = ()
     ignored_checks: tuple[str, ...] = ()
-    vip_keys: tuple[VipKey, ...] = ()
+    vip_keys: tuple[VipKeyReference, ...] = ()
     vip_send_key: int = 0
     vip_auth: VipAuthMode = "enforce"
     vip_holder: str = ""
@@ -252,8 +252,8 @@ class NodeSpec(Document, frozen=True):
     bundles: dict[str, tuple[Artifact, ...]] = {}
     candidates: tuple[Node, ...] = ()
     service_addresses: tuple[ServiceAddress, ...] = ()
-    service_key: VipKey | None = None
-    other_service_keys: tuple[VipKey, ...] = ()
+    service_key: VipKeyReference | None = None
+    other_service_keys: tuple[VipKeyReference, ...] = ()
     other_vips: tuple[VirtualIP, ...] = ()
     vip_leaving: bool = False
     tunnel: TunnelUse = ""

@@ -92,7 +92,7 @@ class Bfd(Document, frozen=True):
     """Number of packets that may be missed, from 2 to 255."""
 
 
-class Host(Protocol):
+class BgpHost(Protocol):
     """A Node, a HostEntry or a host's record."""
 
     @property
@@ -119,7 +119,7 @@ class Bgp(Document, frozen=True):
     announce_host_addresses: bool = False
     """Whether each host announces its advertise address. Use it if that address is on the loopback interface."""
 
-    def peers_of(self, host: Host) -> tuple[BgpPeer, ...]:
+    def peers_of(self, host: BgpHost) -> tuple[BgpPeer, ...]:
         """Return the peers of a host. If several entries for the host have the same address, the first one counts."""
         found: dict[str, BgpPeer] = {}
         for peer in self.peers:
@@ -128,18 +128,18 @@ class Bgp(Document, frozen=True):
         return tuple(found.values())
 
 
-def of_host(settings: Bgp | None, host: Host) -> Bgp | None:
+def of_host(settings: Bgp | None, host: BgpHost) -> Bgp | None:
     """Return the settings that a host gets. They have only its peers, so that it can fetch no other password."""
     peers = (replace(each, hosts=(), host_selector={}) for each in peers_of(settings, host))
     return settings and replace(settings, peers=tuple(peers))
 
 
-def peers_of(settings: Bgp | None, host: Host) -> tuple[BgpPeer, ...]:
+def peers_of(settings: Bgp | None, host: BgpHost) -> tuple[BgpPeer, ...]:
     """Return the peers of a host, or () if BGP is off."""
     return settings.peers_of(host) if settings else ()
 
 
-def passwords_of(settings: Bgp | None, host: Host) -> set[str]:
+def passwords_of(settings: Bgp | None, host: BgpHost) -> set[str]:
     """Return the password files that a host gets."""
     return {each.password_file for each in peers_of(settings, host) if each.password_file}
 

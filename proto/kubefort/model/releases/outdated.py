@@ -37,7 +37,7 @@ END_OF_LIFE: dict[Product, dict[str, str]] = {
 """Minor version → the last day of its support, or the last month if the project names no day."""
 
 
-class Fault(NamedTuple):
+class KnownFault(NamedTuple):
     """A fault in the patches of a minor version before `fixed`. `known` is the date of the fix or the advisory."""
 
     product: Product
@@ -47,9 +47,9 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
-    Fault("Kubernetes", "1.36.3", "2026-07-14", "a memory leak in the kubelet (kubernetes#139823)"),
-    Fault("containerd", "2.3.7", "2026-10-13", "known vulnerabilities, such as CVE-2026-95839"),
-    Fault("containerd", "2.4.2", "2026-10-13", "known vulnerabilities, such as CVE-2026-95839"),
+    KnownFault("Kubernetes", "1.36.3", "2026-07-14", "a memory leak in the kubelet (kubernetes#139823)"),
+    KnownFault("containerd", "2.3.7", "2026-10-13", "known vulnerabilities, such as CVE-2026-95839"),
+    KnownFault("containerd", "2.4.2", "2026-10-13", "known vulnerabilities, such as CVE-2026-95839"),
 )
 
 

@@ -10,7 +10,7 @@ from kubefort.model.hosts.status import CertificateState, NodeStatus, Severity
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.reports.health import ClusterHealth, Problem, Reason
-from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.cluster import CONTROL_PLANE, CAName, Cluster, RunMode, StoreKind, Taint
 from kubefort.model.settings.power import PowerReading
 
@@ -40,7 +40,7 @@ class HostPower(Document, frozen=True):
     has_bmc: bool = False
     reading: PowerReading = PowerReading()
     record: PowerRecord = PowerRecord()
-    refusal: Refusal | None = None
+    refusal: PowerRefusal | None = None
 
 
 class HostOverview(Document, frozen=True):

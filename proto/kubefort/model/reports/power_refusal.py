@@ -29,7 +29,7 @@ RefusalReason = Literal[
 ]
 
 
-class Refusal(Document, frozen=True):
+class PowerRefusal(Document, frozen=True):
     """`message` completes "HOST is not fenced: ...". `hint` says what to run, or is empty if waiting is enough."""
 
     reason: RefusalReason

@@ -18,7 +18,7 @@ from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.runtime import containerd_needs
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.containerd_config import ContainerdConfig
-from kubefort_agent.core.resources.containerd_merge import Needs
+from kubefort_agent.core.resources.containerd_merge import ContainerdRequirements
 from kubefort_agent.core.resources.plugin_links import PluginLinks
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
 from kubefort_agent.features.health.containerd_settings import check_containerd
@@ -36,7 +36,9 @@ from tests.support.servers.registry import KeyPair, docker_registry, token_regis
 CASES = {path.stem: path.read_text() for path in (Path(__file__).parents[3] / "data/containerd").glob("*.toml")}
 PASSWORD = "EXAMPLE-NOT-A-SECRET"
 DROP_IN = "/etc/containerd/conf.d/nvidia.toml"
-NEEDS = Needs("example.org/pause:1", systemd_cgroup=True, cni_bin_dir="/usr/lib/cni", oom_restricted=True)
+NEEDS = ContainerdRequirements(
+    "example.org/pause:1", systemd_cgroup=True, cni_bin_dir="/usr/lib/cni", oom_restricted=True
+)
 SPEC = make_spec()
 NATIVE = f"""version = 2
 [plugins."{CRI}".containerd]
@@ -64,7 +66,7 @@ def place(host: Host, path: str, text: str) -> Path:
     return host.path(path)
 
 
-async def converge(host: Host, needs: Needs = NEEDS) -> Resource:
+async def converge(host: Host, needs: ContainerdRequirements = NEEDS) -> Resource:
     known = await facts.gather(host.root)
     resource = ContainerdConfig(needs, known.containerd_socket, known.containerd_certs_dir)
     lines = await resource.diff(host)

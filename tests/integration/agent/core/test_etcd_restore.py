@@ -104,7 +104,7 @@ async def test_restored_member_has_its_data_and_revisions_keep_increasing(
 async def test_a_restore_check_leaves_the_running_member_alone(members: Members, source: str, tmp_path: Path) -> None:
     here, file = host(members, 1 if source == "no data" else 0), tmp_path / "snapshot.db"
     here.source, before = Given(file), sorted(here.path(ETCD_DATA).iterdir())
-    check = restore_check.RestoreCheck(
+    check = restore_check.RestoreVerification(
         "t", Artifact("snapshot", "s", "a" * 64, 1) if "snapshot" in source else None, TOOL
     )
     async with members.client(0) as client:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from kfctl.bundle.addons import Collector, Config
+from kfctl.bundle.addons import ClusterConfigFile, Collector
 from kfctl.bundle.create import own_architecture
 from kfctl.bundle.verify import verify
 from kfctl.main import cli
@@ -177,7 +177,9 @@ def test_every_kind_of_add_on_is_collected(world: World, tmp_path: Path) -> None
 
 
 def images_of(file: Path, *api_versions: str) -> list[str]:
-    collector = Collector(Config.load(file, api_versions), parse(OLD), artifacts.helm(DEFAULT), file.parent, {}, print)
+    collector = Collector(
+        ClusterConfigFile.load(file, api_versions), parse(OLD), artifacts.helm(DEFAULT), file.parent, {}, print
+    )
     return [str(each) for each in collector.collect({}).images]
 
 

@@ -14,7 +14,7 @@ from urllib.parse import parse_qs
 import pytest
 from click.testing import CliRunner
 from kfctl.bundle import credentials, download
-from kfctl.bundle.registry import Reference, Registry
+from kfctl.bundle.registry import Reference, RegistryClient
 from kfctl.bundle.verify import verify
 from kfctl.main import cli
 from kubefort.errors import InvalidInput, Refused, Unavailable
@@ -71,7 +71,7 @@ def save(path: Path, content: object) -> None:
 
 
 def pull(url: str, directory: Path) -> None:
-    Registry(url).pull(Reference.parse(ETCD), directory / "image.tar", "amd64")
+    RegistryClient(url).pull(Reference.parse(ETCD), directory / "image.tar", "amd64")
     assert_archive(directory / "image.tar", ETCD, "amd64")
 
 
@@ -242,7 +242,7 @@ def test_interrupted_pull_continues_at_the_same_byte(public: str, pauses: list[f
 
 def test_image_for_one_other_architecture_is_refused(public: str, tmp_path: Path) -> None:
     with pytest.raises(InvalidInput):
-        Registry(public).pull(Reference.parse("registry.k8s.io/etcd:arm64"), tmp_path / "image.tar", "amd64")
+        RegistryClient(public).pull(Reference.parse("registry.k8s.io/etcd:arm64"), tmp_path / "image.tar", "amd64")
 
 
 def create(registry: str, directory: Path, *flags: str) -> Manifest:

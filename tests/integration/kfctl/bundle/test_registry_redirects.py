@@ -10,7 +10,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from click.testing import CliRunner
 from kfctl.bundle.download import HttpError
-from kfctl.bundle.registry import Reference, Registry
+from kfctl.bundle.registry import Reference, RegistryClient
 from kfctl.bundle.verify import verify
 from kfctl.main import cli
 from kubefort.errors import Refused
@@ -24,7 +24,7 @@ each_format = pytest.mark.parametrize("repository", mirror.FORMATS)
 
 def pull_and_check(url: str, repository: str, directory: Path, architecture: str = "amd64") -> None:
     reference = f"registry.k8s.io/{repository}:{TAG}"
-    Registry(url).pull(Reference.parse(reference), directory / "image.tar", architecture)
+    RegistryClient(url).pull(Reference.parse(reference), directory / "image.tar", architecture)
     assert_archive(directory / "image.tar", reference, architecture)
 
 

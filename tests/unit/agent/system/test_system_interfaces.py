@@ -18,7 +18,7 @@ from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.link import coordinator_address
 from kubefort_agent.core.link.identity import common_name, lifetime_remaining
 from kubefort_agent.core.resources import cleanup
-from kubefort_agent.core.watchers.probes import Prober
+from kubefort_agent.core.watchers.probes import ComponentProber
 from kubefort_agent.system import Host, child_process, facts, kernel
 from kubefort_agent.system.child_process import Child
 from kubefort_agent.system.network import firewall
@@ -42,7 +42,7 @@ async def test_facts_of_cgroup_v2_host(host: Host, place: Place, binaries: FakeB
     place("/proc/meminfo", meminfo(2097152))
     place("/proc/self/status", "CapBnd:\t000001ffffffffff\n")
     found = await facts.gather(host.root)
-    own = installations.Installed(own=frozenset({"containerd"}))
+    own = installations.InstalledParts(own=frozenset({"containerd"}))
     assert found == facts.HostFacts(
         "systemd", 2, containerd_version="1.7.24", cni_bin_dir="/usr/lib/cni", runtime=own, cpus=os.cpu_count() or 0
     )
@@ -162,7 +162,7 @@ def server() -> Iterator[tuple[ThreadingHTTPServer, list[int]]]:
 
 async def test_probe_reuses_its_connection_and_reports_failed_checks(server: tuple[Any, list[int]]) -> None:
     httpd, answers = server
-    probe, prober = Probe("thing", f"http://127.0.0.1:{httpd.server_port}/readyz"), Prober()
+    probe, prober = Probe("thing", f"http://127.0.0.1:{httpd.server_port}/readyz"), ComponentProber()
     assert [condition.ok for _ in range(3) for condition in await prober.check([probe])] == [True] * 3
     assert len(httpd.connections) == 1
     answers[0] = 500
@@ -174,7 +174,7 @@ async def test_probe_reuses_its_connection_and_reports_failed_checks(server: tup
 async def test_probe_reports_closed_port() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
-        prober = Prober()
+        prober = ComponentProber()
         (condition,) = await prober.check([Probe("thing", f"http://127.0.0.1:{taken.getsockname()[1]}/healthz")])
         prober.close()
     assert not condition.ok
@@ -187,7 +187,7 @@ async def test_probe_reports_full_disk(
     httpd, answers = server
     answers[0] = 503
     host.path("/var/lib/etcd").mkdir(parents=True)
-    probe, prober = Probe("etcd", f"http://127.0.0.1:{httpd.server_port}/health"), Prober(host.root)
+    probe, prober = Probe("etcd", f"http://127.0.0.1:{httpd.server_port}/health"), ComponentProber(host.root)
     for free, prefix in (
         (65, "http://127.0.0.1:"),
         (63, "no space left for /var/lib/etcd (`df -h /var/lib/etcd`): http"),

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 from kfctl.bundle import download
-from kfctl.bundle.registry import Reference, Registry
+from kfctl.bundle.registry import Reference, RegistryClient
 from kfctl.bundle.verify import verify
 from kfctl.main import cli
 from kubefort.errors import InvalidInput, Unavailable
@@ -112,7 +112,7 @@ def site() -> Iterator[Site]:
 def test_image_is_saved_for_requested_architecture(site: Site, tmp_path: Path) -> None:
     manifest = site.image("pause", "3.10", b"layer")
     target = tmp_path / "pause.tar"
-    Registry(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), target, "amd64")
+    RegistryClient(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), target, "amd64")
     with tarfile.open(target) as tar:
         index = json.loads(tar.extractfile("manifest.json").read())[0]  # type: ignore[union-attr]
         layer = tar.extractfile(index["Layers"][0]).read()  # type: ignore[union-attr]
@@ -125,14 +125,14 @@ def test_image_is_saved_for_requested_architecture(site: Site, tmp_path: Path) -
 def test_pull_fails_if_architecture_is_missing(site: Site, tmp_path: Path) -> None:
     site.image("pause", "3.10", b"layer")
     with pytest.raises(InvalidInput, match="no image for linux/s390x"):
-        Registry(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), tmp_path / "x.tar", "s390x")
+        RegistryClient(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), tmp_path / "x.tar", "s390x")
 
 
 def test_blob_with_wrong_digest_is_rejected(site: Site, tmp_path: Path) -> None:
     manifest = site.image("pause", "3.10", b"layer")
     site.files[f"/v2/pause/blobs/{manifest['layers'][0]['digest']}"] = b"evil"
     with pytest.raises(InvalidInput, match="checksum is"):
-        Registry(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), tmp_path / "x.tar", "amd64")
+        RegistryClient(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), tmp_path / "x.tar", "amd64")
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
 
 
@@ -142,7 +142,7 @@ def test_manifest_with_wrong_digest_is_rejected(site: Site, tmp_path: Path) -> N
         if "/manifests/sha256:" in path:
             site.files[path] += b" "
     with pytest.raises(InvalidInput, match="does not match digest"):
-        Registry(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), tmp_path / "x.tar", "amd64")
+        RegistryClient(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), tmp_path / "x.tar", "amd64")
 
 
 @pytest.mark.parametrize("text", ["pause", "registry.k8s.io/pause", "registry.k8s.io/UP:1", "a/../b:1", "-a.b/c:1", ""])

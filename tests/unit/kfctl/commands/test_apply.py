@@ -72,7 +72,7 @@ def test_a_new_version_is_downloaded_after_the_file_was_checked_and_never_in_a_d
 ) -> None:
     downloads = []
 
-    def download(config: Path, target: upgrade_target.Target, *_: object) -> None:
+    def download(config: Path, target: upgrade_target.UpgradeTarget, *_: object) -> None:
         downloads.append((target.downloads, target.cluster.load_balancer, len(fake.requests("StartPlan"))))
 
     monkeypatch.setattr(upgrade_target, "download", download)

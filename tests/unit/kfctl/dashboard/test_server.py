@@ -33,7 +33,7 @@ def fake() -> FakeFleet:
 class Visitor:
     http: httpx.AsyncClient
     sessions: guard.Sessions
-    source: source.Source
+    source: source.DashboardSource
 
     async def log_in(self) -> None:
         answer = await self.http.get("/api/session", headers={"Authorization": f"Bearer {self.sessions.new_ticket()}"})
@@ -53,7 +53,7 @@ async def visitor(coordinator: Running, tmp_path: Path, monkeypatch: pytest.Monk
         monkeypatch.setattr(source, name, 600.0)
     monkeypatch.setattr(views, "STALE_S", 600.0)
     credentials.save(tmp_path / "kfctl.json", coordinator.operator())
-    shared, sessions = source.Source(tmp_path / "kfctl.json"), guard.Sessions()
+    shared, sessions = source.DashboardSource(tmp_path / "kfctl.json"), guard.Sessions()
     transport = httpx.ASGITransport(server.application(shared, sessions, lambda: None))
     async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:8440") as http:
         found = Visitor(http, sessions, shared)

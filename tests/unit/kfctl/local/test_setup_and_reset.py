@@ -9,7 +9,7 @@ from kfctl.api import credentials
 from kfctl.api.credentials import Operator
 from kfctl.local import coordinator_setup, this_host
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.firewall.rules import COORDINATOR, Rules
+from kubefort.firewall.rules import COORDINATOR, RuleSet
 from kubefort.model import document
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.settings.cluster import Cluster
@@ -154,7 +154,7 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, binaries: Path) -> Pa
 
 
 async def test_local_reset_cleans_host_and_removes_enrolment(
-    state: Path, binaries: Path, firewall: list[Rules]
+    state: Path, binaries: Path, firewall: list[RuleSet]
 ) -> None:
     start = f'cp {state}/spec.json {state}/seen.json; echo "[]" > {state}/owned.json'
     leave = f'case "$1" in start) {start};; is-active) exit 3;; esac'
@@ -165,7 +165,7 @@ async def test_local_reset_cleans_host_and_removes_enrolment(
     left = {path.name for path in state.iterdir()} - {"seen.json", "binaries", "calls"}
     assert left == set()
     assert calls(state)[-2] == "systemctl stop kubefort-agent.service"
-    assert firewall == [Rules(COORDINATOR)]
+    assert firewall == [RuleSet(COORDINATOR)]
 
 
 async def test_local_reset_keeps_certificate_if_cleanup_times_out(state: Path, binaries: Path) -> None:

@@ -40,7 +40,7 @@ from kubefort.model.reports.overview import (
     SigningRequest,
     SnapshotOverview,
 )
-from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
 from kubefort.pki import identity
 from kubefort.system import paths
@@ -211,7 +211,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     )
     modes = {"etcd": "static-pod"}
     host = HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, 1000.0, status, modes, "v1.36.2")  # type: ignore[arg-type]
-    power = HostPower("Fenced", record=PowerRecord(fence=Fence()), refusal=Refusal("Paused", "why"))
+    power = HostPower("Fenced", record=PowerRecord(fence=Fence()), refusal=PowerRefusal("Paused", "why"))
     host = msgspec.structs.replace(host, power=power)
     cluster = Cluster("v1.36.2", vip=VirtualIP("10.0.0.100"))
     upgraded = operation("succeeded", kind="upgrade", warnings=("a warning",))

@@ -6,7 +6,7 @@ import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.model.settings.removed_flags import in_version, unknown
-from kubefort.model.versions import NEWEST, OLDEST, ROWS, Rules, Version, etcd_rules, not_supported, parse, rules
+from kubefort.model.versions import NEWEST, OLDEST, ROWS, Version, VersionRules, etcd_rules, not_supported, parse, rules
 
 
 @pytest.mark.parametrize(
@@ -50,12 +50,12 @@ def test_versions_are_ordered() -> None:
 
 def test_rows_are_in_order_and_name_real_rules() -> None:
     assert [since for since, _ in ROWS] == sorted({since for since, _ in ROWS})
-    names = set(Rules.__dataclass_fields__)
+    names = set(VersionRules.__dataclass_fields__)
     assert all(set(changes) <= names for _, changes in ROWS)
 
 
 def test_each_row_changes_something() -> None:
-    before = Rules(OLDEST, beyond_table=False)
+    before = VersionRules(OLDEST, beyond_table=False)
     for (minor, patch), changes in ROWS:
         after = rules(Version(minor, patch))
         assert all(getattr(before, name) != value for name, value in changes.items()), (minor, patch)

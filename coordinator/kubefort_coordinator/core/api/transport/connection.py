@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable
 
 from kubefort_coordinator.core.api.transport.limits import BURST_S, KIB, READ_COST, Quota
-from kubefort_coordinator.core.util.budget import Budget
+from kubefort_coordinator.core.util.budget import TokenBucket
 
 _TCP_NOTSENT_LOWAT = 25
 """From linux/tcp.h. The package's Python was built without this constant."""
@@ -39,12 +39,12 @@ class Account:
         self.connections: list[Connection] = []
         self.calls = 0
         self.downloads = asyncio.Semaphore(quota.downloads)
-        self.budget = Budget(quota.rate, BURST_S * quota.rate)
+        self.budget = TokenBucket(quota.rate, BURST_S * quota.rate)
 
     def set_quota(self, quota: Quota) -> None:
         """Follow a change of an operator's role."""
         if quota is not self.quota:
-            self.quota, self.budget = quota, Budget(quota.rate, BURST_S * quota.rate)
+            self.quota, self.budget = quota, TokenBucket(quota.rate, BURST_S * quota.rate)
 
 
 class Connection:

@@ -23,7 +23,7 @@ _ACCEPTS = 32
 """Connections to accept in one pass of the event loop."""
 
 
-class Listener:
+class FairListener:
     """Shares a port fairly among source addresses, and then among hosts and operators."""
 
     def __init__(self, listening: socket.socket, path: str, limits: Limits, is_worker: Callable[[str], bool]) -> None:

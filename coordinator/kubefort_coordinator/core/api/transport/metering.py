@@ -29,9 +29,9 @@ from kubefort_coordinator.core.api.transport.limits import (
     VIEWER_BURST_S,
     Quota,
 )
-from kubefort_coordinator.core.api.transport.listener import Listener
+from kubefort_coordinator.core.api.transport.listener import FairListener
 from kubefort_coordinator.core.state.records.access import Records
-from kubefort_coordinator.core.util.budget import Budget
+from kubefort_coordinator.core.util.budget import TokenBucket
 
 _DOWNLOAD = "/kubefort.v1.FleetService/FetchArtifact"
 _CONNECT = "/kubefort.v1.FleetService/Connect"
@@ -101,7 +101,7 @@ class _Viewer:
     """The coordinator's time that one viewer has used. Its calls wait for the budget; none is refused."""
 
     def __init__(self, share: float) -> None:
-        self.calls, self._checks = Budget(share, VIEWER_BURST_S), Budget(share, VIEWER_BURST_S)
+        self.calls, self._checks = TokenBucket(share, VIEWER_BURST_S), TokenBucket(share, VIEWER_BURST_S)
         self._checking = asyncio.Lock()
 
     async def run(self, method: str, request: Any, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
@@ -124,7 +124,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
     """
 
     def __init__(
-        self, records: Records, listener: Callable[[], Listener], turned_away: Callable[[Caller], None]
+        self, records: Records, listener: Callable[[], FairListener], turned_away: Callable[[Caller], None]
     ) -> None:
         self._records, self._listener, self._turned_away = records, listener, turned_away
         self._viewers: defaultdict[str, _Viewer] = defaultdict(lambda: _Viewer(listener().limits.viewer_share))
@@ -147,7 +147,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
             raise Unavailable(f"{account.name} has more than {account.quota.calls} unfinished calls", "try again")
         return connection
 
-    def _check_stream(self, listener: Listener, connection: Connection, context: Any) -> None:
+    def _check_stream(self, listener: FairListener, connection: Connection, context: Any) -> None:
         for pem in context.auth_context().get("x509_pem_cert", ()):
             caller, quota = identify(pem.decode(), connection.address), listener.limits.host
             others = [each for each in listener.connections_of(f"host/{caller.name}") if each is not connection]
@@ -156,7 +156,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
             if caller.organization == identity.AGENTS and (full or not self._is_valid(caller)):
                 self._turned_away(caller)
 
-    def _recognise(self, listener: Listener, connection: Connection, context: Any) -> None:
+    def _recognise(self, listener: FairListener, connection: Connection, context: Any) -> None:
         for pem in context.auth_context().get("x509_pem_cert", ()):
             caller = identify(pem.decode(), connection.address)
             if not self._is_valid(caller):

@@ -42,7 +42,7 @@ class NotInSync(KubefortError):
 
 
 @dataclass(frozen=True)
-class Member:
+class EtcdClusterMember:
     """A member of the cluster. `name` is "" until it has started for the first time."""
 
     id: int
@@ -117,13 +117,13 @@ class EtcdClient:
         for channel in channels.values():
             await channel.close()
 
-    async def members(self) -> tuple[Member, ...]:
+    async def members(self) -> tuple[EtcdClusterMember, ...]:
         """Return all members sorted by name, from a linearizable read."""
         request = rpc_pb2.MemberListRequest(linearizable=True)
         response = await self._call_any(lambda channel: _cluster(channel).MemberList(request, timeout=self.timeout))
         return tuple(sorted(map(_member, response.members), key=lambda m: (m.name, m.peer_urls)))
 
-    async def add_learner(self, peer_urls: Sequence[str]) -> Member:
+    async def add_learner(self, peer_urls: Sequence[str]) -> EtcdClusterMember:
         """Add a learner and return it. If a member with these peer URLs exists, return that member."""
         known = await self._by_peer_urls(peer_urls)
         if known:
@@ -291,7 +291,7 @@ class EtcdClient:
         except grpc.aio.AioRpcError as error:
             raise translated(endpoint, error) from error
 
-    async def _by_peer_urls(self, peer_urls: Sequence[str]) -> Member | None:
+    async def _by_peer_urls(self, peer_urls: Sequence[str]) -> EtcdClusterMember | None:
         wanted = set(peer_urls)
         return next((m for m in await self.members() if wanted & set(m.peer_urls)), None)
 
@@ -327,8 +327,10 @@ def _maintenance(channel: Any) -> Any:
     return rpc_pb2_grpc.MaintenanceStub(channel)
 
 
-def _member(message: rpc_pb2.Member) -> Member:
-    return Member(message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), bool(message.isLearner))
+def _member(message: rpc_pb2.Member) -> EtcdClusterMember:
+    return EtcdClusterMember(
+        message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), bool(message.isLearner)
+    )
 
 
 def translated(endpoint: str, error: grpc.RpcError | grpc.aio.AioRpcError) -> KubefortError:

@@ -64,7 +64,7 @@ class WebhookFailed(Unavailable):
     """HTTP 500 InternalError. That is how the server reports an admission webhook that it cannot call."""
 
 
-class Refusal(NamedTuple):
+class ApiRefusal(NamedTuple):
     """The Status with which a budget, a quota, a policy or a webhook rejects a request. A webhook may use any code."""
 
     code: int
@@ -89,13 +89,13 @@ class KubernetesClient:
         certificate_pem: bytes,
         key_pem: bytes,
         timeout: float = 10.0,
-        connections: http.Connections | None = None,
+        connections: http.ConnectionPool | None = None,
         before: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.servers = tuple(server.rstrip("/") for server in servers)
         self.timeout = timeout
         self._context = http.client_context(ca_pem, certificate_pem, key_pem)
-        self._connections, self._before = connections or http.Connections(), before
+        self._connections, self._before = connections or http.ConnectionPool(), before
         self._kinds = dict(KNOWN)
         self._is_dry = False
 
@@ -387,7 +387,7 @@ class KubernetesClient:
         refusal = await self._send(_refusal, "POST", path, wanted)
         return refusal.message if refusal and refusal.reason != "NotFound" else ""
 
-    async def dry_run(self, wanted: Object, user: str = "") -> Refusal | None:
+    async def dry_run(self, wanted: Object, user: str = "") -> ApiRefusal | None:
         """Return None if `user` (default: this client) could create a Pod or an Eviction. Nothing changes."""
         pod = object_path("v1", KNOWN[("v1", "Pod")], wanted["metadata"]["namespace"], wanted["metadata"]["name"])
         path = f"{pod}/eviction" if wanted["kind"] == "Eviction" else pod.rpartition("/")[0]
@@ -478,7 +478,7 @@ def _readyz(server: str, response: http.Response) -> None:
         raise Unavailable(f"{server} is not ready: {_failed_checks(response)}")
 
 
-def _refusal(server: str, response: http.Response) -> Refusal | None:
+def _refusal(server: str, response: http.Response) -> ApiRefusal | None:
     """Return None for a success. A proxy, and an API server that sheds load, answer without a Status: those raise."""
     status = None
     with contextlib.suppress(ValueError):
@@ -489,7 +489,7 @@ def _refusal(server: str, response: http.Response) -> Refusal | None:
     details = status.get("details") or {}
     budgets = [each.get("message", "") for each in details.get("causes") or () if each.get("reason") == _BUDGET]
     message = "; ".join(budgets) or status.get("message") or f"HTTP {response.code}"
-    return Refusal(response.code, status.get("reason", ""), one_line(abridged(message, 600)), details)
+    return ApiRefusal(response.code, status.get("reason", ""), one_line(abridged(message, 600)), details)
 
 
 def _text(server: str, response: http.Response) -> str:

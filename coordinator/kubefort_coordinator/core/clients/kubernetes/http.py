@@ -78,7 +78,7 @@ def client_context(ca_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl
     return context
 
 
-class Connections:
+class ConnectionPool:
     """The idle connections of a coordinator's clients. Each closes by itself after IDLE_S seconds.
 
     A connection belongs to one TLS context, so new credentials or a new CA never use an old one.
@@ -121,7 +121,7 @@ async def request(
     content_type: str = "application/json",
     timeout: float = 10.0,
     accept: str = "application/json",
-    connections: Connections | None = None,
+    connections: ConnectionPool | None = None,
     user: str = "",
     max_bytes: int | None = None,
 ) -> Response:
@@ -130,7 +130,7 @@ async def request(
     `path` is percent-encoded and includes the query. `timeout` is the deadline in seconds for the whole exchange.
     Raises Unavailable if no complete response arrives; the server may have applied the request anyway.
     """
-    pool, peer = connections or Connections(), (context, server)
+    pool, peer = connections or ConnectionPool(), (context, server)
     headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
     headers |= {"Impersonate-User": user} if user else {}
 

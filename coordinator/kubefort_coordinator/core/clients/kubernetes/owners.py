@@ -20,7 +20,7 @@ _SCALED = {("v1", "ReplicationController"), *((_APPS, each) for each in ("Replic
 _JOB_ENDS = ("Complete", "Failed", "SuccessCriteriaMet", "FailureTarget")
 
 
-class Owner(NamedTuple):
+class PodOwner(NamedTuple):
     """The controller of a pod. A static pod, and a pod without a controller, is its own."""
 
     namespace: str
@@ -49,21 +49,21 @@ class Owner(NamedTuple):
         return any(fnmatchcase(self.full_name, each + "/*" * ("/" not in each)) for each in patterns)
 
 
-COREDNS = Owner("kube-system", _APPS, "Deployment", "coredns")
-OWN = (COREDNS, Owner("kube-system", _APPS, "DaemonSet", "kube-proxy"))
+COREDNS = PodOwner("kube-system", _APPS, "Deployment", "coredns")
+OWN = (COREDNS, PodOwner("kube-system", _APPS, "DaemonSet", "kube-proxy"))
 """The workloads that a rollout itself changes."""
 
 
-def owner_of(pod: Object) -> Owner:
+def owner_of(pod: Object) -> PodOwner:
     """Return a pod's controller."""
     metadata = pod["metadata"]
     found = next((each for each in metadata.get("ownerReferences") or () if each.get("controller")), {"kind": "Node"})
     if found["kind"] == "Node":
-        return Owner(metadata["namespace"], "v1", "Pod", metadata["name"])
-    return Owner(metadata["namespace"], *(found.get(key, "")[:MAX_NAME] for key in ("apiVersion", "kind", "name")))
+        return PodOwner(metadata["namespace"], "v1", "Pod", metadata["name"])
+    return PodOwner(metadata["namespace"], *(found.get(key, "")[:MAX_NAME] for key in ("apiVersion", "kind", "name")))
 
 
-def workload_of(pod: Object) -> Owner:
+def workload_of(pod: Object) -> PodOwner:
     """Return the object that its user knows: the Deployment of a ReplicaSet, and otherwise the pod's controller."""
     owner, suffix = owner_of(pod), f"-{(pod['metadata'].get('labels') or {}).get('pod-template-hash')}"
     if owner.kind == "ReplicaSet" and owner.name.endswith(suffix):
@@ -77,7 +77,7 @@ def is_live(pod: Object) -> bool:
     return not is_finished and "deletionTimestamp" not in pod["metadata"]
 
 
-async def read_owner(api: KubernetesClient, owner: Owner) -> Object | None:
+async def read_owner(api: KubernetesClient, owner: PodOwner) -> Object | None:
     """Return the object, or None if it is a pod, is being deleted, or does not exist. Raises Unavailable."""
     if owner.kind == "Pod":
         return None
@@ -88,7 +88,7 @@ async def read_owner(api: KubernetesClient, owner: Owner) -> Object | None:
     return None if found is None or "deletionTimestamp" in found.get("metadata", {}) else found
 
 
-def wanted_pods(owner: Owner, found: Object) -> int | None:
+def wanted_pods(owner: PodOwner, found: Object) -> int | None:
     """Return how many ready pods an object wants now, or None if its kind does not say."""
     if owner.has_replicas or owner.is_daemon_set:
         return counts(found)[1]
@@ -102,7 +102,7 @@ def wanted_pods(owner: Owner, found: Object) -> int | None:
     return int(min(parallelism, spec.get("completions", succeeded or parallelism) - succeeded))
 
 
-def changed_pods(owner: Owner, found: Object) -> int:
+def changed_pods(owner: PodOwner, found: Object) -> int:
     """Return how many pods a StatefulSet or a DaemonSet has replaced in a rolling update that has not finished."""
     if owner[1:3] not in ((_APPS, "StatefulSet"), (_APPS, "DaemonSet")):  # the items of a list do not name their kind
         return 0
@@ -114,7 +114,7 @@ def changed_pods(owner: Owner, found: Object) -> int:
     return int(status.get("updatedReplicas", 0)) if status.get("currentRevision") != status.get("updateRevision") else 0
 
 
-def spec_hash(owner: Owner, found: Object) -> str:
+def spec_hash(owner: PodOwner, found: Object) -> str:
     """Return a hash that changes if a user changes the object, other than by scaling a built-in kind."""
     spec = {**found["spec"], "replicas": 0} if owner.has_replicas else found.get("spec")
     return hashlib.sha256(json.dumps(spec, sort_keys=True).encode()).hexdigest()[:12]

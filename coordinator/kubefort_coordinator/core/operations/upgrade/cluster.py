@@ -311,9 +311,9 @@ async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -
     hosts = _hosts_to_change(resolved, coordinator)
     if arguments.rollback:  # it goes in reverse, and nothing that the upgrade has broken holds it
         settings = arguments.drain.for_repair()
-        drain = hooks.Drain(hosts[::-1], settings, maintenance=True, options=resolved, is_rollback=True)
+        drain = hooks.PlannedDrain(hosts[::-1], settings, maintenance=True, options=resolved, is_rollback=True)
     else:
-        drain = hooks.Drain(hosts, arguments.drain, maintenance=True, kind=OPERATION_TYPE.name, options=resolved)
+        drain = hooks.PlannedDrain(hosts, arguments.drain, maintenance=True, kind=OPERATION_TYPE.name, options=resolved)
     incompatible, refused, blockers = await asyncio.gather(
         check_compatibility(coordinator, arguments.version),
         writes.plan_warnings(coordinator, _writes(resolved, coordinator), is_repair=arguments.rollback),

@@ -14,6 +14,7 @@ from kubefort.model.network.service_addresses import ServiceAddress
 
 from kubefort_coordinator.core.state.records.documents import (
     ClusterRecord,
+    CoordinatorSettings,
     CSRRecord,
     FleetCARecord,
     HostRecord,
@@ -21,7 +22,6 @@ from kubefort_coordinator.core.state.records.documents import (
     OperatorRecord,
     RoutesRecord,
     ServicesRecord,
-    Settings,
     TokenRecord,
 )
 from kubefort_coordinator.core.state.records.host_index import HostIndex, identifiers
@@ -106,14 +106,14 @@ class Records:
         self._changed(kind, name)
         return found
 
-    def settings(self) -> Settings:
+    def settings(self) -> CoordinatorSettings:
         """Return the coordinator's settings. Raises KubefortError before `setup` has run."""
-        settings = self.get("settings", "settings", Settings)
+        settings = self.get("settings", "settings", CoordinatorSettings)
         if settings is None:
             raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")
         return settings
 
-    def put_settings(self, settings: Settings) -> None:
+    def put_settings(self, settings: CoordinatorSettings) -> None:
         self.put("settings", "settings", settings)
 
     def fleet_ca(self) -> FleetCARecord:

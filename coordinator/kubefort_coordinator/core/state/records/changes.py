@@ -12,7 +12,7 @@ from kubefort.model.hosts.spec import (
     SmokeTestSpec,
     Stage,
     VipAuthMode,
-    VipKey,
+    VipKeyReference,
 )
 from kubefort.model.hosts.status import Facts
 from kubefort.model.network.tunnel import TunnelUse
@@ -51,7 +51,7 @@ class ClusterChanges(TypedDict, total=False):
     expected: tuple[HostEntry, ...]
     ignored_checks: tuple[str, ...]
     bootstrapped: bool
-    vip_keys: tuple[VipKey, ...]
+    vip_keys: tuple[VipKeyReference, ...]
     vip_send_key: int
     vip_auth: VipAuthMode
     vip_holder: str

@@ -17,7 +17,7 @@ from kubefort.model.hosts.spec import (
     Stage,
     UpgradeStep,
     VipAuthMode,
-    VipKey,
+    VipKeyReference,
 )
 from kubefort.model.hosts.status import Facts, NodeStatus
 from kubefort.model.network.service_addresses import ServiceAddress
@@ -42,7 +42,7 @@ from kubefort.model.settings.removed_flags import in_version
 from kubefort_coordinator.core.rules.drain import DrainStart
 
 
-class Settings(Document, frozen=True):
+class CoordinatorSettings(Document, frozen=True):
     """The address at which agents reach the coordinator. Written by `setup`.
 
     `moved` is set if the coordinator's host had another address before, which some agents may still use.
@@ -256,7 +256,7 @@ class ClusterRecord(Document, frozen=True):
     expected: tuple[HostEntry, ...] = ()
     ignored_checks: tuple[str, ...] = ()
     bootstrapped: bool = False
-    vip_keys: tuple[VipKey, ...] = ()
+    vip_keys: tuple[VipKeyReference, ...] = ()
     vip_send_key: int = 0
     vip_auth: VipAuthMode = "enforce"
     vip_holder: str = ""

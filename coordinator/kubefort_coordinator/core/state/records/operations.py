@@ -20,7 +20,7 @@ from kubefort_coordinator.core.state.store import Store
 
 
 @dataclass
-class _Entry:
+class _OperationEntry:
     record: OperationRecord
     changed: set[int] = field(default_factory=set)
 
@@ -30,7 +30,7 @@ class Operations:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._entries: dict[str, _Entry] | None = None
+        self._entries: dict[str, _OperationEntry] | None = None
         self._written = False
 
     def committed(self) -> None:
@@ -65,7 +65,7 @@ class Operations:
         self._written = True
         self._delete_phases(id, entry)
         self._store.put("operation", id, body)
-        entries[id] = _Entry(stored)
+        entries[id] = _OperationEntry(stored)
         return True
 
     def delete(self, id: str) -> bool:
@@ -74,11 +74,11 @@ class Operations:
         self._delete_phases(id, self._loaded().pop(id, None))
         return self._store.delete("operation", id)
 
-    def _delete_phases(self, id: str, entry: _Entry | None) -> None:
+    def _delete_phases(self, id: str, entry: _OperationEntry | None) -> None:
         for position in entry.changed if entry else ():
             self._store.delete("phase", f"{id}/{position}")
 
-    def _loaded(self) -> dict[str, _Entry]:
+    def _loaded(self) -> dict[str, _OperationEntry]:
         if self._entries is None:
             phases: dict[str, dict[int, PhaseState]] = {}
             for name, body in self._store.items("phase"):
@@ -89,7 +89,7 @@ class Operations:
                 record = decode(body, OperationRecord, f"record operation/{id}")
                 own = phases.get(id, {})
                 state = with_phases(record.state, own.items())
-                entries[id] = _Entry(replace(record, state=state), {*own})
+                entries[id] = _OperationEntry(replace(record, state=state), {*own})
             self._entries = entries
         return self._entries
 

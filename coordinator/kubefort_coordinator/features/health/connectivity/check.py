@@ -22,9 +22,17 @@ from kubefort.kubeadm.documents import seconds
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.bounds import is_address
 from kubefort.model.document import Object
-from kubefort.model.hosts.connectivity import HOST_PORTS, NAMESPACE, STEPS, Answer, Request, Step, Target
+from kubefort.model.hosts.connectivity import (
+    HOST_PORTS,
+    NAMESPACE,
+    STEPS,
+    ConnectivityAnswer,
+    ConnectivityRequest,
+    ConnectivityTarget,
+    Step,
+)
 
-from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
+from kubefort_coordinator.core.agents.connectivity_results import FailedStep, NodeCheckResult
 from kubefort_coordinator.core.clients.kubernetes.client import MANY, KubernetesClient, readiness
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import SYSTEM, image
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
@@ -33,7 +41,7 @@ from kubefort_coordinator.core.util import background
 from kubefort_coordinator.core.util.fan_out import fan_out
 from kubefort_coordinator.features.health.cluster import ready_client
 from kubefort_coordinator.features.health.connectivity import kubelets, objects
-from kubefort_coordinator.features.health.connectivity.verdict import Evidence, judge
+from kubefort_coordinator.features.health.connectivity.verdict import ConnectivityEvidence, judge
 from kubefort_coordinator.features.health.nodes import pressures
 
 SAMPLE, PEERS = 12, 2
@@ -49,7 +57,7 @@ ADMISSION_S = 15.0
 
 
 @dataclass(frozen=True)
-class Timeouts:
+class ConnectivityTimeouts:
     """Seconds for the pods to start, for a connection to succeed, and for everything.
 
     With `final`, they are long enough to call a pod that has not started a failure.
@@ -61,12 +69,14 @@ class Timeouts:
     final: bool = True
 
 
-QUICK = Timeouts(11.0, 4.0, 22.0, final=False)
-BACKGROUND = Timeouts(50.0, 10.0, 120.0)
-OPERATION = Timeouts(120.0, 10.0, 200.0)
+QUICK = ConnectivityTimeouts(11.0, 4.0, 22.0, final=False)
+BACKGROUND = ConnectivityTimeouts(50.0, 10.0, 120.0)
+OPERATION = ConnectivityTimeouts(120.0, 10.0, 200.0)
 
 
-async def run(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts) -> dict[str, Result]:
+async def run(
+    coordinator: Coordinator, names: Sequence[str], timeouts: ConnectivityTimeouts
+) -> dict[str, NodeCheckResult]:
     """Check the first SAMPLE of these nodes against each other, or against peers if they are too few.
 
     Store and return the results. A node has none if it is disconnected or unhealthy, which other checks report, or if
@@ -150,14 +160,14 @@ class _Run:
     """The progress of one check. `outcomes` has the steps that were tried on each node, with None if they work."""
 
     coordinator: Coordinator
-    timeouts: Timeouts
+    timeouts: ConnectivityTimeouts
     began: float
     name: str = field(default_factory=lambda: f"check-{secrets.token_hex(4)}")
     api: KubernetesClient | None = None
     is_created: bool = True
     is_finished: bool = False
     asked: Sequence[str] = ()
-    outcomes: dict[str, dict[Step, Fault | None]] = field(default_factory=dict)
+    outcomes: dict[str, dict[Step, FailedStep | None]] = field(default_factory=dict)
 
     async def perform(self, names: Sequence[str]) -> None:
         api = await ready_client(self.coordinator)
@@ -189,7 +199,7 @@ class _Run:
         results.not_started = results.not_started.union(wanted).difference(addresses)
         await self._connect(api, service, addresses, wanted)
 
-    def results(self) -> dict[str, Result]:
+    def results(self) -> dict[str, NodeCheckResult]:
         """A peer gets a result only if its pod has started, because it was given less time."""
         found = {}
         for name, outcomes in self.outcomes.items():
@@ -197,10 +207,10 @@ class _Run:
             faults = tuple(fault for step in STEPS if (fault := outcomes.get(step)))
             if not self.is_finished and all(each.kind == "refused" or each.step == "kubelet" for each in faults):
                 step = next((step for step in STEPS if step not in outcomes), STEPS[-1])
-                faults += (Fault(step, "slow", f"the check did not finish within {self.timeouts.total_s:g} s"),)
+                faults += (FailedStep(step, "slow", f"the check did not finish within {self.timeouts.total_s:g} s"),)
             if name in self.asked or ("start" in worked and self.is_finished):
                 status = self.coordinator.sessions.session(name).status
-                found[name] = Result(worked, faults, self.began, status.boot_id if status else "")
+                found[name] = NodeCheckResult(worked, faults, self.began, status.boot_id if status else "")
         return found
 
     async def _choose(self, api: KubernetesClient, names: Sequence[str]) -> dict[str, int]:
@@ -219,12 +229,14 @@ class _Run:
         for name in (name for name in names if name in known):
             if not (name in ready if name in chosen else _is_usable(coordinator, name)):
                 del known[name]
-        answers = dict(zip(ready, await asyncio.gather(*(self._ask(name, Request()) for name in ready)), strict=True))
+        answers = dict(
+            zip(ready, await asyncio.gather(*(self._ask(name, ConnectivityRequest()) for name in ready)), strict=True)
+        )
         self.asked = [name for name in asked if answers.get(name)]  # a silent agent's last result stays
         self.outcomes = {name: {} for name in ready if answers[name]}
         return {name: each.port if each.port in HOST_PORTS else 0 for name, each in answers.items() if each}
 
-    async def _ask(self, name: str, request: Request) -> Answer | None:
+    async def _ask(self, name: str, request: ConnectivityRequest) -> ConnectivityAnswer | None:
         with contextlib.suppress(TimeoutError):
             wait = ANSWER_S if not self.timeouts.final else 4 * ANSWER_S
             return await self.coordinator.questions.pods.ask(name, request, request.seconds + wait)
@@ -233,7 +245,7 @@ class _Run:
     async def _create(self, api: KubernetesClient, ports: Mapping[str, int]) -> tuple[str, dict[str, Object]]:
         """Return the Service's address, or "" if it has none, and the pods that were created."""
         owner = await objects.prepare(api)
-        if isinstance(owner, Fault):
+        if isinstance(owner, FailedStep):
             self._note(ports, self._unless_busy(owner))
             return "", {}
         if fault := await objects.create(api, objects.service(self.name)):
@@ -261,10 +273,10 @@ class _Run:
         hosts = (*names, *(host.name for host in self.coordinator.hosts.control_planes()))
         return any((status := self.coordinator.sessions.session(each).status) and status.busy for each in hosts)
 
-    def _unless_busy(self, fault: Fault) -> Fault:
+    def _unless_busy(self, fault: FailedStep) -> FailedStep:
         return replace(fault, kind="slow") if fault.kind == "failed" and self._is_busy() else fault
 
-    def _note(self, names: Iterable[str], fault: Fault) -> None:
+    def _note(self, names: Iterable[str], fault: FailedStep) -> None:
         for name in names:
             self.outcomes[name][fault.step] = fault
 
@@ -291,12 +303,14 @@ class _Run:
             await asyncio.sleep(max(POLL_S, (now - began) / 20) if waiting else 0)
         return found
 
-    def _settled(self, name: str, fault: Fault) -> Fault:
+    def _settled(self, name: str, fault: FailedStep) -> FailedStep:
         """Make a timeout a failure if there was enough time, and no host on which the pod depends is busy."""
         if fault.kind != "slow":
             return fault
         is_final = self.timeouts.final and not self._is_busy(name)
-        return Fault(fault.step, "failed" if is_final else "slow", f"{fault.detail} in {self.timeouts.start_s:g} s")
+        return FailedStep(
+            fault.step, "failed" if is_final else "slow", f"{fault.detail} in {self.timeouts.start_s:g} s"
+        )
 
     async def _connect(
         self, api: KubernetesClient, service: str, pods: Mapping[str, str], wanted: Mapping[str, Object]
@@ -308,39 +322,43 @@ class _Run:
         common: list[Step] = ["service"] if service and not (routed and proxy_mode(cluster) == "none") else []
         common += ["dns"] if common and cluster.dns != "none" and await _has_dns(api) else []
         ports = {name: wanted[name]["spec"]["containers"][0]["ports"][0].get("hostPort", 0) for name in pods}
-        targets = {name: (*(Target(step, service) for step in common), *self._ring(name, pods, ports)) for name in pods}
+        targets = {
+            name: (*(ConnectivityTarget(step, service) for step in common), *self._ring(name, pods, ports))
+            for name in pods
+        }
         token = secrets.token_hex(16)
         late = (name for name in wanted if (fault := self.outcomes[name].get("start")) and fault.kind == "slow")
         if len(pods) == 1 and (peer := next(late, "")):
-            self._note(pods, Fault("pod", "slow", f"the pod on {peer} has not started"))
+            self._note(pods, FailedStep("pod", "slow", f"the pod on {peer} has not started"))
 
-        async def ask_all(limit_s: float, *, explain: bool) -> dict[str, Answer]:
+        async def ask_all(limit_s: float, *, explain: bool) -> dict[str, ConnectivityAnswer]:
             requests = (
-                Request(wanted[n]["metadata"]["name"], token, self.name, targets[n], limit_s, explain) for n in pods
+                ConnectivityRequest(wanted[n]["metadata"]["name"], token, self.name, targets[n], limit_s, explain)
+                for n in pods
             )
             answers = dict(zip(pods, await asyncio.gather(*map(self._ask, pods, requests)), strict=True))
             for name, answer in answers.items():
                 if answer is None or answer.skipped:
                     why = answer.skipped if answer else "the agent has not answered in time"
-                    self._note([name], Fault("pod", "refused" if answer else "slow", why))
+                    self._note([name], FailedStep("pod", "refused" if answer else "slow", why))
             return {name: answer for name, answer in answers.items() if answer and not answer.skipped}
 
         answers = await ask_all(self.timeouts.connect_s, explain=False)
         if has_failures := any(each.failures for each in answers.values()):
             answers = _confirmed(answers, await ask_all(REPEAT_S, explain=True))
         conclusive = self.timeouts.final or len(self.coordinator.hosts.members()) <= MANY
-        for name, outcomes in judge(Evidence(targets, answers, conclusive, routed)).items():
+        for name, outcomes in judge(ConnectivityEvidence(targets, answers, conclusive, routed)).items():
             self.outcomes[name] |= outcomes
         if has_failures:
             await self._excuse(api, routed=routed)
 
-    def _ring(self, name: str, pods: Mapping[str, str], ports: Mapping[str, int]) -> list[Target]:
+    def _ring(self, name: str, pods: Mapping[str, str], ports: Mapping[str, int]) -> list[ConnectivityTarget]:
         ring = sorted(pods)
         peers = [*ring[ring.index(name) + 1 :], *ring[: ring.index(name)]][:PEERS]
         hosts = (self.coordinator.records.require_host(each) for each in (name, *peers) if ports[each])
         return [
-            *(Target("pod", pods[peer], node=peer) for peer in peers),
-            *(Target("host-port", host.address, ports[host.name], host.name) for host in hosts),
+            *(ConnectivityTarget("pod", pods[peer], node=peer) for peer in peers),
+            *(ConnectivityTarget("host-port", host.address, ports[host.name], host.name) for host in hosts),
         ]
 
     async def _excuse(self, api: KubernetesClient, *, routed: bool) -> None:
@@ -357,17 +375,19 @@ class _Run:
         sync_s = (seconds(section.get("minSyncPeriod")) if isinstance(section, Mapping) else None) or 0.0
         for name, fault in failing:
             if fault.step not in worked and (policy := of_dns if fault.step == "dns" else own):  # it selects all pods
-                self._note([name], Fault(fault.step, "refused", f"{policy} may forbid it: {fault.detail}"))
+                self._note([name], FailedStep(fault.step, "refused", f"{policy} may forbid it: {fault.detail}"))
             elif fault.step == "service" and not fault.cause and sync_s > self.timeouts.connect_s / 2:
-                self._note([name], Fault("service", "refused", f"kube-proxy has a minSyncPeriod of {sync_s:g} s"))
+                self._note([name], FailedStep("service", "refused", f"kube-proxy has a minSyncPeriod of {sync_s:g} s"))
             elif fault.step == "service" and not has_endpoints:
                 del self.outcomes[name]["service"]
                 is_final = self.timeouts.final and fault.kind == "failed"
                 why = "the controller manager has not given a new Service its endpoints"
-                self._note([name], Fault("create", "failed" if is_final else "slow", why))
+                self._note([name], FailedStep("create", "failed" if is_final else "slow", why))
 
 
-def _confirmed(first: Mapping[str, Answer], second: Mapping[str, Answer]) -> dict[str, Answer]:
+def _confirmed(
+    first: Mapping[str, ConnectivityAnswer], second: Mapping[str, ConnectivityAnswer]
+) -> dict[str, ConnectivityAnswer]:
     """Return the second answers with only the failures that both have."""
     found = {}
     for name in (name for name in second if name in first):

@@ -11,7 +11,7 @@ from kubefort.model.reports.fixes import Fixes
 from kubefort.model.reports.health import Problem, Reason
 from kubefort.model.text import duration, format_names
 
-from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
+from kubefort_coordinator.core.agents.connectivity_results import FailedStep, NodeCheckResult
 from kubefort_coordinator.core.context import Coordinator
 
 RECENT_S = 30.0
@@ -59,7 +59,7 @@ _STEPS: Mapping[Step, tuple[Reason, str, str, Fixes]] = {
 }
 
 
-def current(coordinator: Coordinator) -> dict[str, Result]:
+def current(coordinator: Coordinator) -> dict[str, NodeCheckResult]:
     """Return the stored results that still describe their nodes, and forget the others."""
     results = coordinator.connectivity.by_node
     for name, result in [*results.items()]:
@@ -69,9 +69,9 @@ def current(coordinator: Coordinator) -> dict[str, Result]:
     return results
 
 
-def problems(results: Mapping[str, Result], now: float, *, unchecked: bool = True) -> list[Problem]:
+def problems(results: Mapping[str, NodeCheckResult], now: float, *, unchecked: bool = True) -> list[Problem]:
     """Report the first step that has failed on each node. With `unchecked`, other nodes get a warning for theirs."""
-    groups: dict[tuple[Step, str, str], dict[str, Fault]] = {}
+    groups: dict[tuple[Step, str, str], dict[str, FailedStep]] = {}
     for name, result in sorted(results.items()):
         failed = [each for each in result.faults if each.kind == "failed"]
         shown = failed or (result.faults if unchecked else ())
@@ -84,7 +84,7 @@ def problems(results: Mapping[str, Result], now: float, *, unchecked: bool = Tru
     return sorted(found, key=lambda each: each.severity != "error")
 
 
-def problem(faults: Mapping[str, Fault], suffix: str = "") -> Problem:
+def problem(faults: Mapping[str, FailedStep], suffix: str = "") -> Problem:
     """Return the finding for nodes that have the same fault, with the details of each."""
     host, fault = next(iter(faults.items()))
     reason, tried, wrong, todo = _STEPS[fault.step]

@@ -11,7 +11,7 @@ from kubefort.model.operations.operation import GateSettings
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.agents.connectivity_results import Result
+from kubefort_coordinator.core.agents.connectivity_results import NodeCheckResult
 from kubefort_coordinator.core.checks import pods_gate
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Wait
@@ -66,7 +66,7 @@ class RecordConnectivity(BatchPhase):
 
 
 @dataclass
-class _Progress:
+class _GateProgress:
     """When the phase began and when it checks again, in monotonic seconds, and what it waits for."""
 
     begun: float | None = None
@@ -79,7 +79,7 @@ class CheckConnectivity(BatchPhase):
     """Wait until all that worked on `hosts` works again, and uncordon them. A node that fails stays cordoned."""
 
     settings: GateSettings = field(default_factory=GateSettings)
-    progress: _Progress = field(default_factory=_Progress, compare=False, repr=False)
+    progress: _GateProgress = field(default_factory=_GateProgress, compare=False, repr=False)
     name: ClassVar[str] = "check-connectivity"
     deadline: ClassVar[float] = 30 * 86400.0
     guards: ClassVar[bool] = True
@@ -132,7 +132,7 @@ async def _check(coordinator: Coordinator, worked: Mapping[str, tuple[Step, ...]
     return next(filter(None, waits), "")
 
 
-async def _settle(coordinator: Coordinator, name: str, needed: tuple[Step, ...], result: Result | None) -> str:
+async def _settle(coordinator: Coordinator, name: str, needed: tuple[Step, ...], result: NodeCheckResult | None) -> str:
     fault = result.broken(needed) if result else None
     if not needed or (result and not fault):
         return await cordon.release_in_rollout(coordinator, name)

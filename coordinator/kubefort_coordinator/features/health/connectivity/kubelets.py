@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from kubefort.errors import KubefortError, TimedOut
-from kubefort.model.hosts.connectivity import Answer, Request
+from kubefort.model.hosts.connectivity import ConnectivityAnswer, ConnectivityRequest
 from kubefort.model.text import abridged
 from kubefort.system.reachability import KUBELET_PORT, is_reachable
 from kubefort.system.retry import within
 
-from kubefort_coordinator.core.agents.connectivity_results import Fault
+from kubefort_coordinator.core.agents.connectivity_results import FailedStep
 from kubefort_coordinator.core.context import Coordinator
 
 TRACE_S = 3.0
@@ -33,11 +33,11 @@ async def fault(
     coordinator: Coordinator,
     servers: Sequence[str],
     node: str,
-    ask: Callable[[str, Request], Awaitable[Answer | None]],
+    ask: Callable[[str, ConnectivityRequest], Awaitable[ConnectivityAnswer | None]],
     seconds: float,
     *,
     final: bool,
-) -> Fault | None:
+) -> FailedStep | None:
     """Try a node from the API servers on the hosts `servers`, and repeat what fails while its agent seeks the cause.
 
     Each attempt takes up to `seconds`. Unless they are `final`, a timeout is a failure only if the port is silent too.
@@ -53,7 +53,9 @@ async def fault(
         # An API server may wait on an old connection, and send nothing that the agent could trace.
         return await asyncio.gather(is_reachable(address, seconds), again)
 
-    answer, (responds, errors) = await asyncio.gather(ask(node, Request(seconds=TRACE_S, trace=(*sources,))), repeat())
+    answer, (responds, errors) = await asyncio.gather(
+        ask(node, ConnectivityRequest(seconds=TRACE_S, trace=(*sources,))), repeat()
+    )
     if not (failed := {server: error for server, error in zip(failing, errors, strict=True) if error}):
         return None
     ready = await asyncio.gather(*(coordinator.kubernetes(each).ready() for each in failed))
@@ -65,4 +67,4 @@ async def fault(
     cause = answer.cause.message if answer and answer.cause else ""
     is_silent = answer is not None and not answer.busy and (final or not responds)
     is_certain = working and (cause or is_silent or not isinstance(error, TimedOut))
-    return Fault("kubelet", "failed" if is_certain else "slow", detail, cause)
+    return FailedStep("kubelet", "failed" if is_certain else "slow", detail, cause)

@@ -11,7 +11,7 @@ from kubefort.model.document import Object
 from kubefort.model.hosts.connectivity import NAMESPACE, POD_PORT
 from kubefort.model.text import abridged, one_line, quoted
 
-from kubefort_coordinator.core.agents.connectivity_results import Fault
+from kubefort_coordinator.core.agents.connectivity_results import FailedStep
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, NotServed
 from kubefort_coordinator.features.health.network import has_enforcer
 
@@ -52,7 +52,7 @@ _LASTING: tuple[Object, ...] = (
 )
 
 
-async def prepare(api: KubernetesClient) -> Object | Fault:
+async def prepare(api: KubernetesClient) -> Object | FailedStep:
     """Create what stays between checks. Return the pods' owner, without which they would stop a drain."""
     for each in _LASTING:
         exists = await api.metadata(each["kind"], NAMESPACE, each["metadata"].get("namespace", ""), each["apiVersion"])
@@ -103,7 +103,7 @@ def pod(run: str, number: int, node: str, image: str, host_port: int, owner: Obj
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
-async def create(api: KubernetesClient, wanted: Object) -> Fault | None:
+async def create(api: KubernetesClient, wanted: Object) -> FailedStep | None:
     """Create an object. The API server has just answered, so an error that repeats is one of admission."""
     try:
         try:
@@ -116,8 +116,8 @@ async def create(api: KubernetesClient, wanted: Object) -> Fault | None:
     except KubefortError as error:
         detail = f"creating a {wanted['kind']}: {abridged(error.message, 500)}"
         if isinstance(error, ApiError):
-            return Fault("create", "refused", detail)
-        return Fault("create", "slow" if isinstance(error, TimedOut) else "failed", detail)
+            return FailedStep("create", "refused", detail)
+        return FailedStep("create", "slow" if isinstance(error, TimedOut) else "failed", detail)
     return None
 
 
@@ -129,17 +129,19 @@ async def delete(api: KubernetesClient, kept: Collection[str], only: str = "") -
         await asyncio.gather(*(api.delete(kind, name, NAMESPACE, force=kind == "Pod") for name in names))
 
 
-async def why_not_started(api: KubernetesClient, live: Object | None, wanted: Object) -> Fault:
+async def why_not_started(api: KubernetesClient, live: Object | None, wanted: Object) -> FailedStep:
     """Explain a pod that is not ready. The fault is "slow" if nothing has reported an error."""
     if live is None:
-        return Fault("start", "slow", "the pod was deleted or preempted")
+        return FailedStep("start", "slow", "the pod was deleted or preempted")
     status, spec = live.get("status") or {}, live["spec"]
     if not spec.get("nodeName"):
         if held := next((each for each in status.get("conditions") or () if each["type"] == "PodScheduled"), None):
-            return Fault("start", "refused", one_line(f"the scheduler finds no place: {held.get('message', '')}", 400))
-        return Fault("create", "slow", "no scheduler has placed the pod")
+            return FailedStep(
+                "start", "refused", one_line(f"the scheduler finds no place: {held.get('message', '')}", 400)
+            )
+        return FailedStep("create", "slow", "no scheduler has placed the pod")
     if status.get("reason", "").startswith(("OutOf", "Preempting")):
-        return Fault("start", "refused", one_line(f"the node is full: {status.get('message', '')}", 400))
+        return FailedStep("start", "refused", one_line(f"the node is full: {status.get('message', '')}", 400))
     states = (each.get("state") or {} for each in status.get("containerStatuses") or ())
     said = [status.get("message"), *(one.get("message") for each in states for one in each.values())]
     if not any(said):
@@ -147,11 +149,11 @@ async def why_not_started(api: KubernetesClient, live: Object | None, wanted: Ob
         events = await api.list("Event", NAMESPACE, fields=fields)
         said = [each.get("message") for each in events if each.get("reason") != "FailedScheduling"]
     if not any(said):
-        return Fault("start", "slow", "the kubelet has neither started the pod nor reported an error")
+        return FailedStep("start", "slow", "the kubelet has neither started the pod nor reported an error")
     detail = quoted("the kubelet says", one_line(abridged(next(filter(None, said)), 600)))
     if status.get("podIP") and _images(spec) != _images(wanted["spec"]):
-        return Fault("start", "refused", f"an admission policy has changed the pod's images; {detail}")
-    return Fault("start", "failed", detail)
+        return FailedStep("start", "refused", f"an admission policy has changed the pod's images; {detail}")
+    return FailedStep("start", "failed", detail)
 
 
 def _images(spec: Object) -> list[tuple[str, str]]:

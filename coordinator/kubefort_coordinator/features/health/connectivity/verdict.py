@@ -6,16 +6,16 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from kubefort.model.hosts.connectivity import Answer, Failure, Step, Target
+from kubefort.model.hosts.connectivity import ConnectivityAnswer, ConnectivityTarget, Failure, Step
 
-from kubefort_coordinator.core.agents.connectivity_results import Fault, Kind
+from kubefort_coordinator.core.agents.connectivity_results import FailedStep, Kind
 
 Pair = tuple[str, str]
 """The node of a pod that connects, and the node that it connects to."""
 
 
 @dataclass(frozen=True)
-class Evidence:
+class ConnectivityEvidence:
     """What was tried, and what came of it.
 
     Attributes:
@@ -25,8 +25,8 @@ class Evidence:
         has_host_ports: Whether the pod network is known to provide them.
     """
 
-    targets: Mapping[str, Sequence[Target]]
-    answers: Mapping[str, Answer]
+    targets: Mapping[str, Sequence[ConnectivityTarget]]
+    answers: Mapping[str, ConnectivityAnswer]
     conclusive: bool = True
     has_host_ports: bool = True
 
@@ -58,10 +58,10 @@ def blamed(failed: Sequence[Pair], with_cause: Sequence[str] = ()) -> dict[str, 
     return found
 
 
-def judge(evidence: Evidence) -> dict[str, dict[Step, Fault | None]]:
+def judge(evidence: ConnectivityEvidence) -> dict[str, dict[Step, FailedStep | None]]:
     """Return the outcome of each step that was tried on each node: None if it works."""
-    found: dict[str, dict[Step, Fault | None]] = {node: {} for node in evidence.answers}
-    steps: dict[Step, Iterator[tuple[str, Fault | None]]] = {
+    found: dict[str, dict[Step, FailedStep | None]] = {node: {} for node in evidence.answers}
+    steps: dict[Step, Iterator[tuple[str, FailedStep | None]]] = {
         "pod": _pods(evidence),
         "service": _own(evidence, "service"),
         "dns": _own(evidence, "dns"),
@@ -73,15 +73,15 @@ def judge(evidence: Evidence) -> dict[str, dict[Step, Fault | None]]:
     return found
 
 
-def _fault(evidence: Evidence, node: str, failure: Failure, detail: str = "") -> Fault:
+def _fault(evidence: ConnectivityEvidence, node: str, failure: Failure, detail: str = "") -> FailedStep:
     cause = evidence.answers[node].cause
     is_busy = any(each.busy for each in evidence.answers.values())
     kind: Kind = "failed" if failure.dropped or (not is_busy and (evidence.conclusive or cause)) else "slow"
     words = cause.message + (f'; the host suggests: "{cause.hint}"' if cause.hint else "") if cause else ""
-    return Fault(failure.step, kind, detail + failure.message, words)
+    return FailedStep(failure.step, kind, detail + failure.message, words)
 
 
-def _pods(evidence: Evidence) -> Iterator[tuple[str, Fault | None]]:
+def _pods(evidence: ConnectivityEvidence) -> Iterator[tuple[str, FailedStep | None]]:
     tried = evidence.tried("pod")
     failed = {pair: failure for pair, failure in tried.items() if failure}
     guilty = blamed([*failed], [node for node, answer in evidence.answers.items() if answer.cause])
@@ -90,12 +90,12 @@ def _pods(evidence: Evidence) -> Iterator[tuple[str, Fault | None]]:
         yield node, _fault(evidence, node, failed[pair], f"from a pod on {pair[0]} to a pod on {pair[1]}, ")
 
 
-def _own(evidence: Evidence, step: Step) -> Iterator[tuple[str, Fault | None]]:
+def _own(evidence: ConnectivityEvidence, step: Step) -> Iterator[tuple[str, FailedStep | None]]:
     for (node, _), failure in evidence.tried(step).items():
         yield node, _fault(evidence, node, failure) if failure else None
 
 
-def _host_ports(evidence: Evidence) -> Iterator[tuple[str, Fault | None]]:
+def _host_ports(evidence: ConnectivityEvidence) -> Iterator[tuple[str, FailedStep | None]]:
     """If the host itself reaches the port, its rules are in place, and a firewall keeps the other nodes out."""
     tried = evidence.tried("host-port")
     for node in (source for source, target in tried if source == target):
@@ -106,4 +106,4 @@ def _host_ports(evidence: Evidence) -> Iterator[tuple[str, Fault | None]]:
             yield node, _fault(evidence, node, local)
         else:
             why = "the pod network may not provide host ports" if local else "a firewall keeps other nodes out"
-            yield node, Fault("host-port", "refused", f"{why}: {next(filter(None, (*remote, local))).message}")
+            yield node, FailedStep("host-port", "refused", f"{why}: {next(filter(None, (*remote, local))).message}")

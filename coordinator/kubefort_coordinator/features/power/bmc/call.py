@@ -25,7 +25,7 @@ class PowerError(KubefortError):
         self.failure = failure
 
 
-class Request(Document, frozen=True):
+class BmcRequest(Document, frozen=True):
     """What to ask a BMC. `ca` is PEM. `uuid` is the host's system UUID, or "" if that identifies no single host.
 
     In that case, and with `bmc.systemUUID`, `others` has the other hosts' UUIDs in lowercase.
@@ -39,7 +39,7 @@ class Request(Document, frozen=True):
     others: tuple[str, ...] = ()
 
 
-async def call(request: Request, timeout_s: float = TIMEOUT_S) -> PowerReading:
+async def call(request: BmcRequest, timeout_s: float = TIMEOUT_S) -> PowerReading:
     """Return what the BMC reported before any switching. Every failure is in the reading."""
     command = (sys.executable, "-P", "-m", "kubefort_coordinator.features.power.bmc.child")
     try:

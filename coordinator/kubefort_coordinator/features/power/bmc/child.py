@@ -12,7 +12,7 @@ from kubefort.model.settings.power import Identity, PowerReading, PowerState, pa
 from kubefort.model.text import printable
 from msgspec.structs import replace
 
-from kubefort_coordinator.features.power.bmc.call import TIMEOUT_S, PowerError, Request
+from kubefort_coordinator.features.power.bmc.call import TIMEOUT_S, BmcRequest, PowerError
 
 
 class Machine(Protocol):
@@ -26,7 +26,7 @@ class Machine(Protocol):
     def close(self) -> None: ...
 
 
-def judge(request: Request, uuid: str, state: PowerState) -> PowerReading:
+def judge(request: BmcRequest, uuid: str, state: PowerState) -> PowerReading:
     """Return the reading, which has a failure if the machine must not be switched as requested."""
     wanted = request.bmc.system_uuid or request.uuid
     found, expected = uuid_forms(uuid), uuid_forms(wanted)
@@ -47,7 +47,7 @@ def judge(request: Request, uuid: str, state: PowerState) -> PowerReading:
     return PowerReading(state, identity, "" if allowed else "identity", message, trusted=trusted)
 
 
-def _connect(request: Request) -> Machine:
+def _connect(request: BmcRequest) -> Machine:
     address = parse_address(request.bmc.address)
     assert address is not None
     if address.protocol == "ipmi":
@@ -59,7 +59,7 @@ def _connect(request: Request) -> Machine:
     return RedfishMachine(address, request)
 
 
-def _run(request: Request) -> PowerReading:
+def _run(request: BmcRequest) -> PowerReading:
     machine = _connect(request)
     try:
         reading = judge(request, machine.uuid, machine.state)
@@ -72,7 +72,7 @@ def _run(request: Request) -> PowerReading:
 
 def main() -> None:
     signal.alarm(int(TIMEOUT_S) + 1)  # so that nothing is switched long after the coordinator was killed or frozen
-    request = document.decode(sys.stdin.buffer.read(), Request, "request")
+    request = document.decode(sys.stdin.buffer.read(), BmcRequest, "request")
     try:
         reading = _run(request)
     except PowerError as error:

@@ -15,7 +15,7 @@ from kubefort.model.settings.power import BmcAddress, PowerState
 from pyghmi.exceptions import IpmiException
 from pyghmi.ipmi.private.session import Session
 
-from kubefort_coordinator.features.power.bmc.call import PowerError, Request
+from kubefort_coordinator.features.power.bmc.call import BmcRequest, PowerError
 
 # (network function, command), from appendix G of IPMI 2.0
 _CHASSIS_STATUS, _CHASSIS_CONTROL, _SYSTEM_GUID = (0, 0x01), (0, 0x02), (6, 0x37)
@@ -26,7 +26,7 @@ _UNSUPPORTED, _NOT_PRIVILEGED, _TIMED_OUT = 0xC1, 0xD4, 0xFFFF  # completion cod
 class IpmiMachine:
     """The machine behind an IPMI BMC. Raises PowerError."""
 
-    def __init__(self, address: BmcAddress, request: Request) -> None:
+    def __init__(self, address: BmcAddress, request: BmcRequest) -> None:
         results: list[dict[str, Any]] = []
         try:
             self._session = Session(

@@ -24,7 +24,7 @@ from sushy.connector import Connector
 from sushy.exceptions import AccessError, HTTPError
 from sushy.resources.system.system import System
 
-from kubefort_coordinator.features.power.bmc.call import PowerError, Request
+from kubefort_coordinator.features.power.bmc.call import BmcRequest, PowerError
 
 MAX_ANSWER_BYTES = 1 << 20
 _CONNECT_TIMEOUT_S, _READ_TIMEOUT_S = 5, 20
@@ -39,7 +39,7 @@ class _System(System):  # type: ignore[misc]
 class RedfishMachine:
     """One ComputerSystem of a Redfish service. Raises PowerError."""
 
-    def __init__(self, address: BmcAddress, request: Request) -> None:
+    def __init__(self, address: BmcAddress, request: BmcRequest) -> None:
         url = f"https://{host_port(address.host, address.port)}"
         self._connector = Connector(url, server_side_retries=1, server_side_retries_delay=1)
         session = self._connector._session  # sushy has no parameter for an adapter
@@ -91,7 +91,7 @@ def _typed_errors() -> Iterator[None]:
 class _OnlyThisBmc(HTTPAdapter):
     """Sends requests only to the BMC's address, and checks the certificate of each connection before it is used."""
 
-    def __init__(self, address: BmcAddress, request: Request) -> None:
+    def __init__(self, address: BmcAddress, request: BmcRequest) -> None:
         super().__init__()
         self._address, pin = address, request.bmc.certificate_sha256
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from kubefort.model.hosts.status import BgpFailure, BgpSession, BgpStatus
 from kubefort.model.network.bgp import CONTROL_SOCKET, Bgp, BgpPeer, Preference
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.bgp import session_status
 from kubefort_agent.features.logs import support
@@ -27,7 +27,7 @@ API, SERVICE, API6 = "192.0.2.10/32", "198.51.100.1/32", "2001:db8::10/128"
 STORED, PASSWORD = f"stored:{'0' * 32}", "correct-horse"
 
 
-class Agent(Report):
+class Agent(StatusReporter):
     """Starts BIRD on a host, and watches it from the host's namespace. `history` has each status that would be sent."""
 
     def __init__(self, host: Speaker, root: Path, peers: tuple[BgpPeer, ...]) -> None:
@@ -113,7 +113,7 @@ def test_sessions_and_announcements_of_both_families_are_reported_once(rack: Rac
     polls = agent.polls
     wait_for(lambda: agent.polls > polls + 5, "more polls")
     assert agent.history[-1] is status
-    bundled = "\n".join(asyncio.run(support._Host(agent.root, 0.0, 0).bgp())[0])
+    bundled = "\n".join(asyncio.run(support._HostCollector(agent.root, 0.0, 0).bgp())[0])
     assert (rack.router.address in bundled, PASSWORD in bundled) == (True, False)
 
     agent.host.announce(API, Preference.LEAVING)

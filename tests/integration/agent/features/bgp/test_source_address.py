@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.hosts.spec import Node, NodeSpec, VipKey
+from kubefort.model.hosts.spec import Node, NodeSpec, VipKeyReference
 from kubefort.model.hosts.status import BgpStatus
 from kubefort.model.network.bgp import CONTROL_SOCKET, Bgp, BgpPeer, Preference
 from kubefort.model.network.service_addresses import ServiceAddress, ServiceLoadBalancer
 from kubefort.model.settings.cluster import VirtualIP
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.bgp import source_address
 from kubefort_agent.features.bgp.checks import out_of_reach
@@ -62,7 +62,7 @@ def reported(host: Speaker, peers: tuple[BgpPeer, ...]) -> BgpStatus:
         socket.parent.mkdir(parents=True)
         socket.symlink_to(host.socket)
 
-    class Recorder(Report):
+    class Recorder(StatusReporter):
         def publish(self, **fields: Any) -> None:
             found.append(fields["bgp"])
 
@@ -188,7 +188,9 @@ def test_preflight_refuses_what_an_address_on_lo_cannot_do(host: Speaker, tmp_pa
 def test_a_host_with_its_address_on_lo_announces_service_addresses(host: Speaker, tmp_path: Path, own: str) -> None:
     address = ServiceAddress("198.51.100.1", "ns/web", (own,), bgp=True)
     cluster = make_cluster(service_load_balancer=ServiceLoadBalancer(("198.51.100.0/28",)))
-    spec = make_spec(cluster, Node("w1", own, "worker"), service_addresses=(address,), service_key=VipKey(3, "key"))
+    spec = make_spec(
+        cluster, Node("w1", own, "worker"), service_addresses=(address,), service_key=VipKeyReference(3, "key")
+    )
     made = inside(host.namespace, lambda: services_file(spec, {3: "aa" * 32}, tmp_path))
     node = services.Node(host, host)
     node.write((), interface=made.interface, source=made.source, announced=[{"address": address.address}])

@@ -17,12 +17,12 @@ import grpc
 import msgspec
 import pytest
 from kubefort import findings
-from kubefort.disks import WAITING, Directory, Disks
+from kubefort.disks import WAITING, DataDirectory, Disks
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import Artifact
 from kubefort.system.paths import ARTIFACTS
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.resources.image import Image
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.healing import containerd_damage, image_repair
@@ -31,7 +31,7 @@ from kubefort_agent.features.healing.runtime_state import ContainerdState
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import bolt
 from kubefort_agent.system.runtimes.containerd_config import CERTS, CONFIG, CRI
-from kubefort_agent.system.runtimes.containerd_store import TASKS, Store
+from kubefort_agent.system.runtimes.containerd_store import TASKS, ContainerdStore
 from kubefort_agent.wait_for_disks import wait
 
 from tests.lab import archive
@@ -81,14 +81,14 @@ class Node:
     events: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.host, self.report = self.containerd.host, Report("cp1", self.containerd.host.root)
+        self.host, self.report = self.containerd.host, StatusReporter("cp1", self.containerd.host.root)
         self.spec = msgspec.structs.replace(make_spec(), artifacts=(self.pause,))
         self.host.event = lambda reason, *_: self.events.append(reason)
         self.watch = ContainerdWatcher(Scope(self.host, self.report, lambda: self.spec, clock=lambda: self.now))
 
     @property
-    def store(self) -> Store:
-        return Store(self.host, self.containerd.release)
+    def store(self) -> ContainerdStore:
+        return ContainerdStore(self.host, self.containerd.release)
 
     def ctr(self, *arguments: str, namespace: str = "k8s.io") -> str:
         return self.containerd.run("ctr", "-n", namespace, *arguments)
@@ -414,7 +414,7 @@ async def test_hostile_image_is_not_checked_and_keeps_no_other_from_healing(runn
 
 
 async def test_containerd_does_not_start_with_an_empty_database_while_containers_run(running: Node) -> None:
-    Disks(running.host.root).remember("cp1", Directory("containerd", running.store.home, ("containerd",)))
+    Disks(running.host.root).remember("cp1", DataDirectory("containerd", running.store.home, ("containerd",)))
     id = running.container(APP, runs=True)
     assert wait("containerd", running.host.root, 0) == 0
     running.host.path(running.store.records_file).unlink()

@@ -14,7 +14,7 @@ from kubefort.errors import Unavailable
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.healing.pod_leftovers import LeftoverWatcher
 from kubefort_agent.system import Host
@@ -68,7 +68,7 @@ def place(host: Host, contents: dict[str, str]) -> None:
 async def removed(host: Host, contents: dict[str, str]) -> set[str]:
     """Return which of the files are gone after two checks. None may be gone after the first."""
     place(host, contents)
-    watch = LeftoverWatcher(Scope(host, Report("w1"), lambda: SPEC, clock=itertools.count(0, 15).__next__))
+    watch = LeftoverWatcher(Scope(host, StatusReporter("w1"), lambda: SPEC, clock=itertools.count(0, 15).__next__))
     await watch.check_and_report()
     assert all(host.path(path).exists() for path in contents)
     await watch.check_and_report()

@@ -258,17 +258,17 @@ async def test_what_a_probe_concludes(
             else:
                 writer.write(f"HTTP/1.0 {answer}".encode())
 
-    attempt = probes.Prober._attempt
+    attempt = probes.ComponentProber._attempt
 
-    def counted(self: probes.Prober, probe: Probe) -> Condition | Exception:
+    def counted(self: probes.ComponentProber, probe: Probe) -> Condition | Exception:
         found = attempt(self, probe)
         monkeypatch.setattr(probes, "TIMEOUT", 30.0 if answers[-1] else 0.05)
         return found
 
-    monkeypatch.setattr(probes.Prober, "_attempt", counted)
+    monkeypatch.setattr(probes.ComponentProber, "_attempt", counted)
     if busy:
         overload(tmp_path)
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        with contextlib.closing(probes.Prober(tmp_path)) as prober:
+        with contextlib.closing(probes.ComponentProber(tmp_path)) as prober:
             (found,) = await prober.check([Probe("x", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")])
     assert [name for name in ("ok", "unknown", "failed") if getattr(found, name)] == [expected]

@@ -12,11 +12,11 @@ from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.network.routes import pack_network
 from kubefort.model.network.tunnel import PORT
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health import tunnel_peers
 from kubefort_agent.features.health.host_health import HealthWatcher
-from kubefort_agent.system.network.ping import Prober
+from kubefort_agent.system.network.ping import Pinger
 from kubefort_agent.system.network.routes import KernelRoute
 
 from tests.support.netns import pod_hosts
@@ -92,7 +92,7 @@ def test_health_check_of_the_agent_names_the_tunnel_first(network: Network) -> N
     a, _ = nodes(network, 1, 2)
     filter_with(network.router, "forward", BLOCKED)
     spec = NodeSpec(1, network.cluster, Node(a.name, a.addresses[0], "worker", a.cidrs), "node")
-    health = a.run(lambda: HealthWatcher(Scope(a.host, Report(a.name, a.host.root), lambda: spec)).check_now())
+    health = a.run(lambda: HealthWatcher(Scope(a.host, StatusReporter(a.name, a.host.root), lambda: spec)).check_now())
     assert health.checks[0].name == "TunnelBlocked"
 
 
@@ -139,13 +139,13 @@ def test_lossy_link_and_stalled_agent_are_no_fault(network: Network, monkeypatch
     assert [found(a) for _ in range(5)] == [[]] * 5
 
     filter_with(network.router, "forward")
-    wait = Prober.wait
+    wait = Pinger.wait
 
-    def stalled(prober: Prober, seconds: float) -> None:
+    def stalled(prober: Pinger, seconds: float) -> None:
         time.sleep(2 * seconds)
         wait(prober, 0)
 
-    monkeypatch.setattr(Prober, "wait", stalled)
+    monkeypatch.setattr(Pinger, "wait", stalled)
     assert found(a) == []
 
 

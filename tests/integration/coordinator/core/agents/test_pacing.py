@@ -16,7 +16,7 @@ from kubefort_agent.core.link import stream as link
 from kubefort_coordinator.core.agents import pacing, sessions
 from kubefort_coordinator.core.api import fleet as service
 from kubefort_coordinator.core.api.transport.limits import Limits
-from kubefort_coordinator.core.api.transport.listener import Listener
+from kubefort_coordinator.core.api.transport.listener import FairListener
 from kubefort_coordinator.features.restore import etcd as restore
 
 from tests.support.coordinator.world import LONG, World
@@ -35,7 +35,7 @@ class Large(World):
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Large]:
     """A coordinator that paces its one worker as one of 5,000."""
     large = pacing.pace_for(5000)
-    monkeypatch.setattr(pacing, "pace_for", lambda workers: large if workers else pacing.Pace())
+    monkeypatch.setattr(pacing, "pace_for", lambda workers: large if workers else pacing.AgentPace())
     world = Large(tmp_path)
     world.patch = cluster.fakes().install
     await world.start()
@@ -54,7 +54,7 @@ def test_messages_per_second_do_not_grow_with_the_fleet(workers: int) -> None:
     assert workers / found.report_s < 17
     assert workers / found.spread_s < 151
     assert pacing.silence_limit(found.ping_s) <= 65
-    assert pacing.pace_for(250) == pacing.Pace()
+    assert pacing.pace_for(250) == pacing.AgentPace()
 
 
 async def test_worker_reports_only_changes_and_on_request(
@@ -150,14 +150,14 @@ async def test_pacing_follows_the_host_records(world: Large) -> None:
     assert not known.is_worker_address(world.coordinator.records.require_host(PLANE).address)
     world.coordinator.records.delete_host(WORKER)
     assert not known.is_worker_address(address)
-    assert known.workers() == pacing.Pace()
+    assert known.workers() == pacing.AgentPace()
 
 
 async def test_operator_is_admitted_before_waiting_workers(tmp_path: Path) -> None:
     with contextlib.ExitStack() as held:
         behind = held.enter_context(socket.create_server(str(tmp_path / "grpc"), family=socket.AF_UNIX))
         listening = socket.create_server(("127.0.0.1", 0))
-        listener = Listener(listening, behind.getsockname(), Limits(), lambda address: address != "127.0.0.1")
+        listener = FairListener(listening, behind.getsockname(), Limits(), lambda address: address != "127.0.0.1")
         held.callback(listener.close)
         for source in (*(f"127.0.1.{number}" for number in range(1, 101)), "127.0.0.1"):
             client = socket.create_connection(listening.getsockname(), source_address=(source, 0))

@@ -23,7 +23,7 @@ from kubefort.v1 import control_pb2
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort_coordinator.core.api.host_input import check_message, enrolment_facts
 from kubefort_coordinator.core.state.events import REPEATS
-from kubefort_coordinator.core.util.budget import Budget
+from kubefort_coordinator.core.util.budget import TokenBucket
 
 from tests.support.coordinator.records import CLUSTER, node, seen
 from tests.support.coordinator.world import LONG, Host, World
@@ -136,7 +136,7 @@ async def test_event_cannot_pose_as_the_coordinators_or_another_hosts(world: Wor
 
 async def test_flood_is_held_back_and_nothing_is_lost(world: World) -> None:
     host, now = await node(world), 0.0
-    world.coordinator.budgets["w-1"].reports = Budget(100, 10, lambda: now)
+    world.coordinator.budgets["w-1"].reports = TokenBucket(100, 10, lambda: now)
     async with session(host) as call:
         for number in range(20):
             await call.write(wire.ConnectRequest(event=document.encode(Event(0, "", "Flood", str(number)))))
@@ -159,7 +159,7 @@ async def test_reconnecting_records_few_warnings(world: World) -> None:
 async def test_host_that_has_used_up_its_calls_delays_only_itself(world: World) -> None:
     bad, good, request = await node(world), await node(world, "w-2"), wire.FetchSecretRequest(name="pki/ca.crt")
     now = 0.0
-    world.coordinator.budgets["w-1"].calls = Budget(100, 0, lambda: now)
+    world.coordinator.budgets["w-1"].calls = TokenBucket(100, 0, lambda: now)
     async with bad.stub() as stub, good.stub() as other:
         await stub.FetchSecret(request, timeout=LONG)
         waiting = asyncio.ensure_future(stub.FetchSecret(request, timeout=LONG))

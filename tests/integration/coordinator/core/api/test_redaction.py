@@ -21,7 +21,7 @@ from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.core.api.redaction import without_quotations
 from kubefort_coordinator.core.api.transport import metering
 from kubefort_coordinator.core.state.records.documents import OperationRecord
-from kubefort_coordinator.core.util.budget import Budget
+from kubefort_coordinator.core.util.budget import TokenBucket
 
 from tests.support.coordinator.fakes import workload
 from tests.support.coordinator.operators import add_operator, status_of
@@ -146,7 +146,7 @@ async def test_secrets_are_collected_only_after_a_change(world: World, monkeypat
 
 async def test_viewer_that_has_used_its_share_delays_only_itself(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
-    monkeypatch.setattr(metering, "Budget", lambda rate, burst: Budget(1000, 0.02, lambda: now))
+    monkeypatch.setattr(metering, "Budget", lambda rate, burst: TokenBucket(1000, 0.02, lambda: now))
     listed = world.coordinator.bundles.all
     monkeypatch.setattr(world.coordinator.bundles, "all", lambda: time.sleep(0.03) or listed())  # type: ignore[func-returns-value]
     request = wire.ListBundlesRequest()

@@ -136,7 +136,9 @@ async def site(world: World, agent: Path, tmp_path: Path, monkeypatch: pytest.Mo
 async def bundle(world: World, who: Identity | None, directory: Path) -> dict[str, str]:
     if who is not None:
         credentials.save(directory / "kfctl.json", credentials.admitted(world.fleet_address, who))
-    request = support_bundle.Request((), "", local=False, max_hosts=20, since_s=86400.0, tail=5000, timeout_s=300.0)
+    request = support_bundle.SupportBundleRequest(
+        (), "", local=False, max_hosts=20, since_s=86400.0, tail=5000, timeout_s=300.0
+    )
     found = await support_bundle.collect(directory / "kfctl.json", request, print)
     support_archive.write(found, directory / "out.tar.gz")
     return planted.read(directory / "out.tar.gz")

@@ -22,7 +22,7 @@ from kubefort.system import files
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.features.addons import charts, drift, phases, releases
 from kubefort_coordinator.features.addons.helm import WORKSPACE, Helm
-from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, Release
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, HelmRelease
 from kubefort_coordinator.features.reconfigure.settings import RemoveCoreComponents
 from msgspec.structs import replace
 
@@ -178,7 +178,7 @@ async def test_only_a_change_renders_a_chart_again(site: Site, monkeypatch: pyte
     (record,) = ADDON_TABLE.all(records)
 
     async def resume() -> None:  # the coordinator was killed just after helm had ended
-        ADDON_TABLE.put(records, replace(record, applied="", release=Release()))
+        ADDON_TABLE.put(records, replace(record, applied="", release=HelmRelease()))
         await site.apply(addon)
 
     for fix in (lambda: repair(site, monkeypatch), lambda: site.apply(addon), resume):
@@ -438,7 +438,7 @@ async def test_the_release_of_someone_else_is_neither_changed_nor_removed(site: 
 
 
 async def test_a_release_that_someone_installed_after_an_interrupted_attempt_stays(site: Site) -> None:
-    ADDON_TABLE.put(site.coordinator.records, AddonRecord("web", site.namespace, release=Release()))
+    ADDON_TABLE.put(site.coordinator.records, AddonRecord("web", site.namespace, release=HelmRelease()))
     site.chart("web", config_map("theirs"))
     await site.helm("install", "web", str(site.directory / "web"), "--create-namespace")
     await site.apply()

@@ -170,7 +170,7 @@ async def test_an_addon_that_cannot_be_fetched_holds_up_nothing(
 async def test_an_image_that_cannot_be_pulled_fails_no_operation(
     site: Site, upstream: Upstream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def check(api: object, addon: readiness.Addon) -> readiness.AddonState:
+    async def check(api: object, addon: readiness.AddonWorkload) -> readiness.AddonState:
         return readiness.AddonState(addon, 0, Problem(Reason.ADDON_CANNOT_START, "no image"))
 
     monkeypatch.setattr(readiness, "check", check)

@@ -20,7 +20,7 @@ from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
 from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator.core.api import claims
 from kubefort_coordinator.core.checks import preflight
-from kubefort_coordinator.core.state.records.documents import Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.features.address_changes import controller, host_addresses
 from msgspec.structs import replace
 
@@ -38,7 +38,7 @@ async def cluster(running: Running) -> None:
         own = (f"192.0.2.{number}", f"172.20.0.{number}")
         await running.join(entry.name, entry.role, addresses=own, networks=(OLD, "172.20.0.0/24"))
     assert (await running.end(state.id)).status == "succeeded"
-    running.world.coordinator.records.put_settings(Settings("192.0.2.1"))
+    running.world.coordinator.records.put_settings(CoordinatorSettings("192.0.2.1"))
     running.fakes.etcd.log.clear()
 
 
@@ -204,7 +204,7 @@ async def test_worker_takes_the_coordinators_address_along_only_if_it_runs_it(
     running: Running, source: str, expected: str
 ) -> None:
     records = running.world.coordinator.records
-    records.put_settings(Settings("192.0.2.4"))
+    records.put_settings(CoordinatorSettings("192.0.2.4"))
     await boot(running, "w-1", "192.0.2.50", source=source)
     await follow(running)
     assert (addresses(running)[3], records.settings().address) == ("192.0.2.50", expected)

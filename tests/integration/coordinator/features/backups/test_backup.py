@@ -22,7 +22,7 @@ from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.pki import operators
-from kubefort_coordinator.core.state.records.documents import OperatorRecord, Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, OperatorRecord
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups.backup import take_over
 from kubefort_coordinator.features.backups.backup import write as write_backup
@@ -153,7 +153,7 @@ async def test_only_the_restoring_host_gets_secrets_until_the_restore_is_confirm
     await world.host_named("cp-3").stop()
     await lose_and_restore(running)
     records = world.coordinator.records
-    records.put_settings(Settings("192.0.2.2"))
+    records.put_settings(CoordinatorSettings("192.0.2.2"))
     assert [await served(name) for name in ("cp-2", "cp-3")] == [[True] * 4, [False] * 4]
     assert awaits_confirmation(Caller(identity.AGENTS, "cp-2", "192.0.2.77"), records), "its key, used elsewhere"
     with pytest.raises(Unavailable):

@@ -87,7 +87,7 @@ async def test_an_import_is_described_by_the_latest_values_in_the_file(real: Coo
     content = (tmp_path / "plain.db").read_bytes()
     for size in (0, 20, 5000, 8192):
         (tmp_path / "plain.db").write_bytes(content[:size])
-        assert snapshot_contents.read(tmp_path / "plain.db") == snapshot_contents.Contents()
+        assert snapshot_contents.read(tmp_path / "plain.db") == snapshot_contents.SnapshotContents()
 
 
 async def test_a_damaged_snapshot_is_marked_bad_and_kept_until_it_expires(real: Coordinator) -> None:

@@ -17,7 +17,7 @@ from kubefort.pki import identity
 from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.checks import clocks
 from kubefort_coordinator.core.phases import restart
-from kubefort_coordinator.core.state.records.documents import RebootState, Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, RebootState
 from kubefort_coordinator.features.certificates import clock, rotate_fleet_ca
 from kubefort_coordinator.features.power import guards as power_guards
 from kubefort_coordinator.features.virtual_ip import rotate_key
@@ -73,7 +73,7 @@ async def test_times_from_a_clock_that_was_ahead_do_not_outlast_it(fleet: Fleet)
 
 async def test_the_coordinators_own_host_does_not_confirm_its_clock(fleet: Fleet) -> None:
     records = fleet.coordinator.records
-    records.put_settings(Settings(records.require_host("cp1").address))
+    records.put_settings(CoordinatorSettings(records.require_host("cp1").address))
     report(fleet, fleet.now, "cp1")
     assert not clocks.compare(fleet.coordinator).confirmed
     report(fleet, fleet.now, "w1")

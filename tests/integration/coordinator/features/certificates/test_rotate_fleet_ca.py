@@ -14,8 +14,8 @@ import grpc.aio
 import pytest
 from kfctl.actions.operation import perform, watch_operation
 from kfctl.api import credentials
-from kfctl.api.client import Client, UnknownCA, connect
-from kfctl.local.enrolment import JoinTarget, Member, can_verify
+from kfctl.api.client import Client, UntrustedServer, connect
+from kfctl.local.enrolment import EnrolledHost, JoinTarget, can_verify
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.operations.operation import OperationState, RotateFleetCAArguments
@@ -166,7 +166,7 @@ async def test_kfctl_rotates_and_the_old_key_is_rejected(fleet: Fleet) -> None:
     await impostor.start()
     for who in (admin, Identity.load(fleet.identity_directory("w-1"))):
         async with Client(credentials.admitted(f"127.0.0.1:{port}", who)) as client:
-            with pytest.raises(UnknownCA):
+            with pytest.raises(UntrustedServer):
                 await client.overview()
     await impostor.stop(None)
 
@@ -224,7 +224,7 @@ async def test_offline_host_is_awaited_until_it_returns_or_is_revoked_and_can_be
 
     target = JoinTarget("127.0.0.1", world.enrolment_port, "", world.coordinator.pki.ca_cert_hash)
     for name, verifies in (("gone", False), ("late", True)):  # `kfctl join` sees that both belong to this cluster
-        member = Member(Identity.load(fleet.identity_directory(name)), world.fleet_address, True)
+        member = EnrolledHost(Identity.load(fleet.identity_directory(name)), world.fleet_address, True)
         assert await can_verify(member, target) is verifies
     await fleet.enrol("gone")
     await fleet.start("gone")
@@ -256,7 +256,7 @@ async def test_operators_renew_and_hosts_enrol_between_the_steps(fleet: Fleet) -
     for config in (active, copy):
         assert await works(config)
         assert credentials.read(config).identity.ca == world.coordinator.pki.fleet_bundle
-    with pytest.raises(UnknownCA):
+    with pytest.raises(UntrustedServer):
         await works(absent)
     last = backup_coverage.last_backup(world.directory / "state", world.coordinator.records)
     assert last is not None

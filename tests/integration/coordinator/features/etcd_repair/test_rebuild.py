@@ -31,7 +31,7 @@ from kubefort_coordinator.core.checks.etcd_members import peer_url
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
 from kubefort_coordinator.features.etcd_repair import defragment_phases
 from kubefort_coordinator.features.registry import FEATURES
@@ -107,7 +107,7 @@ class Hosts:
     def __init__(self, directory: Path) -> None:
         self.coordinator = Coordinator(directory / "coordinator", features=FEATURES)
         records, pki = self.coordinator.records, self.coordinator.pki
-        records.put_settings(Settings("127.0.0.1"))
+        records.put_settings(CoordinatorSettings("127.0.0.1"))
         pki.ensure_fleet_ca()
         pki.ensure_cluster_keys("ECDSA-P256")
         records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1", bootstrapped=True))

@@ -174,7 +174,7 @@ async def test_a_deleted_node_returns_only_while_its_host_runs(
 
     coordinator, api = running.world.coordinator, running.fakes.kubernetes
     controller, session = (
-        deleted_nodes.DeletedNodes(coordinator, running.world.server.runner),
+        deleted_nodes.DeletedNodeController(coordinator, running.world.server.runner),
         coordinator.sessions.session("w-1"),
     )
     if state != "unseen":

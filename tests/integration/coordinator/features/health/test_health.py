@@ -20,7 +20,7 @@ from kubefort.model.reports.health import ALLOW_WORKLOADS, BUSY_GRACE_S, HostHea
 from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.cluster import HostEntry
 from kubefort_coordinator.core.agents import sessions as agent_sessions
-from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
+from kubefort_coordinator.core.agents.connectivity_results import FailedStep, NodeCheckResult
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Done, Wait
@@ -260,7 +260,7 @@ async def test_join_waits_for_a_check_that_is_too_slow_for_status(
     checks = coordinator.questions.health
     monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 0.1)
     running.world.host_named("w-1").health = None
-    assert (await hosts.ask(coordinator, ["w-1"], hosts.Timeouts())).timed_out == ["w-1"]
+    assert (await hosts.ask(coordinator, ["w-1"], hosts.AnswerTimeouts())).timed_out == ["w-1"]
     overdue = checks.pending("w-1").keys()
 
     phase = asyncio.create_task(addon_phases.WaitForAddons(hosts=("w-1",), joining=True).run(coordinator))
@@ -319,12 +319,12 @@ async def test_join_says_so_if_the_agent_was_too_slow_for_the_check_of_pods(
 async def test_join_keeps_a_fault_of_pods_until_a_check_clears_it(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def run(*_: object) -> dict[str, Result]:
+    async def run(*_: object) -> dict[str, NodeCheckResult]:
         return results
 
     await bootstrap(running)
     coordinator, phase = running.world.coordinator, addon_phases.WaitForPods(hosts=("w-1",), joining=True)
-    results = {"w-1": Result((), (Fault("pod", "failed", "timed out"),))}
+    results = {"w-1": NodeCheckResult((), (FailedStep("pod", "failed", "timed out"),))}
     monkeypatch.setattr(connectivity, "run", run)
     monkeypatch.setattr(addon_phases, "RETRY_S", 0.0)
     assert isinstance(waiting := await phase.run(coordinator), Wait)
@@ -333,7 +333,7 @@ async def test_join_keeps_a_fault_of_pods_until_a_check_clears_it(
     monkeypatch.setattr(addon_phases, "ERROR_TIMEOUT_S", 0.0)
     with pytest.raises(KubefortError, match="pods on w-1 are cut off"):
         await phase.run(coordinator)
-    results["w-1"] = Result(("pod",), ())
+    results["w-1"] = NodeCheckResult(("pod",), ())
     assert await phase.run(coordinator) == Done("")
 
 
@@ -467,7 +467,7 @@ async def test_a_host_that_reconnects_during_the_check_does_not_count_as_checked
     await bootstrap(running)
     world, ask = running.world, hosts.ask
 
-    async def ask_and_reconnect(coordinator: Coordinator, names: Sequence[str], timeouts: Any) -> hosts.Answers:
+    async def ask_and_reconnect(coordinator: Coordinator, names: Sequence[str], timeouts: Any) -> hosts.HealthAnswers:
         answers = await ask(coordinator, names, timeouts)
         world.host_named("w-1").start()
         await world.until(lambda: bool(coordinator.sessions.session("w-1").connections))
@@ -563,7 +563,7 @@ async def test_status_waits_for_agents_that_reconnect_for_further_coordinators(
         for each in HOSTS:
             await running.world.host_named(each.name).stop()
 
-    async def leave_and_ask(*arguments: Any) -> hosts.Answers:
+    async def leave_and_ask(*arguments: Any) -> hosts.HealthAnswers:
         monkeypatch.setattr(hosts, "ask", ask)
         await leave()
         return await ask(*arguments)

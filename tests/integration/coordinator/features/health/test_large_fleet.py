@@ -86,7 +86,7 @@ async def large(running: Running, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 3600.0)
     monkeypatch.setattr(hosts, "SILENT_ERROR_S", 1000.0)
     monkeypatch.setattr(cluster, "API_TIMEOUT_S", 3600.0)
-    monkeypatch.setattr(checker, "LARGE_AND_UNHEALTHY", hosts.Timeouts(0.5, 1.0, limit_s=1.0))
+    monkeypatch.setattr(checker, "LARGE_AND_UNHEALTHY", hosts.AnswerTimeouts(0.5, 1.0, limit_s=1.0))
     async with Client(credentials.admitted(running.world.fleet_address, running.world.operator)) as client:
         made = Fleet(running, client)
         made.grow(60)
@@ -256,7 +256,7 @@ async def test_a_host_that_was_asked_as_the_time_ran_out_is_not_slow(
     monkeypatch.setattr(hosts, "AT_ONCE", 2)
     monkeypatch.setattr(hosts, "FAIR_SHARE", 0.67)
     large.slow, checks = {*large.names}, large.coordinator.questions.health
-    asking = asyncio.create_task(hosts.ask(large.coordinator, large.names, hosts.Timeouts(total_s=6.0)))
+    asking = asyncio.create_task(hosts.ask(large.coordinator, large.names, hosts.AnswerTimeouts(total_s=6.0)))
     await asyncio.wait({asking}, timeout=4.0)
     checks.answer("h-1", next(iter(checks.pending("h-1"))), HostHealth())
     assert (await asking).checking == ["h-0"]
@@ -267,7 +267,7 @@ async def test_doctor_names_the_hosts_that_it_had_no_time_for_and_continues_with
     large: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosts, "AT_ONCE", 1)
-    monkeypatch.setattr(checker, "THOROUGH", hosts.Timeouts(total_s=3.0))
+    monkeypatch.setattr(checker, "THOROUGH", hosts.AnswerTimeouts(total_s=3.0))
     large.slow = {"h-9"}
     assert (Reason.PENDING, "warning", 50) in await large.found(thorough=True)
     large.slow, large.asked = set(), []

@@ -35,7 +35,7 @@ async def kfctl(config: Path, command: str) -> Any:
 
 
 async def dashboard(config: Path) -> Any:
-    shared = source.Source(config)
+    shared = source.DashboardSource(config)
     try:
         return await views.state(shared, {"view": "findings"})
     finally:

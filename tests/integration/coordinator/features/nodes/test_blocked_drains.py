@@ -23,7 +23,7 @@ from kubefort.model.operations.operation import (
 from kubefort.model.operations.reboot import RebootArguments
 from kubefort.model.reports.health import Reason
 from kubefort_coordinator.core import hooks
-from kubefort_coordinator.core.clients.kubernetes.client import Refusal
+from kubefort_coordinator.core.clients.kubernetes.client import ApiRefusal
 from kubefort_coordinator.core.clients.kubernetes.large import SAFE_TO_EVICT
 from kubefort_coordinator.features.nodes import blockers
 from msgspec.structs import replace
@@ -33,7 +33,7 @@ from tests.support.coordinator.upgrade import ENTRIES, OLD, cluster, options, po
 from tests.support.paths import REPOSITORY
 
 HOSTS = ("cp-1", "w-1", "w-2")
-DEAD = Refusal(500, "InternalError", 'failed calling webhook "gone.example.org"', {})
+DEAD = ApiRefusal(500, "InternalError", 'failed calling webhook "gone.example.org"', {})
 AT_ONCE = DrainSettings(0.0)
 
 
@@ -104,7 +104,7 @@ async def test_a_drain_waits_for_the_webhook_and_checks_again_between_evictions(
 async def test_only_maintenance_needs_the_pods_of_daemonsets(running: Running) -> None:
     running.fakes.kubernetes.pods.append(pod("proxy", "cp-1", "DaemonSet"))
     assert DEAD.message in (await upgrade(running, options(HOSTS, drain=AT_ONCE))).error
-    assert await blockers.await_admission(running.world.coordinator, hooks.Drain(("cp-1",), AT_ONCE)) == ""
+    assert await blockers.await_admission(running.world.coordinator, hooks.PlannedDrain(("cp-1",), AT_ONCE)) == ""
 
 
 @pytest.mark.parametrize("case", ["forced removal", "flag", "dead node", "rollback"])
@@ -200,7 +200,7 @@ async def test_a_node_stays_while_a_volume_is_attached(running: Running, kind: s
 
 async def test_a_plan_is_bounded_and_says_what_it_has_not_checked(running: Running) -> None:
     api, coordinator = running.fakes.kubernetes, running.world.coordinator
-    step = hooks.Drain(HOSTS, DrainSettings(ignore_admission_errors=True))
+    step = hooks.PlannedDrain(HOSTS, DrainSettings(ignore_admission_errors=True))
     api.pods += [pod(f"bare-{number}", "w-1", "") for number in range(100)]
     assert len(await blockers.for_plan(coordinator, step)) == blockers.SHOWN + 1
 
@@ -211,8 +211,8 @@ async def test_a_plan_is_bounded_and_says_what_it_has_not_checked(running: Runni
     assert ["default/web" in str(each) for each in await blockers.for_plan(coordinator, step)] == [True]
 
 
-@pytest.mark.parametrize(("refusal", "severity"), [(DEAD, "error"), (Refusal(403, "", "policy", {}), "warning")])
-async def test_doctor_names_what_refuses_pods(running: Running, refusal: Refusal, severity: str) -> None:
+@pytest.mark.parametrize(("refusal", "severity"), [(DEAD, "error"), (ApiRefusal(403, "", "policy", {}), "warning")])
+async def test_doctor_names_what_refuses_pods(running: Running, refusal: ApiRefusal, severity: str) -> None:
     api = running.fakes.kubernetes
     api.pods.append(pod("database", "w-1"))
     api.pods[0]["metadata"]["ownerReferences"][0]["name"] = "database"

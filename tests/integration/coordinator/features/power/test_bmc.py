@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from kubefort.model.settings.power import Bmc
-from kubefort_coordinator.features.power.bmc.call import Action, Request, call
+from kubefort_coordinator.features.power.bmc.call import Action, BmcRequest, call
 from msgspec.structs import replace
 
 from tests.lab.bmc import Emulator
@@ -23,9 +23,9 @@ OTHER = "9b2f6c1e-77aa-4d03-a1c5-0e84d2b6f319"
 SYSTEM = "/redfish/v1/Systems/1"
 
 
-def request(bmc: Emulator, action: Action = "read", uuid: str = UUID) -> Request:
+def request(bmc: Emulator, action: Action = "read", uuid: str = UUID) -> BmcRequest:
     ca = bmc.ca_file.read_bytes() if bmc.protocol == "redfish" else b""
-    return Request(Bmc(bmc.address, bmc.username, ""), bmc.password.encode(), ca, uuid, action)
+    return BmcRequest(Bmc(bmc.address, bmc.username, ""), bmc.password.encode(), ca, uuid, action)
 
 
 @pytest.fixture(scope="module")
@@ -87,8 +87,8 @@ class Scripted(http.server.ThreadingHTTPServer):
         self.url = f"https://127.0.0.1:{self.server_port}"
         self.settings = Bmc(self.url.replace("https", "redfish"), "admin", "", "", emulator.certificate_sha256)
 
-    def request(self, action: Action = "read", **changes: Any) -> Request:
-        return Request(replace(self.settings, **changes), b"s3cret", b"", UUID, action)
+    def request(self, action: Action = "read", **changes: Any) -> BmcRequest:
+        return BmcRequest(replace(self.settings, **changes), b"s3cret", b"", UUID, action)
 
 
 class Handler(http.server.BaseHTTPRequestHandler):

@@ -26,7 +26,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import MERGE, Kubernete
 from kubefort_coordinator.core.clients.kubernetes.node_labels import label_change_patch
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Pause
-from kubefort_coordinator.core.state.records.documents import Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.features.power import fence, returned_hosts
 from kubefort_coordinator.features.power import guards as power_guards
 from kubefort_coordinator.features.power import operation as power
@@ -208,7 +208,7 @@ async def test_without_a_leader_a_copy_of_the_state_powers_a_host_on(rack: Rack)
 @pytest.mark.slow
 async def test_the_coordinators_host_and_another_hosts_machine_are_never_switched(rack: Rack) -> None:
     own, swapped = rack.bmc("cp-1"), rack.bmc(swapped=True)
-    rack.coordinator.records.put_settings(Settings(rack.coordinator.records.require_host("cp-1").address))
+    rack.coordinator.records.put_settings(CoordinatorSettings(rack.coordinator.records.require_host("cp-1").address))
     for name in ("cp-1", "w-1"):
         found = [await rack.power("off", name, True), await rack.power("cycle", name, True), await rack.fence(name)]
         assert found == ["refused"] * 3

@@ -10,7 +10,7 @@ from kubefort.model import document
 from kubefort.model.operations.power_record import Fence, PowerRecord
 from kubefort.model.reports.health import Problem, Reason
 from kubefort.model.reports.overview import Overview
-from kubefort.model.reports.power_refusal import Refusal
+from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.power import Bmc, Fencing, PowerReading
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.features.power import view as power_view
@@ -75,7 +75,7 @@ async def test_each_known_cause_replaces_unreachable(running: Running) -> None:
         assert reason is None or "w-1" in problems[reason].command
 
     coordinator.publisher.update_host("w-1", power=PowerRecord())
-    coordinator.memory(PowerMemory).fence_refusals["w-1"] = Refusal("TooManyMissing", "why", "what to run")
+    coordinator.memory(PowerMemory).fence_refusals["w-1"] = PowerRefusal("TooManyMissing", "why", "what to run")
     found, problems = await shown(running)
     refusal = problems[Reason.HOST_NOT_FENCED]
     assert (found, refusal.subject, refusal.detail, refusal.command) == ("Off", "TooManyMissing", "why", "what to run")

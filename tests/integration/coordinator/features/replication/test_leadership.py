@@ -44,7 +44,7 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.state.records.access import Records
-from kubefort_coordinator.core.state.records.documents import Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store import Store, migrations
 from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
@@ -196,7 +196,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
             for entry in ENTRIES:
                 await running.join(entry.name, entry.role, architecture=platform.machine())
             assert (await running.end(state.id)).error == ""
-            running.world.coordinator.records.put_settings(Settings(ADDRESS))
+            running.world.coordinator.records.put_settings(CoordinatorSettings(ADDRESS))
             await running.world.stop()
             result = Replicated(running, members)
             result.start()

@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.model.hosts.spec import EtcdMembership, NodeSpec, VipKey
+from kubefort.model.hosts.spec import EtcdMembership, NodeSpec, VipKeyReference
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.operations.operation import (
     ConfirmRestoreArguments,
@@ -151,9 +151,13 @@ async def test_keys_that_only_one_host_claims_are_not_learned_until_the_other_is
 async def test_vrrp_keys_etcd_memberships_and_run_modes_are_learned(backed_up: Running) -> None:
     coordinator = backed_up.world.coordinator
     cluster = replace(coordinator.records.require_cluster().cluster, vip=VirtualIP("192.0.2.100"))
-    coordinator.publisher.update_cluster(cluster=cluster, vip_keys=(VipKey(1, coordinator.pki.ensure_vip_key(1)),))
+    coordinator.publisher.update_cluster(
+        cluster=cluster, vip_keys=(VipKeyReference(1, coordinator.pki.ensure_vip_key(1)),)
+    )
     await back_up(backed_up)
-    coordinator.publisher.update_cluster(vip_keys=(VipKey(2, coordinator.pki.ensure_vip_key(2)),), vip_send_key=2)
+    coordinator.publisher.update_cluster(
+        vip_keys=(VipKeyReference(2, coordinator.pki.ensure_vip_key(2)),), vip_send_key=2
+    )
     rebuilt = EtcdMembership((("cp-1", "https://192.0.2.1:2380"),), "existing", "8e9e05c52164694d")
     coordinator.publisher.update_host("cp-2", etcd=rebuilt, run_modes={"etcd": "systemd"})
     key, held = coordinator.pki.secret("vip-key-2"), await specs(backed_up)

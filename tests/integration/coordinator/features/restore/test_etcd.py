@@ -24,7 +24,7 @@ from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.settings.cluster import HostEntry
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.core.api.overview import Overviews
-from kubefort_coordinator.core.clients.etcd.client import Member
+from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
@@ -55,7 +55,7 @@ class Lost(FakeEtcd):
             self.found(((new[0].name, f"https://{new[0].address}:2380"),))
         return self
 
-    async def members(self) -> tuple[Member, ...]:
+    async def members(self) -> tuple[EtcdClusterMember, ...]:
         if not self.members_:
             raise Unavailable("etcd does not answer: no leader")
         return await super().members()

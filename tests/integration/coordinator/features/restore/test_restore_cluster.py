@@ -31,7 +31,7 @@ from kubefort_coordinator.core.api.authorization import Caller, awaits_confirmat
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki import operators
-from kubefort_coordinator.core.state.records.documents import RebootState, Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, RebootState
 from kubefort_coordinator.core.util import disk_space, encryption
 from kubefort_coordinator.features.backups import (
     backup,
@@ -156,7 +156,7 @@ async def test_the_operators_of_a_restored_cluster_wait_for_root(cluster: Runnin
 async def test_one_coordinator_runs_until_the_operators_are_confirmed(cluster: Running) -> None:
     """The key that root shares on several coordinators is in the backup too, so root could not confirm there."""
     coordinator = cluster.world.coordinator
-    coordinator.records.put_settings(Settings("192.0.2.1"))
+    coordinator.records.put_settings(CoordinatorSettings("192.0.2.1"))
     before = replication.blocker(coordinator)
     OPERATION_TYPES["store"].check(StoreArguments("etcd"), coordinator)
     coordinator.publisher.update_cluster(operators_unconfirmed=True)

@@ -37,7 +37,7 @@ from kubefort_agent.features.preflight import runtime_parts
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.host import CoordinatorSource
-from kubefort_agent.system.runtimes.installations import Installed
+from kubefort_agent.system.runtimes.installations import InstalledParts
 
 from tests.support.agent.binaries import CTR, FakeBinaries
 from tests.support.agent.processes import process
@@ -258,7 +258,7 @@ async def test_plugins_of_others_are_never_replaced_or_removed(life: Life, host:
 def test_only_the_parts_that_the_host_will_use_are_tried(own: set[Any], tried: list[str]) -> None:
     new = tuple(each for each in bundle("2.1.4") if each.kind == "runtime")
     wanted = msgspec.structs.replace(spec(), smoke_test=SmokeTestSpec("1", new))
-    found = smoke_tests(wanted, HostFacts(runtime=Installed(frozenset(own))))
+    found = smoke_tests(wanted, HostFacts(runtime=InstalledParts(frozenset(own))))
     assert [each.artifact.name for each in found if isinstance(each, SmokeTest)] == tried
 
 

@@ -14,7 +14,7 @@ from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import api_server
 from kubefort_agent.core.components.probes import probes
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.container import Container
+from kubefort_agent.core.resources.container import DockerContainer
 from kubefort_agent.core.resources.live_file import LiveFile
 from kubefort_agent.core.resources.required_binary import RequiredBinary
 from kubefort_agent.core.resources.static_pod import StaticPod
@@ -67,7 +67,7 @@ def test_balancer_replaces_all_other_balancers_and_run_modes(
     ways = {(name, way): form.format(name) for name in KINDS for way, form in forms.items()}
     mine = ways.pop((balancer_kind, mode))
     runner = next(resource for resource in found if resource.key == mine)
-    assert isinstance(runner, StaticPod | Unit | Container)
+    assert isinstance(runner, StaticPod | Unit | DockerContainer)
     assert set(runner.replaces) == {*ways.values()}
     assert not {*keys} & {*ways.values()}
     assert ("unit docker.service" in keys) == (mode == "docker")
@@ -82,7 +82,7 @@ def test_balancer_runs_unprivileged(balancer_kind: BalancerKind) -> None:
     container = balancing(spec(balancer_kind, "docker"))[-1]
     assert isinstance(pod, StaticPod)
     assert b"runAsUser: 65534" in pod.manifest
-    assert isinstance(container, Container)
+    assert isinstance(container, DockerContainer)
     assert container.user == "65534"
     _, package, unit = balancing(spec(balancer_kind, "systemd"))
     assert package == RequiredBinary(f"/usr/sbin/{balancer_kind}", balancer_kind)

@@ -11,7 +11,7 @@ from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import configuration
 from kubefort_agent.core.components.runtime import pod_network, runtime
 from kubefort_agent.core.resources.containerd_config import ContainerdConfig, CrictlConfig
-from kubefort_agent.core.resources.containerd_merge import Needs
+from kubefort_agent.core.resources.containerd_merge import ContainerdRequirements
 from kubefort_agent.core.resources.plugin_links import PluginLinks
 from kubefort_agent.core.resources.pod_mtu import CNI_CONFIG
 from kubefort_agent.core.resources.unit import Unit
@@ -21,14 +21,14 @@ from kubefort_agent.system.facts import HostFacts
 from tests.support.agent.specs import make_context, make_spec
 
 
-def needs(context: Context) -> Needs:
+def needs(context: Context) -> ContainerdRequirements:
     (resource,) = (each for each in runtime(context) if isinstance(each, ContainerdConfig))
     return resource.needs
 
 
 def test_containerd_gets_the_pause_image_and_the_facts_of_the_host() -> None:
     facts = HostFacts(cgroup_driver="cgroupfs", cni_bin_dir="/usr/lib/cni", oom_restricted=True, selinux=True)
-    assert needs(make_context(facts=facts)) == Needs(
+    assert needs(make_context(facts=facts)) == ContainerdRequirements(
         "registry.k8s.io/pause:tag", False, "/usr/lib/cni", own_network=True, oom_restricted=True, selinux=True
     )
 

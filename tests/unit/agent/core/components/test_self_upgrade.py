@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from kubefort.model.hosts import reasons
 from kubefort_agent.core.components.self_upgrade import INSTALLER
-from kubefort_agent.core.resources.packages import Installed
+from kubefort_agent.core.resources.packages import SelfUpgradeResult
 from kubefort_agent.system import Host
 
 from tests.support.agent.binaries import FakeBinaries
@@ -45,6 +45,6 @@ async def test_installer_rolls_back_from_every_state_unless_stopped(
     calls = (*binaries.calls("dpkg"), *binaries.calls("rpm"))
     found = [[word for word in call if not word.startswith("-")] for call in calls]
     assert found == [[f"{directory}/{name}"] for directory in installs]
-    (line,) = await Installed(Path("/state")).diff(host)
+    (line,) = await SelfUpgradeResult(Path("/state")).diff(host)
     assert why in line
-    assert Installed(Path("/state")).diff_reason(host) == reasons.SELF_UPGRADE_ROLLED_BACK
+    assert SelfUpgradeResult(Path("/state")).diff_reason(host) == reasons.SELF_UPGRADE_ROLLED_BACK

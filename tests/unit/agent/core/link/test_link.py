@@ -21,11 +21,11 @@ from kubefort_agent.agent import control_planes
 from kubefort_agent.core.link import coordinator_client
 from kubefort_agent.core.link import stream as link_module
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
-from kubefort_agent.core.link.pace import Pace
-from kubefort_agent.core.link.stream import Coordinators, Link
+from kubefort_agent.core.link.pace import StatusPace
+from kubefort_agent.core.link.stream import CoordinatorAddresses, CoordinatorLink
 from kubefort_agent.core.reconcile.converge import Outcome, converge
 from kubefort_agent.core.reconcile.ledger import Ledger
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.resources.coordinator import BundleCopy
 from kubefort_agent.system import Host
 
@@ -132,15 +132,17 @@ async def coordinator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Co
 
 
 async def running(
-    addresses: tuple[str, ...], report: Report, directory: Path, accept: Callable[[NodeSpec], None]
-) -> Link:
+    addresses: tuple[str, ...], report: StatusReporter, directory: Path, accept: Callable[[NodeSpec], None]
+) -> CoordinatorLink:
     (directory / "tls.crt").write_text("x")
-    return Link(Coordinators(lambda: addresses), directory, report, held=lambda: HELD, accept=accept, answers={})
+    return CoordinatorLink(
+        CoordinatorAddresses(lambda: addresses), directory, report, held=lambda: HELD, accept=accept, answers={}
+    )
 
 
 async def test_hello_spec_status_and_events(coordinator: tuple[Coordinator, str], tmp_path: Path) -> None:
     service, address = coordinator
-    report, specs = Report("n1", tmp_path), asyncio.Queue[NodeSpec]()
+    report, specs = StatusReporter("n1", tmp_path), asyncio.Queue[NodeSpec]()
     link = await running(("127.0.0.1:1", address), report, tmp_path, specs.put_nowait)
     task = asyncio.ensure_future(link.run())
     try:
@@ -163,7 +165,7 @@ async def test_changed_client_certificate_causes_a_reconnect(
     coordinator: tuple[Coordinator, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service, address = coordinator
-    report = Report("n1", tmp_path)
+    report = StatusReporter("n1", tmp_path)
     link = await running((address,), report, tmp_path, lambda spec: None)
     task = asyncio.ensure_future(link.run())
     try:
@@ -181,7 +183,7 @@ async def test_a_stream_that_the_coordinator_ended_leaves_no_sender_that_takes_l
     coordinator: tuple[Coordinator, str], tmp_path: Path
 ) -> None:
     service, address = coordinator
-    service.streams_to_end, report = 1, Report("n1", tmp_path)
+    service.streams_to_end, report = 1, StatusReporter("n1", tmp_path)
     link = await running((address,), report, tmp_path, lambda spec: None)
     task = asyncio.ensure_future(link.run())
     try:
@@ -210,7 +212,7 @@ async def test_the_first_status_waits_for_a_possible_refusal(
     service, address = coordinator
     service.responds = responds
     monkeypatch.setattr(link_module, "ACCEPT_S", accept_s)
-    link = await running((address,), Report("n1", tmp_path), tmp_path, lambda spec: None)
+    link = await running((address,), StatusReporter("n1", tmp_path), tmp_path, lambda spec: None)
     task = asyncio.ensure_future(link.run())
     try:
         assert await within(20, service.received.get()) == (7, 3)
@@ -227,7 +229,7 @@ async def test_the_first_status_waits_for_a_possible_refusal(
 async def test_an_error_while_building_the_status_causes_a_reconnect(
     coordinator: tuple[Coordinator, str], tmp_path: Path
 ) -> None:
-    class FailsOnce(Report):
+    class FailsOnce(StatusReporter):
         calls = 0
 
         def status(self) -> NodeStatus:
@@ -253,7 +255,7 @@ async def test_call_during_a_disconnect_raises_unavailable_without_cancelling_th
 ) -> None:
     service, address = coordinator
     service.silent = True
-    report, specs = Report("n1", tmp_path), asyncio.Queue[NodeSpec]()
+    report, specs = StatusReporter("n1", tmp_path), asyncio.Queue[NodeSpec]()
     link = await running((address,), report, tmp_path, specs.put_nowait)
     task = asyncio.ensure_future(link.run())
     try:
@@ -277,7 +279,7 @@ async def test_download_continues_after_a_reconnect(
     monkeypatch.setattr(link_module, "RECONNECT_S", 3600.0)
     service, address = coordinator
     service.silent = True
-    report, specs = Report("n1", tmp_path), asyncio.Queue[NodeSpec]()
+    report, specs = StatusReporter("n1", tmp_path), asyncio.Queue[NodeSpec]()
     link = await running((address,), report, tmp_path, specs.put_nowait)
     assert not link.is_reconnecting(), "an agent that starts without a coordinator must not wait"
     task = asyncio.ensure_future(link.run())
@@ -299,7 +301,7 @@ async def test_download_continues_after_a_reconnect(
 async def test_copy_of_a_bundle_is_an_error_only_while_it_makes_no_progress(
     coordinator: tuple[Coordinator, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    service, report = coordinator[0], Report("n1", tmp_path)
+    service, report = coordinator[0], StatusReporter("n1", tmp_path)
     copy = BundleCopy("v1.36.2", (artifact_of(service.content),))
 
     async def attempt() -> Outcome:
@@ -403,9 +405,9 @@ async def test_restored_coordinator_is_found_on_a_control_plane_host(
     monkeypatch.setattr(link_module, "TIMEOUT", 3600.0)  # a restarted agent does not wait for this
     service, address = coordinator
     (tmp_path / "tls.crt").write_text("x")
-    known, report = ("127.0.0.1:1",), Report("n1")
-    link = Link(
-        Coordinators(lambda: known, lambda: (address,)),
+    known, report = ("127.0.0.1:1",), StatusReporter("n1")
+    link = CoordinatorLink(
+        CoordinatorAddresses(lambda: known, lambda: (address,)),
         tmp_path,
         report,
         held=lambda: HELD,
@@ -423,7 +425,7 @@ async def test_restored_coordinator_is_found_on_a_control_plane_host(
 async def test_large_fleet_rarely_looks_up_the_coordinator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spread_s: float, expected: int
 ) -> None:
-    lookups, tried, pace = list[None](), list[str](), Pace()
+    lookups, tried, pace = list[None](), list[str](), StatusPace()
     pace.spread_s = spread_s
 
     async def announced() -> tuple[str, ...]:
@@ -434,10 +436,10 @@ async def test_large_fleet_rarely_looks_up_the_coordinator(
         tried.append(address)
 
     monkeypatch.setattr("kubefort_agent.core.link.stream.TIMEOUT", -1.0)
-    link = Link(
-        Coordinators(tuple, announced=announced),
+    link = CoordinatorLink(
+        CoordinatorAddresses(tuple, announced=announced),
         tmp_path,
-        Report("n1"),
+        StatusReporter("n1"),
         held=lambda: HELD,
         accept=lambda _: None,
         answers={},

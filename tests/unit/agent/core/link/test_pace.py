@@ -10,13 +10,13 @@ import pytest
 from kubefort.model.hosts.status import Facts, NodeStatus
 from kubefort.v1 import fleet_pb2
 from kubefort_agent.core.link import pace as module
-from kubefort_agent.core.link.pace import Pace
+from kubefort_agent.core.link.pace import StatusPace
 
 SLOW = fleet_pb2.Pace(ping_s=60, report_s=300, spread_s=30)
 
 
 def test_status_is_sent_if_it_changed_is_due_is_requested_or_the_clock_stepped(monkeypatch: pytest.MonkeyPatch) -> None:
-    pace = Pace()
+    pace = StatusPace()
 
     def sends(now: float, *, ahead: float = 0.0, converged: bool = True) -> bool:
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now))
@@ -38,13 +38,13 @@ def test_status_is_sent_if_it_changed_is_due_is_requested_or_the_clock_stepped(m
     [(0, 10, 10, False), (12.5, 10, 10, False), (60, 10, 10, True), (12.5, 3, 3, True), (0, 60, 10, True)],
 )
 def test_channel_is_replaced_only_if_it_is_far_off(told: float, used: float, default: float, replaced: bool) -> None:
-    pace = Pace()
+    pace = StatusPace()
     pace.follow(fleet_pb2.Pace(ping_s=told))
     assert pace.needs_new_channel(used, default) is replaced
 
 
 def test_attempts_are_spread_and_intervals_are_bounded() -> None:
-    pace = Pace()
+    pace = StatusPace()
     assert pace.pause(0.5) == 0.5
     pace.follow(SLOW)
     assert {int(pace.pause(0.5) // 10) for _ in range(500)} == {0, 1, 2}
@@ -53,14 +53,14 @@ def test_attempts_are_spread_and_intervals_are_bounded() -> None:
 
 
 def test_a_restarted_agent_keeps_its_pace_but_reports_until_told_otherwise(tmp_path: Path) -> None:
-    Pace(tmp_path / "pace.json").follow(SLOW)
-    pace = Pace(tmp_path / "pace.json")
+    StatusPace(tmp_path / "pace.json").follow(SLOW)
+    pace = StatusPace(tmp_path / "pace.json")
     assert (pace.ping_s, pace.report_s, pace.spread_s) == (60, 0, 30)
     pace.follow(fleet_pb2.Pace())
-    assert Pace(tmp_path / "pace.json").spread_s == 0
+    assert StatusPace(tmp_path / "pace.json").spread_s == 0
 
 
 @pytest.mark.parametrize(("content", "spread_s"), [(b"", 0), (b"[1]", 0), (b"\xff", 0), (b'{"spread_s":1e9}', 120)])
 def test_a_damaged_file_cannot_keep_the_agent_away(tmp_path: Path, content: bytes, spread_s: float) -> None:
     (tmp_path / "pace.json").write_bytes(content)
-    assert Pace(tmp_path / "pace.json").spread_s == spread_s
+    assert StatusPace(tmp_path / "pace.json").spread_s == spread_s

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.model.hosts import reasons
-from kubefort_agent.core.resources.link import Link
+from kubefort_agent.core.resources.link import Symlink
 from kubefort_agent.system import Host
 
 from tests.support.agent.reconciler import SPEC, Life, Wanted, file
@@ -17,7 +17,7 @@ async def test_host_converges_first_and_stays_so_while_it_installs_a_tool(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @dataclass(frozen=True)
-    class Tool(Link):
+    class Tool(Symlink):
         async def apply(self, host: Host) -> None:
             converged.append(life.report.converged)
             await super().apply(host)

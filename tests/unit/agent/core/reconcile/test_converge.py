@@ -14,7 +14,7 @@ from kubefort.model.network.vip import VipReply, VipRequest
 from kubefort_agent.core.reconcile import converge
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.ledger import Ledger
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.reconcile.spec_file import SpecFile
 from kubefort_agent.core.resources import cleanup
 from kubefort_agent.core.resources.base import Resource
@@ -28,7 +28,7 @@ from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.reconciler import SPEC, Broken, Eager, Life, Wanted, file, stage
 
 
-def pending_reasons(report: Report) -> list[tuple[str, str]]:
+def pending_reasons(report: StatusReporter) -> list[tuple[str, str]]:
     return [(each.resource, each.reason) for each in report.status().pending]
 
 
@@ -348,7 +348,7 @@ def test_unreadable_spec_is_ignored(tmp_path: Path) -> None:
 
 
 async def test_slow_apply_is_reported_while_in_progress(host: Host) -> None:
-    report = Report("n1", host.root)
+    report = StatusReporter("n1", host.root)
     report.record_outcome(SPEC, Outcome(), None)
     async with report.in_progress("image etcd", soon=0):
         report.changed.clear()
@@ -361,14 +361,14 @@ async def test_slow_apply_is_reported_while_in_progress(host: Host) -> None:
 
 
 async def test_fast_apply_is_not_reported(host: Host) -> None:
-    report = Report("n1", host.root)
+    report = StatusReporter("n1", host.root)
     async with report.in_progress("file", soon=3600):
         assert not report.changed.is_set()
     assert not report.changed.is_set()
 
 
 async def test_new_generation_is_observed_at_once_and_discards_old_results(host: Host) -> None:
-    report = Report("n1", host.root)
+    report = StatusReporter("n1", host.root)
     report.record_outcome(SPEC, Outcome(), (Check("NumCPU", "error", "1 processor"),))
     report.begin(stage(generation=2))
     status = report.status()

@@ -16,7 +16,7 @@ from kubefort_agent.core.resources.directory import Directory
 from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.image import Image
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig
-from kubefort_agent.core.resources.link import Link
+from kubefort_agent.core.resources.link import Symlink
 from kubefort_agent.core.resources.secret import Secret
 from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.core.resources.sysctl import Sysctl
@@ -58,7 +58,7 @@ def wanted() -> tuple[Resource, ...]:
         Image(PAUSE),
         crictl,
         crictl.link,
-        Link(Path("/etc/cni/link"), "/etc/cni/net.d"),
+        Symlink(Path("/etc/cni/link"), "/etc/cni/net.d"),
         Secret(Path("/etc/kubernetes/pki/sa.key"), "pki/sa.key"),
         CertificateFiles(CLIENT, "ECDSA-P256"),
         CertificateFiles(KUBELET, "ECDSA-P256"),

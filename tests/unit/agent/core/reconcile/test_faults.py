@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import InvalidInput, Refused, Unavailable
-from kubefort.model.hosts.spec import Artifact, NodeSpec, VipKey
+from kubefort.model.hosts.spec import Artifact, NodeSpec, VipKeyReference
 from kubefort.model.hosts.status import Condition
 from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files
 from kubefort.system.process import CommandFailed
 from kubefort_agent.core.reconcile.ledger import Ledger
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.reconcile.spec_file import SpecFile
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import File
@@ -47,7 +47,7 @@ async def test_failed_removal_does_not_block_repairs(host: Host) -> None:
         ({"artifacts": (Artifact("binary", "../sh", "0" * 64, 1),)}, "artifact '../sh'"),
         ({"artifacts": (Artifact("binary", "kubelet", "../../etc/shadow", 1),)}, "SHA-256"),
         ({"cluster": Cluster("../v1")}, "version '../v1'"),
-        ({"vip_keys": (VipKey(1, "../../etc/shadow"),)}, "secret '../../etc/shadow'"),
+        ({"vip_keys": (VipKeyReference(1, "../../etc/shadow"),)}, "secret '../../etc/shadow'"),
     ],
 )
 def test_spec_with_path_traversal_is_refused(tmp_path: Path, changes: dict[str, object], why: str) -> None:
@@ -129,7 +129,7 @@ async def test_nothing_is_applied_while_the_ledger_cannot_be_written(host: Host)
 
 
 def test_unhealthy_condition_keeps_its_start_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    report, clock = Report("n1"), iter((100.0, 200.0, 300.0))
+    report, clock = StatusReporter("n1"), iter((100.0, 200.0, 300.0))
     monkeypatch.setattr("kubefort_agent.core.reconcile.report.time.time", lambda: next(clock))
     seen = []
     for ok, message in ((False, "hangs"), (False, "does not run"), (True, ""), (False, "hangs")):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort.disks import MARKER, WAITING, Directory, Disks
+from kubefort.disks import MARKER, WAITING, DataDirectory, Disks
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.settings.cluster import ComponentSettings, RunMode
@@ -116,7 +116,7 @@ async def test_adopted_founder_without_data_does_not_start_from_kubeadms_manifes
     for file in (log, disks.path(MANIFESTS / "etcd.yaml")):
         file.parent.mkdir(parents=True)
         file.write_text("command: [etcd]")
-    Disks(disks.root).remember("cp1", Directory("etcd", ETCD_DATA, ("kubelet",)))
+    Disks(disks.root).remember("cp1", DataDirectory("etcd", ETCD_DATA, ("kubelet",)))
     pod = StaticPod("etcd", b"command: [etcd, --initial-cluster-state=existing]", adopts=True)
     await pod.apply(host)
     assert (wait("kubelet", disks.root, 0), await pod.diff(host)) == (0, ())
@@ -160,7 +160,7 @@ async def test_scratch_disk_is_waited_for_but_may_be_empty(host: Host, disks: Fa
 
 def test_etcd_is_never_accepted_from_a_scratch_disk(disks: FakeDisks) -> None:
     disks.path(SCRATCH_DISKS).write_text("/var/lib\n")
-    etcd, containerd = Directory("etcd", ETCD_DATA), Directory("containerd", Path("/var/lib/containerd"))
+    etcd, containerd = DataDirectory("etcd", ETCD_DATA), DataDirectory("containerd", Path("/var/lib/containerd"))
     for disk in ("first", "second"):
         disks.mount(disk, "/var/lib")
         for each in (containerd, etcd):

@@ -13,7 +13,7 @@ from kubefort.errors import InvalidInput, Unavailable
 from kubefort.system import files
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.containerd_config import ContainerdConfig, CrictlConfig
-from kubefort_agent.core.resources.containerd_merge import Needs
+from kubefort_agent.core.resources.containerd_merge import ContainerdRequirements
 from kubefort_agent.features.preflight.containerd import other_networks
 from kubefort_agent.system import Host, facts
 from kubefort_agent.system.runtimes.containerd_config import CONFIG, CRI, UNIT, locations
@@ -23,7 +23,7 @@ from tests.support.agent.specs import make_spec
 
 Place = Callable[[str, str], Path]
 
-RESOURCE = ContainerdConfig(Needs("example.org/pause:1", systemd_cgroup=True))
+RESOURCE = ContainerdConfig(ContainerdRequirements("example.org/pause:1", systemd_cgroup=True))
 OWN = f'# mine\nversion = 2\nroot = "/data"  # large\n\n[plugins."{CRI}"]\n  sandbox_image = "old"  # why\n'
 KATA = f'\n[plugins."{CRI}".containerd.runtimes.kata]\n  runtime_type = "io.containerd.kata.v2"\n'
 
@@ -115,7 +115,11 @@ async def test_crash_loses_neither_the_restart_nor_the_original(
     file = place(CONFIG, OWN)
     await converge(host)
     await host.systemd.start(UNIT)
-    upgraded, write, left = ContainerdConfig(Needs("example.org/pause:2", True)), files.write, [*range(writes)]
+    upgraded, write, left = (
+        ContainerdConfig(ContainerdRequirements("example.org/pause:2", True)),
+        files.write,
+        [*range(writes)],
+    )
 
     def write_then_die(path: Path, *arguments: Any) -> None:
         if path.is_relative_to(host.root):

@@ -10,7 +10,7 @@ import docker as sdk
 import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.hosts.spec import Artifact
-from kubefort_agent.core.resources.container import Container
+from kubefort_agent.core.resources.container import DockerContainer
 from kubefort_agent.core.resources.docker_image import DockerImage
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import docker as host_docker
@@ -114,7 +114,9 @@ def image(host: Host, tmp_path: Path) -> DockerImage:
     return DockerImage(Artifact("image", "etcd", "a" * 64, 1, REF))
 
 
-ETCD = Container("kubefort-etcd", REF, ("etcd", "--name=cp1"), mounts=(("/var/lib/etcd", "/var/lib/etcd", False),))
+ETCD = DockerContainer(
+    "kubefort-etcd", REF, ("etcd", "--name=cp1"), mounts=(("/var/lib/etcd", "/var/lib/etcd", False),)
+)
 
 
 async def test_container_is_created_with_expected_options(host: Host, daemon: Daemon) -> None:
@@ -151,7 +153,7 @@ async def test_docker_is_queried_after_a_container_starts_or_exits(
 
 async def test_configuration_change_removes_old_container_first(host: Host, daemon: Daemon) -> None:
     await ETCD.apply(host)
-    changed = Container("kubefort-etcd", REF, ("etcd", "--name=cp2"))
+    changed = DockerContainer("kubefort-etcd", REF, ("etcd", "--name=cp2"))
     assert await changed.diff(host) == ("container kubefort-etcd: was created with an older configuration",)
     daemon.log.clear()
     await changed.apply(host)

@@ -9,7 +9,7 @@ import pytest
 from kubefort.errors import KubefortError
 from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.core.reconcile.ledger import Ledger
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.resources.directory import Directory
 from kubefort_agent.core.resources.etcd_data import EtcdData
 from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
@@ -52,7 +52,7 @@ async def test_a_member_with_an_unreadable_log_can_be_rebuilt(host: Host, place:
 
 
 async def test_old_copies_are_all_kept_and_listed(host: Host, place: Place) -> None:
-    report, warnings = Report("n1", host.root), []
+    report, warnings = StatusReporter("n1", host.root), []
     for number in range(5):
         place(DB, str(number))
         await EtcdOrigin(f"token{number}", "cp1", "").apply(host)

@@ -8,7 +8,7 @@ import pytest
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.directory import Directory
 from kubefort_agent.core.resources.file import File
-from kubefort_agent.core.resources.link import Link
+from kubefort_agent.core.resources.link import Symlink
 from kubefort_agent.core.resources.secret import REPLACED, Secret, held
 from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.system import Host
@@ -81,7 +81,7 @@ async def test_undo_restores_what_a_link_replaced(host: Host, place: Place, befo
         path.symlink_to("/theirs")
     elif before == "file":
         path.write_text("theirs")
-    link = Link(Path("/usr/local/bin/kubectl"), "/opt/kubectl")
+    link = Symlink(Path("/usr/local/bin/kubectl"), "/opt/kubectl")
     assert len(await link.diff(host)) == 1
     await undone(host, link)
     assert path.is_symlink() == (before == "link")

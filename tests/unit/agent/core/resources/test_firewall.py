@@ -135,9 +135,9 @@ def test_ufw_rules_of_the_owner_are_neither_replaced_nor_deleted(host: Host, bin
         f"### tuple ### allow tcp 1 192.0.2.1 any 0.0.0.0/0 in comment={b'kubefort'.hex()}\n",
     )
     outdated = "ufw: - allow proto tcp from 0.0.0.0/0 to 192.0.2.1 port 1"
-    pods = rules.Rules(rules.HOST, pods=("10.244.0.0/16",))
+    pods = rules.RuleSet(rules.HOST, pods=("10.244.0.0/16",))
     assert ufw.difference(pods, host.root) == ("ufw: + allow from 10.244.0.0/16 to 0.0.0.0/0", outdated)
-    assert ufw.difference(rules.Rules(rules.HOST), host.root) == (outdated,)
+    assert ufw.difference(rules.RuleSet(rules.HOST), host.root) == (outdated,)
 
 
 def test_ufw_without_vrrp_allows_the_other_routers() -> None:

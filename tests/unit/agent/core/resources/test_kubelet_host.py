@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from kubefort_agent.core.components.kubelet import pod_resolv_conf
 from kubefort_agent.core.resources import resolv_conf, shutdown_delay
-from kubefort_agent.core.resources.kubelet_files import KubeletFiles
+from kubefort_agent.core.resources.kubelet_files import KubeletStateFiles
 from kubefort_agent.core.resources.resolv_conf import PodResolvConf
 from kubefort_agent.core.resources.shutdown_delay import ShutdownDelay
 from kubefort_agent.features.preflight.disks import empty_directories
@@ -84,16 +84,16 @@ async def test_shutdown_delay_is_raised_and_restored(
 @pytest.mark.parametrize(("policy", "kept"), [("", True), ("none", True), ("static", False)])
 async def test_checkpoint_of_another_policy_is_removed(host: Host, place: Place, policy: str, kept: bool) -> None:
     state = place("/var/lib/kubelet/cpu_manager_state", '{"policyName": "none"}')
-    await KubeletFiles(cpu_policy=policy).apply(host)
+    await KubeletStateFiles(cpu_policy=policy).apply(host)
     assert state.exists() == kept
 
 
 async def test_checkpoint_is_removed_when_a_policy_is_reverted(host: Host, place: Place) -> None:
     state = place("/var/lib/kubelet/cpu_manager_state", '{"policyName": "static"}')
-    for each in (KubeletFiles(), KubeletFiles(cpu_policy="static")):
+    for each in (KubeletStateFiles(), KubeletStateFiles(cpu_policy="static")):
         await each.apply(host)
         assert (state.exists(), await each.diff(host)) == (True, ())
-    await KubeletFiles().apply(host)
+    await KubeletStateFiles().apply(host)
     assert not state.exists()
 
 

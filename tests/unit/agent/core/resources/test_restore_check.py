@@ -7,7 +7,7 @@ from pathlib import Path
 from kubefort.model.hosts.spec import Artifact, RestoreCheck
 from kubefort.system import files
 from kubefort_agent import desired
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.resources import restore_check
 from kubefort_agent.core.resources.etcd_data import EtcdData
 from kubefort_agent.system import Host
@@ -29,7 +29,7 @@ def test_a_broken_etcd_member_cannot_hold_back_the_check_and_nothing_is_removed_
 
 
 def test_the_status_names_the_check_once_it_has_passed(tmp_path: Path) -> None:
-    report = Report("cp1", tmp_path)
+    report = StatusReporter("cp1", tmp_path)
     report.begin(make_spec(restore_check=CHECK))
     assert report.status().restore_check == ""
     files.write(Host(tmp_path).path(restore_check.PASSED), CHECK.token)

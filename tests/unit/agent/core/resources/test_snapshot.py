@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.hosts.spec import Artifact
-from kubefort_agent.core.resources.snapshot import Snapshot
+from kubefort_agent.core.resources.snapshot import SnapshotCopy
 from kubefort_agent.system import Host
 from kubefort_agent.system.host import CoordinatorSource
 
 CONTENT = b"encrypted"
-SNAPSHOT = Snapshot(Artifact("snapshot", "etcd-1.tar", hashlib.sha256(CONTENT).hexdigest(), len(CONTENT)))
+SNAPSHOT = SnapshotCopy(Artifact("snapshot", "etcd-1.tar", hashlib.sha256(CONTENT).hexdigest(), len(CONTENT)))
 
 
 class Coordinator(CoordinatorSource):
@@ -67,7 +67,7 @@ async def test_snapshot_lost_with_its_coordinator_does_not_block_convergence(
     async def lost(_: Artifact) -> Path:
         raise Refused("this coordinator has no file of the snapshot")
 
-    host, copy = Host(tmp_path), Snapshot(Artifact("snapshot", "lost", "0" * 64, 1))
+    host, copy = Host(tmp_path), SnapshotCopy(Artifact("snapshot", "lost", "0" * 64, 1))
     monkeypatch.setattr(host.source, "artifact", lost)
     assert await copy.diff(host)
     await copy.apply(host)

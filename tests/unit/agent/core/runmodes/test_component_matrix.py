@@ -16,7 +16,7 @@ from kubefort.model.settings.cluster import ComponentSettings, RunMode, VirtualI
 from kubefort_agent.core.components import component, kubelet
 from kubefort_agent.core.components.component import Component, Context
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.container import Container
+from kubefort_agent.core.resources.container import DockerContainer
 from kubefort_agent.core.resources.docker_image import DockerImage
 from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig
@@ -55,11 +55,11 @@ def unit(name: str, facts: HostFacts = FACTS, **cluster: Any) -> dict[str, dict[
     return found
 
 
-def container(name: str, facts: HostFacts = FACTS, **cluster: Any) -> Container:
+def container(name: str, facts: HostFacts = FACTS, **cluster: Any) -> DockerContainer:
     made = context(facts=facts, **cluster)
     *_, image, only = docker.resources(component(name, made), made, ())
     assert isinstance(image, DockerImage)
-    assert isinstance(only, Container)
+    assert isinstance(only, DockerContainer)
     assert image.artifact.ref == only.image
     return only
 
@@ -70,7 +70,7 @@ def test_each_run_mode_replaces_the_others(name: str, mode: RunMode) -> None:
     made = context()
     found = {other: run(component(name, made), other, made)[-1] for other in RUN_MODES}
     runner = found[mode]
-    assert isinstance(runner, StaticPod | Unit | Container)
+    assert isinstance(runner, StaticPod | Unit | DockerContainer)
     assert set(runner.replaces) == {found[other].key for other in RUN_MODES if other != mode}
 
 

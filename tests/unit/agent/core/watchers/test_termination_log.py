@@ -11,7 +11,7 @@ import pytest
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.hosts.status import Condition
 from kubefort.model.settings.cluster import Cluster, ComponentSettings, RunMode
-from kubefort_agent.core.reconcile.report import REPORT_INTERVAL_S, SLOW_S, Report
+from kubefort_agent.core.reconcile.report import REPORT_INTERVAL_S, SLOW_S, StatusReporter
 from kubefort_agent.core.watchers.termination_log import TerminationLogs
 from kubefort_agent.system import Host
 
@@ -105,7 +105,7 @@ async def test_log_is_not_read_during_a_quick_restart(host: Host, place: Place) 
 
 
 def test_each_new_cause_emits_one_event(monkeypatch: pytest.MonkeyPatch) -> None:
-    report, now = Report("cp1"), [1000.0]
+    report, now = StatusReporter("cp1"), [1000.0]
     monkeypatch.setattr("kubefort_agent.core.reconcile.report.time.time", lambda: now[0])
     monkeypatch.setattr("kubefort_agent.core.reconcile.report.time.monotonic", lambda: now[0])
     empty, unknown = "panic: cannot use none as id", "who knows 17"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from kubefort.model.hosts.status import BgpStatus
 from kubefort.model.network.bgp import BgpPeer, Preference
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.bgp import bird_socket, session_status
 from kubefort_agent.system import Host
@@ -54,9 +54,9 @@ async def test_a_lasting_error_is_reported(major: int, host: Host, monkeypatch: 
         return replies[command.split()[1]]
 
     monkeypatch.setattr(bird_socket, "ask", ask)
-    monkeypatch.setattr(Report, "publish", lambda _, bgp: seen.append(bgp))
+    monkeypatch.setattr(StatusReporter, "publish", lambda _, bgp: seen.append(bgp))
     watch, peers = (
-        session_status.BgpWatcher(Scope(host, Report("cp1", host.root), lambda: None, clock=lambda: now)),
+        session_status.BgpWatcher(Scope(host, StatusReporter("cp1", host.root), lambda: None, clock=lambda: now)),
         [BgpPeer("10.99.1.1", 1)],
     )
     await watch.poll(CP1, peers)

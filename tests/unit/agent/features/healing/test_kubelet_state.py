@@ -12,7 +12,7 @@ from kubefort.model.settings.cluster import Cluster
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import new_key
 from kubefort.system import files
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.termination_log import ALIVE_S
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.healing.kubelet_state import MAX_ATTEMPTS, KubeletWatcher
@@ -48,7 +48,7 @@ class Kubelet:
     events: list[tuple[str, ...]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.watch = KubeletWatcher(Scope(self.host, Report("w1"), lambda: self.spec, clock=lambda: self.now))
+        self.watch = KubeletWatcher(Scope(self.host, StatusReporter("w1"), lambda: self.spec, clock=lambda: self.now))
         self.host.event = lambda _, __, paths: self.events.append(paths)
 
     async def start(self) -> None:

@@ -16,7 +16,7 @@ from kubefort.model.hosts.status import CertificateState
 from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health import certificates as watched
 from kubefort_agent.features.health.certificates import CertificateWatcher
@@ -72,11 +72,11 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 
 @pytest.fixture
-def report(host: Host) -> Report:
+def report(host: Host) -> StatusReporter:
     pki = host.path(CA_FILES["kubernetes"])
     pki.parent.mkdir(parents=True)
     pki.write_text(NEW.certificate + OLD.certificate)
-    return Report("n1", host.root)
+    return StatusReporter("n1", host.root)
 
 
 def put(host: Host, certificate: str) -> None:
@@ -85,12 +85,12 @@ def put(host: Host, certificate: str) -> None:
     host.path(path).write_text(certificate)
 
 
-def states(report: Report) -> dict[str, CertificateState]:
+def states(report: StatusReporter) -> dict[str, CertificateState]:
     return {state.name: state for state in report.status().certificates}
 
 
 async def test_new_file_is_distinguished_from_the_served_certificate(
-    host: Host, report: Report, server: Server
+    host: Host, report: StatusReporter, server: Server
 ) -> None:
     watch, old, new = CertificateWatcher(Scope(host, report, lambda: SPEC)), leaf(OLD), leaf(NEW)
     server.show(old)
@@ -112,7 +112,7 @@ async def test_new_file_is_distinguished_from_the_served_certificate(
     assert states(report)["apiserver"].served == "nothing"
 
 
-async def test_corrupt_file_hides_no_other_and_a_reset_host_reports_none(host: Host, report: Report) -> None:
+async def test_corrupt_file_hides_no_other_and_a_reset_host_reports_none(host: Host, report: StatusReporter) -> None:
     watch = CertificateWatcher(Scope(host, report, lambda: SPEC))
     host.path("/etc/kubernetes/admin.conf").write_text("users: [")
     put(host, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
@@ -124,7 +124,7 @@ async def test_corrupt_file_hides_no_other_and_a_reset_host_reports_none(host: H
 
 
 async def test_a_timeout_does_not_hide_that_the_old_certificate_is_served(
-    host: Host, report: Report, server: Server, monkeypatch: pytest.MonkeyPatch
+    host: Host, report: StatusReporter, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     watch = CertificateWatcher(Scope(host, report, lambda: SPEC))
     server.show(leaf(OLD))

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health import disks
 from kubefort_agent.features.health.disks import Disk, DiskWatcher, warnings
@@ -45,7 +45,7 @@ def test_directories_on_one_disk_share_a_warning() -> None:
 
 async def test_warning_clears_without_affecting_other_warnings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "var/lib/kubelet").mkdir(parents=True)
-    report = Report("n1", tmp_path)
+    report = StatusReporter("n1", tmp_path)
     (other,) = warnings([(ETCD, "", Disk(0, GIB, 1, 1))], DEFAULTS)
     report.warn("etcd", (other,))
     monkeypatch.setattr(disks, "_disk", lambda place: Disk(0, 1, 1, 1))

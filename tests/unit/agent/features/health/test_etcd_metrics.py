@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 from kubefort.model.hosts.status import Check
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health import etcd_metrics
 from kubefort_agent.features.health.etcd_metrics import SAMPLES, EtcdMetricsWatcher, Metrics, warnings
@@ -61,7 +61,7 @@ async def test_slow_disk_warning_clears_after_recovery(monkeypatch: pytest.Monke
         for sample in range(1, SAMPLES * 2):
             yield SERVED.format(fast=sample * 1000 - 900, writes=sample * 1000)
 
-    texts, report = served(), Report("cp1")
+    texts, report = served(), StatusReporter("cp1")
     monkeypatch.setattr(etcd_metrics, "read_metrics", lambda host: next(texts))
     watch, seen = EtcdMetricsWatcher(Scope(Host(), report, make_spec)), []
     for _ in range(SAMPLES * 2):

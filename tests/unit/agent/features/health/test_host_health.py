@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from kubefort.model.reports.health import HostHealth
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health.host_health import AT_ONCE, HealthWatcher
 from kubefort_agent.system import Host
@@ -16,7 +16,7 @@ class SlowWatch(HealthWatcher):
     """Each check waits for `finish`, and returns its number as `spare_bytes`."""
 
     def __init__(self, root: Path) -> None:
-        super().__init__(Scope(Host(root), Report("w1", root), lambda: None))
+        super().__init__(Scope(Host(root), StatusReporter("w1", root), lambda: None))
         self.started, self.finish = 0, asyncio.Event()
 
     async def _check(self) -> HostHealth:

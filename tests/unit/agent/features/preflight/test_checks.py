@@ -13,7 +13,7 @@ from kubefort.model.hosts.status import Check, NodeStatus
 from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort.v1.fleet_pb2 import RunChecks
 from kubefort_agent.core.reconcile.converge import Outcome
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.preflight import answers, disks, machine, ports, registry
 from kubefort_agent.features.preflight import binaries as binary_checks
@@ -56,7 +56,7 @@ async def test_the_modules_of_addons_are_checked(host: Host, binaries: FakeBinar
     assert await machine.modules(host, WORKER) == []
     found = await machine.modules(host, msgspec.structs.replace(WORKER, modules=wanted))
     assert [(each.name, each.severity) for each in found] == [("Module-nft_queue", "error")]
-    scope = Scope(host, cast(Report, None), lambda: WORKER)
+    scope = Scope(host, cast(StatusReporter, None), lambda: WORKER)
     assert [*await answers._check(scope, preflight, RunChecks(modules=encode(wanted)))] == found
 
 
@@ -102,7 +102,7 @@ async def test_directories_of_another_cluster_are_reported(host: Host, place: Pl
 
 async def test_status_can_be_encoded_with_non_utf8_file_name(host: Host, place: Place) -> None:
     place("/etc/kubernetes/manifests/caf\udce9.yaml", "")
-    report = Report("n1", host.root)
+    report = StatusReporter("n1", host.root)
     report.record_outcome(WORKER, Outcome(), tuple(await disks.empty_directories(host, WORKER)))
     status = decode(encode(report.status()), NodeStatus, "the status")
     assert status.preflight is not None

@@ -15,7 +15,7 @@ from kubefort.model.settings.cluster import ComponentSettings, HostFile
 from kubefort_agent import desired
 from kubefort_agent.core.components.kubelet import pod_resolv_conf
 from kubefort_agent.core.reconcile.converge import Outcome
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.resources.kubelet_settings import KubeletSettings
 from kubefort_agent.core.resources.resolv_conf import PATH, PodResolvConf
 from kubefort_agent.core.watchers.watcher import Scope
@@ -45,7 +45,7 @@ async def test_loopback_resolver_is_a_warning_of_preflight_and_doctor(host: Host
     place("/etc/resolv.conf", LOOPBACK_ONLY)
     (check,) = await in_force.pod_name_servers(host, WORKER)
     assert (check.severity, check.parameter) == ("warning", WORKER.node.address)
-    spec, report = with_settings("node"), Report("n1", host.root)
+    spec, report = with_settings("node"), StatusReporter("n1", host.root)
     await pod_resolv_conf(spec).apply(host)
     report.record_outcome(spec, Outcome(), None)
     watch = SettingsWatcher(Scope(host, report, lambda: spec))
@@ -246,7 +246,7 @@ async def test_check_that_crashes_stops_no_other(host: Host, place: Place, monke
 
     monkeypatch.setitem(in_force.REPEATED, "OpenFiles", crash)
     place("/etc/sysctl.conf", "net.ipv4.ip_forward=0")
-    spec, report = with_settings("node"), Report("n1", host.root)
+    spec, report = with_settings("node"), StatusReporter("n1", host.root)
     report.record_outcome(spec, Outcome(), None)
     with pytest.raises(ZeroDivisionError):
         await SettingsWatcher(Scope(host, report, lambda: spec)).check()

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from kubefort.model.hosts.spec import Node, NodeSpec, VipKey
+from kubefort.model.hosts.spec import Node, NodeSpec, VipKeyReference
 from kubefort.model.network import vip_services
 from kubefort.model.network.service_addresses import ServiceAddress, ServiceLoadBalancer
 from kubefort.model.settings.cluster import Cluster, VirtualIP
@@ -43,7 +43,7 @@ def spec_with(*addresses: str) -> NodeSpec:
         Node("n1", "192.0.2.1", "control-plane"),
         "node",
         service_addresses=tuple(ServiceAddress(each, "shop/web", ("192.0.2.1",)) for each in addresses),
-        service_key=VipKey(1, "service-key-1"),
+        service_key=VipKeyReference(1, "service-key-1"),
     )
 
 

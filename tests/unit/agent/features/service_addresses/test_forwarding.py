@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 from kubefort import findings
-from kubefort.model.hosts.spec import Node, VipKey
+from kubefort.model.hosts.spec import Node, VipKeyReference
 from kubefort.model.network import vip_services
 from kubefort.model.network.service_addresses import ServiceAddress
 from kubefort.model.network.vip_services import Forwarding
 from kubefort.model.settings.cluster import Failover
 from kubefort.system.process import Output
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.service_addresses import address_status, forwarding
 from kubefort_agent.features.service_addresses.forwarding import ForwardingWatcher, destinations
@@ -58,7 +58,7 @@ async def test_an_address_needs_rules_and_a_local_one_an_endpoint(
     shared = tuple(ServiceAddress(each, "a/b", health_check_node_port=port) for each, port in ports.items())
     spec, watch = (
         make_spec(make_cluster(), node, service_addresses=shared),
-        ForwardingWatcher(Scope(Host(tmp_path), Report("w1"), lambda: None)),
+        ForwardingWatcher(Scope(Host(tmp_path), StatusReporter("w1"), lambda: None)),
     )
     path = tmp_path / vip_services.FORWARDING_PATH.relative_to("/")
     path.parent.mkdir(parents=True)
@@ -94,7 +94,10 @@ async def test_a_slow_kube_proxy_changes_nothing_until_it_answers_or_its_time_is
     monkeypatch.setattr(forwarding, "has_endpoint", lambda *_: answers.get())
     monkeypatch.setattr(forwarding, "programmed", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr(forwarding, "_WAIT_S", 0.01)
-    path, watch = forwarding_file(tmp_path), ForwardingWatcher(Scope(Host(tmp_path), Report("w1"), lambda: None))
+    path, watch = (
+        forwarding_file(tmp_path),
+        ForwardingWatcher(Scope(Host(tmp_path), StatusReporter("w1"), lambda: None)),
+    )
     shared = (ServiceAddress("10.0.0.1", "a/b", health_check_node_port=30000),)
 
     async def checks(limit: int) -> Forwarding:
@@ -121,7 +124,7 @@ async def test_rules_that_cannot_be_listed_are_not_missing(
     monkeypatch.setattr(forwarding, "run", run)
     monkeypatch.setattr(forwarding, "_WAIT_S", 60)
     path, shared = forwarding_file(tmp_path), (ServiceAddress("10.0.0.1", "a/b"),)
-    await ForwardingWatcher(Scope(Host(tmp_path), Report("w1"), lambda: None)).poll(
+    await ForwardingWatcher(Scope(Host(tmp_path), StatusReporter("w1"), lambda: None)).poll(
         make_spec(make_cluster(), NODE, service_addresses=shared)
     )
     assert vip_services.load_forwarding(path) == Forwarding(ready=ready)
@@ -129,8 +132,8 @@ async def test_rules_that_cannot_be_listed_are_not_missing(
 
 async def test_a_process_that_keeps_not_responding_is_a_warning(tmp_path: Path) -> None:
     shared = (ServiceAddress("10.0.0.1", "a/b"),)
-    spec = make_spec(make_cluster(), NODE, service_addresses=shared, service_key=VipKey(1, "key"))
-    report = Report("w1")
+    spec = make_spec(make_cluster(), NODE, service_addresses=shared, service_key=VipKeyReference(1, "key"))
+    report = StatusReporter("w1")
     watch = address_status.ServiceAddressWatcher(Scope(Host(tmp_path), report, lambda: spec))
     await watch.check_and_report()
     assert report.status().warnings == ()

@@ -8,7 +8,7 @@ import pytest
 from kubefort.firewall.rules import for_host
 from kubefort.kubeadm.proxy import proxy_configuration
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.hosts.spec import Node, NodeSpec, VipKey
+from kubefort.model.hosts.spec import Node, NodeSpec, VipKeyReference
 from kubefort.model.network import vip_services
 from kubefort.model.network.service_addresses import ALL_NETWORKS, AddressPool, ServiceAddress, ServiceLoadBalancer
 from kubefort_agent.core.components.component import Context
@@ -21,7 +21,7 @@ from tests.support.agent.specs import CP1, KEYS, VIP, make_cluster, make_spec
 
 WORKER = Node("w1", "10.30.0.21", "worker")
 POOL = ServiceLoadBalancer(("10.30.0.200-10.30.0.220",))
-KEY = VipKey(3, "service-key-3")
+KEY = VipKeyReference(3, "service-key-3")
 ROUTES = """\
 Iface	Destination	Gateway 	Flags	RefCnt	Use	Metric	Mask		MTU	Window	IRTT
 eth0	00000000	01001E0A	0003	0	0	0	00000000	0	0	0

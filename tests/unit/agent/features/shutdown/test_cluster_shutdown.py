@@ -23,7 +23,7 @@ from kubefort.system import files, paths
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import ShutDown
 from kubefort_agent.core.link import kubelet_api
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.shutdown import cluster_shutdown as service
 from kubefort_agent.features.shutdown import pod_stop, stop_orders, volumes
@@ -135,8 +135,8 @@ async def no_api(*_: object) -> None:
 
 
 @contextlib.asynccontextmanager
-async def agent(host: Host) -> AsyncIterator[tuple[service.ClusterShutdown, Report]]:
-    report, spec = Report(CP1.name, host.root), make_spec(paused_until=time.time() + 3600)
+async def agent(host: Host) -> AsyncIterator[tuple[service.ClusterShutdown, StatusReporter]]:
+    report, spec = StatusReporter(CP1.name, host.root), make_spec(paused_until=time.time() + 3600)
     shutdown = service.ClusterShutdown(host, report, lambda: spec)
     task = asyncio.create_task(shutdown.run())
     try:
@@ -146,7 +146,9 @@ async def agent(host: Host) -> AsyncIterator[tuple[service.ClusterShutdown, Repo
         await asyncio.wait({task})
 
 
-async def take(shutdown: service.ClusterShutdown, report: Report, step: Step, *empty_tiers: Step) -> ShutdownStatus:
+async def take(
+    shutdown: service.ClusterShutdown, report: StatusReporter, step: Step, *empty_tiers: Step
+) -> ShutdownStatus:
     """Order a step, and return the status once it is done."""
     shutdown.order(ShutDown(total_s=3600, left_s=3600, step=step, empty_tiers=empty_tiers))
     await within(60, until(lambda: getattr(report.status().shutdown, "done", "") == step))
@@ -196,7 +198,9 @@ async def test_the_order_is_the_same_without_the_api_server(
     host: Host, runtime: Runtime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host.containerd, "tasks", lambda: {"postgres"})
-    watcher = stop_orders.StopOrderWatcher(Scope(host, Report(CP1.name, host.root), make_spec, clock=lambda: 0.0))
+    watcher = stop_orders.StopOrderWatcher(
+        Scope(host, StatusReporter(CP1.name, host.root), make_spec, clock=lambda: 0.0)
+    )
     with monkeypatch.context() as patch:
         patch.setattr(kubelet_api, "read", no_api)
         await watcher.check()

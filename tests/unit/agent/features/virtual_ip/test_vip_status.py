@@ -8,7 +8,7 @@ import pytest
 from kubefort.model.document import encode
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.settings.cluster import Cluster, Role, VirtualIP
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.virtual_ip.vip_status import VipWatcher, new_events
 from kubefort_agent.system import Host
@@ -26,7 +26,7 @@ class Bench:
     """A VipWatcher whose fake kubefort-vip returns `status`."""
 
     def __init__(self) -> None:
-        self.report = Report("cp1")
+        self.report = StatusReporter("cp1")
         self.status: dict[str, object] = {}
         self.spec = spec()
         self.watch = VipWatcher(Scope(Host(), self.report, lambda: self.spec))

@@ -10,12 +10,12 @@ import pytest
 from kubefort.model.hosts.status import Event
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store import sqlite
-from kubefort_coordinator.core.util.budget import MAX_DEBT_S, Budget
+from kubefort_coordinator.core.util.budget import MAX_DEBT_S, TokenBucket
 
 
 def test_budget_allows_the_burst_and_then_the_rate_however_long_it_was_idle() -> None:
     now = 0.0
-    budget = Budget(100, 400, lambda: now)
+    budget = TokenBucket(100, 400, lambda: now)
     budget.charge(400)
     assert budget.delay() == 0
     budget.charge(200)
@@ -30,7 +30,7 @@ def test_budget_allows_the_burst_and_then_the_rate_however_long_it_was_idle() ->
 
 
 def test_infinite_budget_never_delays() -> None:
-    budget = Budget(math.inf, math.inf, lambda: 0.0)
+    budget = TokenBucket(math.inf, math.inf, lambda: 0.0)
     budget.charge(1e9)
     assert budget.delay() == 0
 

@@ -19,9 +19,9 @@ from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import (
     ClusterRecord,
+    CoordinatorSettings,
     HostRecord,
     OperationRecord,
-    Settings,
     TokenRecord,
 )
 from kubefort_coordinator.features.registry import FEATURES
@@ -40,7 +40,7 @@ def coordinator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Coordinato
 @pytest.fixture(scope="module")
 def records(coordinator: Coordinator) -> Records:
     records, facts = coordinator.records, Facts("", "", "")
-    records.put_settings(Settings("192.0.2.4"))
+    records.put_settings(CoordinatorSettings("192.0.2.4"))
     records.put_host(HostRecord("cp", "control-plane", "192.0.2.1", facts, 0))
     records.put_host(HostRecord("w", "worker", "192.0.2.2", facts, 1))
     records.put_host(HostRecord("trusted", "worker", "192.0.2.3", facts, 2, labels={TRUSTED: "true"}))

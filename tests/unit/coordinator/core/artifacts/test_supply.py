@@ -25,9 +25,9 @@ from kubefort_coordinator.core.operations import bootstrap
 from kubefort_coordinator.core.operations.upgrade import cluster as upgrade
 from kubefort_coordinator.core.state.records.documents import (
     ClusterRecord,
+    CoordinatorSettings,
     HostRecord,
     NodeUpgradeState,
-    Settings,
     UpgradeRecord,
 )
 from kubefort_coordinator.features.component_upgrade import operation as component
@@ -53,7 +53,7 @@ def _no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
     coordinator = Coordinator(tmp_path / "state", features=FEATURES)
     coordinator.bundles.add(bundle(tmp_path / "running"))
-    coordinator.records.put_settings(Settings("192.0.2.0"))
+    coordinator.records.put_settings(CoordinatorSettings("192.0.2.0"))
     coordinator.records.put_cluster(ClusterRecord(Cluster(RUNNING), "cp", bootstrapped=True))
     facts = Facts("", "", "", architecture="x86_64")
     coordinator.records.put_host(HostRecord("cp", "control-plane", "192.0.2.0", facts, 0, "node", joined=True))

@@ -18,7 +18,7 @@ from kubefort.model.hosts.spec import (
     SmokeTestSpec,
     Stage,
     Upgrade,
-    VipKey,
+    VipKeyReference,
 )
 from kubefort.model.hosts.status import Facts
 from kubefort.model.operations.power_record import PowerRecord
@@ -57,7 +57,9 @@ ARTIFACTS = (
     ),
     Artifact("image", "flannel", "0", 1, "flannel"),
 )
-RECORD = ClusterRecord(Cluster("v1.36.2"), "cp-1", vip_keys=(VipKey(1, "vip-key-1"),), ignored_checks=("NumCPU",))
+RECORD = ClusterRecord(
+    Cluster("v1.36.2"), "cp-1", vip_keys=(VipKeyReference(1, "vip-key-1"),), ignored_checks=("NumCPU",)
+)
 
 
 def host(name: str, stage: Stage = "node", role: Role = "control-plane", index: int = 0) -> HostRecord:
@@ -228,7 +230,7 @@ CLUSTER_VALUES: dict[str, Any] = {
     "expected": (HostEntry("w1", "worker"),),
     "ignored_checks": ("Mem",),
     "bootstrapped": False,
-    "vip_keys": (VipKey(2, "vip-key-2"),),
+    "vip_keys": (VipKeyReference(2, "vip-key-2"),),
     "vip_send_key": 2,
     "vip_auth": "permissive",
     "vip_holder": "cp2",

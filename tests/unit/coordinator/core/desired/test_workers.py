@@ -7,7 +7,7 @@ import json
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.kubeadm.ports import node_ports
 from kubefort.model.document import encode
-from kubefort.model.hosts.spec import NodeSpec, VipKey
+from kubefort.model.hosts.spec import NodeSpec, VipKeyReference
 from kubefort.model.hosts.status import Facts
 from kubefort.model.settings.addons import Addon
 from kubefort.model.settings.cluster import (
@@ -44,7 +44,7 @@ CLUSTER = Cluster(
 
 def spec_of(role: Role, cluster: Cluster = CLUSTER) -> NodeSpec:
     host = HostRecord("h", role, "192.0.2.1", Facts(hostname="h", machine_id="h", address="192.0.2.1"), 0, stage="node")
-    return render(ClusterRecord(cluster, "cp", vip_keys=(VipKey(1, "private"),)), (host,), host, ())
+    return render(ClusterRecord(cluster, "cp", vip_keys=(VipKeyReference(1, "private"),)), (host,), host, ())
 
 
 def test_worker_gets_no_control_plane_settings() -> None:

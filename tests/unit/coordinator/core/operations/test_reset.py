@@ -12,7 +12,7 @@ from kubefort.errors import Refused
 from kubefort.model.hosts.spec import EtcdMembership
 from kubefort.model.operations.operation import ApplyArguments, LoadBalancerArguments, ResetArguments
 from kubefort_coordinator.core.checks import etcd_members, vip
-from kubefort_coordinator.core.clients.etcd.client import Member
+from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.operations.reset import DeleteHost, RemoveEtcdMember, check
 from kubefort_coordinator.features.apply.planner import plan
@@ -27,7 +27,7 @@ class Joining(Etcd):
         super().__init__()
         self.removed: list[int] = []
 
-    async def members(self) -> tuple[Member, ...]:
+    async def members(self) -> tuple[EtcdClusterMember, ...]:
         *others, last = await super().members()
         return (*others, dataclasses.replace(last, name="", client_urls=(), is_learner=True))
 

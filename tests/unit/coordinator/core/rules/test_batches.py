@@ -7,7 +7,7 @@ from kubefort.model.document import Object
 from kubefort.model.operations.operation import DrainSettings
 from kubefort_coordinator.core.rules import batches
 from kubefort_coordinator.core.rules.placement import Placement
-from kubefort_coordinator.core.rules.view import Pod
+from kubefort_coordinator.core.rules.view import PodView
 
 from tests.support.coordinator.views import on_local_volumes, pods, view
 
@@ -37,7 +37,7 @@ OSD = {"app": "osd"}
         (pods("web", "abe"), {"web": 1}, False, "acd"),
     ],
 )
-def test_hosts_of_a_batch(running: list[Pod], budgets: dict[str, int], is_fixed: bool, expected: str) -> None:
+def test_hosts_of_a_batch(running: list[PodView], budgets: dict[str, int], is_fixed: bool, expected: str) -> None:
     hosts = "abc" if is_fixed or not budgets else "abcdef"
     placement = Placement(view(running, budgets=budgets))
     assert "".join(batches.choose(placement, hosts, 3, DrainSettings(), is_size_fixed=is_fixed)) == expected

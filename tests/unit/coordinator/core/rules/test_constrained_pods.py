@@ -14,7 +14,9 @@ from tests.support.coordinator.views import NOW, on_local_volumes, pods, view, w
 
 
 def predictions_for_reboot(cluster: View, host: str) -> list[forecast.Prediction]:
-    plan = forecast.PlannedDrains([forecast.HostGroup([host])], DrainSettings(), GateSettings(), ends_pods=True)
+    plan = forecast.PlannedDrains(
+        [forecast.InterchangeableHosts([host])], DrainSettings(), GateSettings(), ends_pods=True
+    )
     return [prediction for batch in forecast.predict(cluster, plan, NOW) for prediction in batch]
 
 

@@ -9,7 +9,7 @@ import pytest
 from kubefort.model.operations.operation import DrainSettings
 from kubefort_coordinator.core.rules import drain
 from kubefort_coordinator.core.rules.drain import NodeDrain
-from kubefort_coordinator.core.rules.view import OwnerState, Pod, View
+from kubefort_coordinator.core.rules.view import OwnerState, PodView, View
 
 from tests.support.coordinator.views import pods, view, workload
 
@@ -53,7 +53,9 @@ def decide(now: View, settings: DrainSettings = DEFAULT, *, start: View | None =
         (pods("db", "a-", kind="Custom"), None, "last_ready_pod db-0"),
     ],
 )
-def test_which_pod_is_the_last_ready_one(running: list[Pod], wanted: int | OwnerState | None, expected: str) -> None:
+def test_which_pod_is_the_last_ready_one(
+    running: list[PodView], wanted: int | OwnerState | None, expected: str
+) -> None:
     assert decide(view(running, wanted={"db": wanted})) == expected
 
 
@@ -145,7 +147,7 @@ def test_a_workload_without_a_pod_elsewhere_goes_first(elapsed_s: float, other: 
     ],
 )
 def test_pods_and_data_that_nothing_replaces(
-    running: list[Pod], settings: DrainSettings, elapsed_s: float, expected: str
+    running: list[PodView], settings: DrainSettings, elapsed_s: float, expected: str
 ) -> None:
     decision = decide(view(running), settings, elapsed_s=elapsed_s)
     if expected.startswith("("):
@@ -168,7 +170,7 @@ def test_pods_and_data_that_nothing_replaces(
     ],
 )
 def test_pods_that_arrive_after_the_cordon(
-    newcomers: list[Pod], ends_pods: bool, elapsed_s: float, expected: str
+    newcomers: list[PodView], ends_pods: bool, elapsed_s: float, expected: str
 ) -> None:
     assert decide(view(newcomers), start=view([]), ends_pods=ends_pods, elapsed_s=elapsed_s) == expected
 
@@ -191,6 +193,6 @@ def test_a_flood_of_pods_neither_hides_another_one_nor_makes_a_drain_chase_newco
         (pods("web", "-", unschedulable="0/6 nodes"), False),
     ],
 )
-def test_whether_only_another_node_could_help(others: list[Pod], is_missing: bool) -> None:
+def test_whether_only_another_node_could_help(others: list[PodView], is_missing: bool) -> None:
     held = pods("db", "a")
     assert (drain.missing_node(view(held + others), held) is not None) == is_missing

@@ -8,8 +8,8 @@ import pytest
 from kubefort.model.document import Object
 from kubefort.model.operations.operation import DrainSettings, GateSettings
 from kubefort_coordinator.core.rules import drain, forecast
-from kubefort_coordinator.core.rules.forecast import HostGroup, PlannedDrains
-from kubefort_coordinator.core.rules.view import OwnerState, Pod, View
+from kubefort_coordinator.core.rules.forecast import InterchangeableHosts, PlannedDrains
+from kubefort_coordinator.core.rules.view import OwnerState, PodView, View
 
 from tests.support.coordinator.views import LATER, NOW, on_local_volumes, pods, view, workload
 
@@ -20,7 +20,9 @@ DEGRADED = on_local_volumes(pods("db", "a")) + pods("db", "b", is_ready=False, s
 
 
 def predict(cluster: View, settings: DrainSettings = DEFAULT, *, size: int = 1) -> list[str]:
-    plan = PlannedDrains([HostGroup([node.name for node in cluster.nodes], size)], settings, GateSettings(), True)
+    plan = PlannedDrains(
+        [InterchangeableHosts([node.name for node in cluster.nodes], size)], settings, GateSettings(), True
+    )
     kinds = []
     for batch in forecast.predict(cluster, plan, NOW):
         kinds += ["degraded" if prediction.is_degraded else prediction.kind for prediction in batch]
@@ -45,7 +47,7 @@ def predict(cluster: View, settings: DrainSettings = DEFAULT, *, size: int = 1) 
         (pods("db", "aa", kind="Job", keeps_running=False, spec=PINNED), {}, []),
     ],
 )
-def test_predictions(running: list[Pod], budgets: dict[str, int], expected: list[str]) -> None:
+def test_predictions(running: list[PodView], budgets: dict[str, int], expected: list[str]) -> None:
     assert predict(view(running, nodes="abc", budgets=budgets)) == expected
 
 
@@ -85,6 +87,6 @@ def test_a_flood_of_pods_that_return_to_their_node_does_not_keep_the_plan_busy()
 def test_only_a_rollback_expects_an_unready_pod_to_recover_elsewhere(is_rollback: bool, expected: list[str]) -> None:
     ready, crashing = pods("web", "aa")
     cluster = view([ready, replace(crashing, is_ready=False)], nodes="ab")
-    plan = PlannedDrains([HostGroup(["a"])], DEFAULT, GateSettings(), is_rollback=is_rollback)
+    plan = PlannedDrains([InterchangeableHosts(["a"])], DEFAULT, GateSettings(), is_rollback=is_rollback)
     (predictions,) = forecast.predict(cluster, plan, NOW)
     assert [prediction.kind for prediction in predictions] == expected

@@ -9,7 +9,7 @@ from kubefort.model.document import encode
 from kubefort.model.operations.operation import GateSettings
 from kubefort_coordinator.core.rules import health
 from kubefort_coordinator.core.rules.health import BatchStakes, WorkloadBaseline
-from kubefort_coordinator.core.rules.view import LastRun, OwnerState, Pod, View
+from kubefort_coordinator.core.rules.view import LastRun, OwnerState, PodView, View
 from msgspec import structs
 
 from tests.support.coordinator.views import LATER, NOW, pods, view, workload
@@ -22,15 +22,15 @@ EVERYWHERE = structs.replace(BATCH, everywhere=True)
 ROLLBACK = structs.replace(BATCH, is_rollback=True)
 
 
-def new_pods(nodes: str, **fields: object) -> list[Pod]:
+def new_pods(nodes: str, **fields: object) -> list[PodView]:
     return pods("web", nodes, created=LATER, **fields)  # type: ignore[arg-type]
 
 
-def broken(nodes: str) -> list[Pod]:
+def broken(nodes: str) -> list[PodView]:
     return pods("web", nodes, is_ready=False)
 
 
-def baseline_of(before: list[Pod], *, is_repair: bool = False) -> WorkloadBaseline:
+def baseline_of(before: list[PodView], *, is_repair: bool = False) -> WorkloadBaseline:
     baseline = health.take_baseline(view(before), "reboot", NOW, is_repair=is_repair)
     return structs.replace(baseline, changed={"a": {}})
 
@@ -64,7 +64,7 @@ def baseline_of(before: list[Pod], *, is_repair: bool = False) -> WorkloadBaseli
     ],
 )
 def test_missing_pods(
-    record: BatchStakes, before: list[Pod], after: list[Pod], wanted: int | OwnerState | None, is_held: bool
+    record: BatchStakes, before: list[PodView], after: list[PodView], wanted: int | OwnerState | None, is_held: bool
 ) -> None:
     record = health.take_stakes(view(before), record, NOW)
     now = view(after, wanted={"web": wanted})
@@ -98,7 +98,7 @@ def test_scaling_does_not_count_once_the_displaced_pods_are_back() -> None:
     ],
 )
 def test_repeated_restarts(
-    baseline: WorkloadBaseline, after: list[Pod], state: int | OwnerState, uptime_s: float, is_held: bool
+    baseline: WorkloadBaseline, after: list[PodView], state: int | OwnerState, uptime_s: float, is_held: bool
 ) -> None:
     now = view(after, wanted={"web": state})
     restarted = health.restarted_pods(now, baseline, batch=["b"])
@@ -123,7 +123,7 @@ def test_restarts_during_a_boot_do_not_count(later_restarts: int, is_repeated: b
         (pods("web", "b", last_run=LastRun(health.LONG_RUN_S, NOW)), True),
     ],
 )
-def test_a_workload_that_crashes_by_itself_is_no_longer_stable(after: list[Pod], is_stable: bool) -> None:
+def test_a_workload_that_crashes_by_itself_is_no_longer_stable(after: list[PodView], is_stable: bool) -> None:
     assert bool(health.without_failing(view(after), baseline_of(pods("web", "ab")), NOW).stable) == is_stable
 
 
@@ -139,7 +139,7 @@ def test_a_workload_that_crashes_by_itself_is_no_longer_stable(after: list[Pod],
         (pods("other", "a", created=LATER), 2, [0.0], "no evidence"),
     ],
 )
-def test_the_uptime_check(after: list[Pod], state: int | OwnerState, uptimes_s: list[float], expected: str) -> None:
+def test_the_uptime_check(after: list[PodView], state: int | OwnerState, uptimes_s: list[float], expected: str) -> None:
     baseline = baseline_of(pods("web", "bc"))
     now = view(after, wanted={"web": state})
     uptimes = {pod.uid: seconds for pod, seconds in zip(after, uptimes_s, strict=True)}
@@ -158,7 +158,7 @@ def test_the_uptime_check(after: list[Pod], state: int | OwnerState, uptimes_s: 
         (new_pods("b", is_ready=False), False),
     ],
 )
-def test_a_pod_that_has_yet_to_reach_the_scheduler(after: list[Pod], is_under_way: bool) -> None:
+def test_a_pod_that_has_yet_to_reach_the_scheduler(after: list[PodView], is_under_way: bool) -> None:
     before = pods("web", "a")
     record = health.take_stakes(view(before), BATCH, NOW)
     assert bool(health.pods_under_way(view(after), baseline_of(before), record, kept=())) == is_under_way

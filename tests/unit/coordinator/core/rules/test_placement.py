@@ -10,7 +10,7 @@ from kubefort.model.document import Object
 from kubefort_coordinator.core.clients.kubernetes import scheduling
 from kubefort_coordinator.core.rules import placement
 from kubefort_coordinator.core.rules.placement import Placement
-from kubefort_coordinator.core.rules.view import Budget, Pod, View
+from kubefort_coordinator.core.rules.view import DisruptionBudget, PodView, View
 
 from tests.support.coordinator.views import NAMESPACE, on_local_volumes, pods, view
 
@@ -57,7 +57,7 @@ def find_node(cluster: View) -> str | None:
         (pods("web", "abcc", spec=spread(whenUnsatisfiable="ScheduleAnyway")), "b"),
     ],
 )
-def test_the_node_of_a_replacement(running: list[Pod], expected: str | None) -> None:
+def test_the_node_of_a_replacement(running: list[PodView], expected: str | None) -> None:
     assert find_node(view(running, nodes="abc")) == expected
 
 
@@ -72,7 +72,7 @@ def test_a_huge_selector_counts_as_many_comparisons(holder: str) -> None:
     requirements = [{"key": f"key-{number}", "operator": "DoesNotExist"} for number in range(1000)]
     spec = affinity("podAffinity", "web", matchExpressions=requirements) if holder == "affinity" else {}
     running = [replace(pod, labels={"app": pod.name}) for pod in pods("web", "a" * 100, spec=spec)]
-    budgets = [Budget(NAMESPACE, "web", {"matchExpressions": requirements}, 1)] if holder == "budget" else []
+    budgets = [DisruptionBudget(NAMESPACE, "web", {"matchExpressions": requirements}, 1)] if holder == "budget" else []
     with (
         mock.patch.object(placement, "MAX_WORK", 1000),
         mock.patch.object(scheduling, "selects", wraps=scheduling.selects) as selects,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from kubefort_coordinator.core.state.records.access import Records
-from kubefort_coordinator.core.state.records.documents import Settings
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 
 
@@ -36,5 +36,5 @@ def test_unchanged_record_does_not_notify(store: SqliteStore) -> None:
     changes: list[int] = []
     records = Records(store, lambda kind, name: changes.append(1))
     for address, expected in (("192.0.2.1", 1), ("192.0.2.1", 1), ("192.0.2.2", 2)):
-        records.put_settings(Settings(address))
+        records.put_settings(CoordinatorSettings(address))
         assert len(changes) == expected

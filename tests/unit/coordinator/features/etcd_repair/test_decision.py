@@ -17,7 +17,7 @@ from kubefort.model.hosts.status import Check, Condition, Pending
 from kubefort.model.operations.etcd_operation import RebuildEtcdArguments
 from kubefort.model.operations.operation import AcceptDataArguments, VipMoveArguments
 from kubefort_coordinator.core.checks import host_health
-from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
+from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember, MemberStatus
 from kubefort_coordinator.core.engine.phase import DONE, Wait
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
 from kubefort_coordinator.features.etcd_repair import rebuild
@@ -171,11 +171,11 @@ class MutableEtcd(Etcd):
         self.log: list[str] = []
         self.sick = (2,)
 
-    async def members(self) -> tuple[Member, ...]:
-        def member(id: int, name: str) -> Member:
+    async def members(self) -> tuple[EtcdClusterMember, ...]:
+        def member(id: int, name: str) -> EtcdClusterMember:
             host = name.removeprefix("cp")
             urls = (f"https://192.0.2.{host}:2380",), (f"https://192.0.2.{host}:2379",)
-            return Member(id, name, *urls, id == self.learner)
+            return EtcdClusterMember(id, name, *urls, id == self.learner)
 
         return tuple(member(id, name) for id, name in self.list.items())
 
@@ -188,7 +188,7 @@ class MutableEtcd(Etcd):
     async def remove(self, id: int) -> None:
         self.log.append(f"remove {self.list.pop(id)}")
 
-    async def add_learner(self, urls: list[str]) -> Member:
+    async def add_learner(self, urls: list[str]) -> EtcdClusterMember:
         self.log.append(f"add {urls[0]}")
         self.list[4], self.learner = "cp2", 4
         return (await self.members())[-1]

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 from kubefort.diagnosis.causes import CAUSES
-from kubefort.model.hosts.connectivity import Answer, Failure, Target
-from kubefort_coordinator.features.health.connectivity.verdict import Evidence, blamed, judge
+from kubefort.model.hosts.connectivity import ConnectivityAnswer, ConnectivityTarget, Failure
+from kubefort_coordinator.features.health.connectivity.verdict import ConnectivityEvidence, blamed, judge
 
 
 def ring(size: int) -> list[tuple[str, str]]:
@@ -37,9 +37,17 @@ def test_between_two_nodes_a_cause_decides() -> None:
 def test_a_host_port_fails_only_if_its_own_host_does_not_reach_it(
     from_host: bool, from_peer: bool, has_host_ports: bool, kind: str | None
 ) -> None:
-    targets, failures = [Target("host-port", "192.0.2.1", 61000, "a")], (Failure("host-port", "a", "no response"),)
-    answers = {name: Answer(failures=() if works else failures) for name, works in (("a", from_host), ("b", from_peer))}
-    fault = judge(Evidence({"a": targets, "b": targets}, answers, has_host_ports=has_host_ports))["a"]["host-port"]
+    targets, failures = (
+        [ConnectivityTarget("host-port", "192.0.2.1", 61000, "a")],
+        (Failure("host-port", "a", "no response"),),
+    )
+    answers = {
+        name: ConnectivityAnswer(failures=() if works else failures)
+        for name, works in (("a", from_host), ("b", from_peer))
+    }
+    fault = judge(ConnectivityEvidence({"a": targets, "b": targets}, answers, has_host_ports=has_host_ports))["a"][
+        "host-port"
+    ]
     assert (fault.kind if fault else None) == kind
 
 

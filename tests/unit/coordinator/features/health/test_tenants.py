@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 from kubefort.errors import TimedOut
 from kubefort.model.reports.health import Reason
-from kubefort_coordinator.core.clients.kubernetes.client import ApiError, Refusal
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError, ApiRefusal
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.features.certificates.rotate_workloads import PublishCABundle, RestartPods
 from kubefort_coordinator.features.health import network, replacements
@@ -26,7 +26,7 @@ async def pages(kind: str, namespace: str = "", api_version: str = "") -> AsyncI
 
 
 async def test_a_crowded_or_slow_namespace_hides_no_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
-    api, refusals = mock.AsyncMock(pages=pages), {"shop": Refusal(403, "Forbidden", "denied", {})}
+    api, refusals = mock.AsyncMock(pages=pages), {"shop": ApiRefusal(403, "Forbidden", "denied", {})}
     api.list.return_value = [{"metadata": {"name": each}} for each in ("crowded", "huge", "shop")]
     api.dry_run.side_effect = lambda pod, _: refusals.get(pod["metadata"]["namespace"])
     monkeypatch.setattr(replacements, "ready_client", mock.AsyncMock(return_value=api))

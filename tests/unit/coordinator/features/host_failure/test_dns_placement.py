@@ -9,15 +9,15 @@ from kubefort.model.reports.health import Reason
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import missing_placement
 from kubefort_coordinator.features.health import single_points
 from kubefort_coordinator.features.host_failure import dns_placement
-from kubefort_coordinator.features.host_failure.dns_placement import Node
+from kubefort_coordinator.features.host_failure.dns_placement import DnsCandidateNode
 
 SPREAD = missing_placement({})
 ROLE = {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}
 
 
-def nodes(text: str) -> dict[str, Node]:
+def nodes(text: str) -> dict[str, DnsCandidateNode]:
     """Parse names such as "a1 b1-": the letter is the rack, "x" is none, and "-" closes the node."""
-    return {name[:2]: Node(name[0].strip("x"), True, "-" not in name) for name in text.split()}
+    return {name[:2]: DnsCandidateNode(name[0].strip("x"), True, "-" not in name) for name in text.split()}
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_the_owners_placement_decides_which_nodes_count(pod: Any, taint: Any, su
         "spec": {"taints": [taint] if taint else []},
         "status": {"conditions": [{"type": "Ready", "status": "True"}]},
     }
-    assert dns_placement.node_of(node, pod) == Node("", suits, is_open)
+    assert dns_placement.node_of(node, pod) == DnsCandidateNode("", suits, is_open)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 from kubefort_coordinator.core.clients.kubernetes import metrics
-from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, Refusal
+from kubefort_coordinator.core.clients.kubernetes.client import ApiRefusal, KubernetesClient
 from kubefort_coordinator.features.nodes import admission
 
 OWNER = {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "controller": True}
@@ -17,7 +17,7 @@ POD: dict[str, Any] = {
     "metadata": {"name": "db-0", "namespace": "shop", "uid": "1", "ownerReferences": [OWNER]},
     "spec": {"nodeName": "w1", "priority": 0, "containers": [MAIN, {"name": "mesh"}], "volumes": [CLAIM]},
 }
-BUILT_IN = Refusal(403, "Forbidden", "", {"kind": "pods"})
+BUILT_IN = ApiRefusal(403, "Forbidden", "", {"kind": "pods"})
 
 
 def quota(hard: str, used: str, resource: str = "requests.memory") -> dict[str, Any]:
@@ -27,14 +27,14 @@ def quota(hard: str, used: str, resource: str = "requests.memory") -> dict[str, 
 @pytest.mark.parametrize(
     ("refusal", "listed", "blocks"),
     [
-        (Refusal(409, "AlreadyExists", "", {}), [], False),
-        (Refusal(400, "", "", {}), [], True),
-        (Refusal(400, "BadRequest", "", {}), [{"webhooks": [{"sideEffects": "None"}]}], True),
-        (Refusal(400, "BadRequest", "", {}), [{"webhooks": [{"sideEffects": "Unknown"}]}], False),
-        (Refusal(422, "Invalid", "", {"kind": "Pod", "causes": [{"field": "spec"}]}), [], False),
-        (Refusal(422, "Invalid", "", {"kind": "pods", "causes": [{"message": "policy"}]}), [], True),
-        (Refusal(403, "Forbidden", "", {"causes": [{"reason": "NamespaceTerminating"}]}), [], False),
-        (Refusal(403, "Forbidden", "", {}), [quota("2Gi", "2Gi")], True),
+        (ApiRefusal(409, "AlreadyExists", "", {}), [], False),
+        (ApiRefusal(400, "", "", {}), [], True),
+        (ApiRefusal(400, "BadRequest", "", {}), [{"webhooks": [{"sideEffects": "None"}]}], True),
+        (ApiRefusal(400, "BadRequest", "", {}), [{"webhooks": [{"sideEffects": "Unknown"}]}], False),
+        (ApiRefusal(422, "Invalid", "", {"kind": "Pod", "causes": [{"field": "spec"}]}), [], False),
+        (ApiRefusal(422, "Invalid", "", {"kind": "pods", "causes": [{"message": "policy"}]}), [], True),
+        (ApiRefusal(403, "Forbidden", "", {"causes": [{"reason": "NamespaceTerminating"}]}), [], False),
+        (ApiRefusal(403, "Forbidden", "", {}), [quota("2Gi", "2Gi")], True),
         (BUILT_IN, [], True),
         (BUILT_IN, [quota("2Gi", "1Gi")], True),
         (BUILT_IN, [quota("2Gi", "1500Mi")], False),
@@ -44,7 +44,7 @@ def quota(hard: str, used: str, resource: str = "requests.memory") -> dict[str, 
     ],
 )
 async def test_a_refusal_counts_unless_only_the_dry_run_meets_it(
-    refusal: Refusal, listed: list[dict[str, Any]], blocks: bool
+    refusal: ApiRefusal, listed: list[dict[str, Any]], blocks: bool
 ) -> None:
     api = mock.Mock(spec=KubernetesClient)
     api.get.return_value, api.dry_run.return_value, api.list.return_value = None, refusal, listed

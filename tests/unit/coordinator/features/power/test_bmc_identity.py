@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from kubefort.model.settings.power import Bmc
-from kubefort_coordinator.features.power.bmc.call import Request
+from kubefort_coordinator.features.power.bmc.call import BmcRequest
 from kubefort_coordinator.features.power.bmc.child import judge
 
 HOST = "4c4c4544-0042-3510-8054-b7c04f4d3232"
@@ -30,7 +30,7 @@ ZEROS = "00000000-0000-0000-0000-000000000000"
 )
 def test_identity(host: str, reported: str, required: bool, identity: str, allowed: str) -> None:
     bmc = Bmc("ipmi://bmc", "admin", "", require_uuid=required)
-    read, on, off = (judge(Request(bmc, b"", b"", host, each), reported, "off") for each in ("read", "on", "off"))
+    read, on, off = (judge(BmcRequest(bmc, b"", b"", host, each), reported, "off") for each in ("read", "on", "off"))
     assert (read.identity, read.failure, read.host_state) == (identity, "", "off" if "off" in allowed else "unknown")
     assert (on.failure, off.failure) == tuple("" if each in allowed else "identity" for each in ("on", "off"))
 
@@ -43,5 +43,5 @@ GUID = HOST[:-1] + "3"
 )
 def test_pinned_uuid_replaces_the_hosts(reported: str, others: tuple[str, ...], identity: str) -> None:
     bmc = Bmc("ipmi://bmc", "admin", "", system_uuid=GUID.upper())
-    reading = judge(Request(bmc, b"", b"", HOST, "off", others), reported, "on")
+    reading = judge(BmcRequest(bmc, b"", b"", HOST, "off", others), reported, "on")
     assert (reading.identity, reading.failure) == (identity, "" if identity == "matches" else "identity")

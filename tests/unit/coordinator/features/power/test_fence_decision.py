@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 from kubefort.model.settings.power import PowerReading
-from kubefort_coordinator.features.power.decision import Evidence, decide
+from kubefort_coordinator.features.power.decision import MissingHostEvidence, decide
 
 ON, OFF = PowerReading("on", "matches", trusted=True), PowerReading("off", "matches", trusted=True)
-FROZEN = Evidence(
+FROZEN = MissingHostEvidence(
     host="w1",
     missing_s=40.0,
     leading_s=1000.0,

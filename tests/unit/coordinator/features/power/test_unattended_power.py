@@ -26,10 +26,10 @@ from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import (
     ClusterRecord,
+    CoordinatorSettings,
     HostRecord,
     OperationRecord,
     RebootState,
-    Settings,
 )
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import controller, evidence, fence, outage, returned_hosts
@@ -89,7 +89,7 @@ class Rack:
         vars(self.coordinator).update(kubernetes=lambda *_: self, etcd=lambda *_: self.etcd)
 
     def _serve(self, leader: str) -> None:
-        self.coordinator.records.put_settings(Settings(f"192.0.2.{NAMES.index(leader) + 1}"))
+        self.coordinator.records.put_settings(CoordinatorSettings(f"192.0.2.{NAMES.index(leader) + 1}"))
         self.coordinator.publisher.publish()
         self.runner = Runner(self.coordinator, OPERATION_TYPES)
         self.controller = controller.MissingHosts(self.coordinator, self.runner)
@@ -409,7 +409,7 @@ def _machine(**changes: Any) -> Callable[[Rack], object]:
         (lambda rack: rack.request_reboot("w1", "updating"), "InOperation"),
         (lambda rack: rack.disconnect("w2"), "TooManyMissing"),
         (lambda rack: rack.coordinator.publisher.update_cluster(unconfirmed=True), "Unconfirmed"),
-        (lambda rack: rack.coordinator.records.put_settings(Settings("192.0.2.4")), "OwnHost"),
+        (lambda rack: rack.coordinator.records.put_settings(CoordinatorSettings("192.0.2.4")), "OwnHost"),
     ],
 )
 async def test_a_refusal_is_recorded_once(rack: Rack, change: Callable[[Rack], object], reason: str) -> None:

@@ -16,7 +16,7 @@ from kubefort.model.settings.cluster import Cluster
 from kubefort_agent.core.components.self_upgrade import self_upgrade_resources
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE
-from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.self_upgrade import operation as self_upgrade
 from kubefort_coordinator.features.self_upgrade.operation import InstallPackages, StagePackages
@@ -39,7 +39,7 @@ def report(coordinator: Coordinator, version: str, *pending: Pending, healthy: b
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
     coordinator = Coordinator(tmp_path / "state", features=FEATURES)
-    coordinator.records.put_settings(Settings("192.0.2.2"))
+    coordinator.records.put_settings(CoordinatorSettings("192.0.2.2"))
     coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1", bootstrapped=True))
     for index, name in enumerate(HOSTS):
         host = HostRecord(name, "worker" if "w" in name else "control-plane", f"192.0.2.{index}", FACTS, index, "node")

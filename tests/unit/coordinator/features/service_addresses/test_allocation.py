@@ -13,7 +13,7 @@ from kubefort.model.network.service_addresses import ADDRESSES_ANNOTATION, DEFAU
 from kubefort.model.reports.health import Reason
 from kubefort_coordinator.features.service_addresses import allocation
 from kubefort_coordinator.features.service_addresses.allocation import allocate
-from kubefort_coordinator.features.service_addresses.client import Service, service_of
+from kubefort_coordinator.features.service_addresses.client import LoadBalancerService, service_of
 
 from tests.support.coordinator.services import POOL as CASE_POOL
 from tests.support.coordinator.services import case
@@ -24,7 +24,7 @@ HOST = "10.0.0.9"
 CLAIM = "metallb.io/address-pool"
 
 
-def summary(found: dict[str, Any]) -> Service:
+def summary(found: dict[str, Any]) -> LoadBalancerService:
     service = service_of(found)
     assert service is not None
     return service
@@ -59,23 +59,23 @@ def summary(found: dict[str, Any]) -> Service:
     ],
 )
 def test_one_service(fields: dict[str, Any], addresses: tuple[str, ...] | None, reason: str) -> None:
-    found = allocate(POOL, [Service("a/web", **fields)], {}, ())
+    found = allocate(POOL, [LoadBalancerService("a/web", **fields)], {}, ())
     assert found.addresses.get("a/web") == addresses
     assert [each.reason for each in found.problems] == ([reason] if reason else [])
     assert all(each.message.isprintable() for each in found.problems)
 
 
 def test_required_class() -> None:
-    services = [Service("a/plain"), Service("a/own", load_balancer_class=DEFAULT_CLASS)]
+    services = [LoadBalancerService("a/plain"), LoadBalancerService("a/own", load_balancer_class=DEFAULT_CLASS)]
     found = allocate(
-        ServiceLoadBalancer((A,), require_class=True), [*services, Service("a/b", claimed_in=CLAIM)], {}, ()
+        ServiceLoadBalancer((A,), require_class=True), [*services, LoadBalancerService("a/b", claimed_in=CLAIM)], {}, ()
     )
     assert (found.addresses, found.problems) == ({"a/own": (A,)}, [])
 
 
 def test_service_of_a_former_load_balancer_is_reported_and_keeps_its_address_once_it_is_released() -> None:
     (found,) = case("service-left-by-other-balancer.yaml")
-    left = allocate(CASE_POOL, [summary(found), Service("a/new", requested_ip="192.0.2.201")], {}, ())
+    left = allocate(CASE_POOL, [summary(found), LoadBalancerService("a/new", requested_ip="192.0.2.201")], {}, ())
     assert left.addresses == {"a/new": ()}
     assert [each.reason for each in left.problems] == [Reason.LEFT_TO_OTHER, Reason.ADDRESS_IN_USE]
     assert "metallb.io/ip-allocated-from-pool" in left.problems[0].message
@@ -136,8 +136,10 @@ TCP, UDP, PODS = frozenset({("TCP", 53)}), frozenset({("UDP", 53)}), frozenset({
 def test_sharing_needs_the_consent_of_both_and_one_node_that_suits_both(
     first: dict[str, Any], second: dict[str, Any], shared: bool
 ) -> None:
-    one = replace(Service("a/tcp", created="2", requested_ip=A, ports=TCP, ingress=(A,), own_status=True), **first)
-    two = replace(Service("a/udp", created="1", requested_ip=A, ports=UDP), **second)
+    one = replace(
+        LoadBalancerService("a/tcp", created="2", requested_ip=A, ports=TCP, ingress=(A,), own_status=True), **first
+    )
+    two = replace(LoadBalancerService("a/udp", created="1", requested_ip=A, ports=UDP), **second)
     found = allocate(POOL, [one, two], {A: one.key}, ())
     assert found.addresses == {one.key: (A,), two.key: (A,) if shared else ()}
     assert [each.reason for each in found.problems] == ([] if shared else [Reason.ADDRESS_IN_USE])
@@ -145,14 +147,14 @@ def test_sharing_needs_the_consent_of_both_and_one_node_that_suits_both(
 
 def test_sharing_key_alone_shares_an_address_that_outlives_its_first_service() -> None:
     ports = {"a/1": TCP, "a/2": UDP, "a/3": UDP}
-    services = [Service(key, sharing_key="k", ports=each) for key, each in ports.items()]
+    services = [LoadBalancerService(key, sharing_key="k", ports=each) for key, each in ports.items()]
     assert allocate(POOL, services, {}, ()).addresses == {"a/1": (A,), "a/2": (A,), "a/3": (B,)}
-    rest = [Service("a/0"), replace(services[1], ingress=(A,), own_status=True)]
+    rest = [LoadBalancerService("a/0"), replace(services[1], ingress=(A,), own_status=True)]
     assert allocate(POOL, rest, {A: "a/1"}, ()).addresses == {"a/0": (B,), "a/2": (A,)}
 
 
 def test_request_takes_nothing_from_a_service_that_has_the_address() -> None:
-    services = [Service("a/thief", created="1", requested_ip=A), Service("b/web", created="2")]
+    services = [LoadBalancerService("a/thief", created="1", requested_ip=A), LoadBalancerService("b/web", created="2")]
     found = allocate(POOL, services, {A: "b/web"}, ())
     assert found.addresses == {"a/thief": (), "b/web": (A,)}
     assert [(each.subject, each.reason) for each in found.problems] == [("a/thief", Reason.ADDRESS_IN_USE)]
@@ -160,9 +162,9 @@ def test_request_takes_nothing_from_a_service_that_has_the_address() -> None:
 
 def test_free_choice_avoids_requested_foreign_and_reserved_addresses() -> None:
     services = [
-        Service("a/any"),
-        Service("b/asks", requested_ip=A),
-        Service("c/metallb", claimed_in=CLAIM, ingress=(B,)),
+        LoadBalancerService("a/any"),
+        LoadBalancerService("b/asks", requested_ip=A),
+        LoadBalancerService("c/metallb", claimed_in=CLAIM, ingress=(B,)),
     ]
     found = allocate(POOL, services, {}, (C,))
     assert found.addresses == {"a/any": (), "b/asks": (A,)}
@@ -170,12 +172,18 @@ def test_free_choice_avoids_requested_foreign_and_reserved_addresses() -> None:
 
 
 def test_statuses_win_over_a_restored_record() -> None:
-    services = [Service("a/old", ingress=(B,), own_status=True), Service("b/new", ingress=(A,), own_status=True)]
+    services = [
+        LoadBalancerService("a/old", ingress=(B,), own_status=True),
+        LoadBalancerService("b/new", ingress=(A,), own_status=True),
+    ]
     assert allocate(POOL, services, {A: "a/old"}, ()).addresses == {"a/old": (B,), "b/new": (A,)}
 
 
 def test_required_dual_stack_gets_both_or_nothing() -> None:
-    services = [Service("a/both", families=(4, 6), needs_all=True), Service("b/prefers", families=(4, 6))]
+    services = [
+        LoadBalancerService("a/both", families=(4, 6), needs_all=True),
+        LoadBalancerService("b/prefers", families=(4, 6)),
+    ]
     found = allocate(ServiceLoadBalancer((A,)), services, {}, ())
     assert found.addresses == {"a/both": (), "b/prefers": (A,)}
     assert [each.subject for each in found.problems] == ["a/both"]
@@ -184,7 +192,7 @@ def test_required_dual_stack_gets_both_or_nothing() -> None:
 _ADDRESS = st.sampled_from([A, B, C, SIX, HOST])
 _KEYS = st.sampled_from([f"a/{letter}" for letter in "abcdef"])
 _SERVICES = st.builds(
-    Service,
+    LoadBalancerService,
     key=_KEYS,
     families=st.sampled_from([(4,), (6,), (4, 6), (6, 4)]),
     needs_all=st.booleans(),
@@ -197,7 +205,9 @@ _SERVICES = st.builds(
 
 
 @given(st.lists(_SERVICES, unique_by=lambda each: each.key), st.dictionaries(_ADDRESS, _KEYS))
-def test_addresses_are_unique_in_the_pool_and_kept(services: list[Service], recorded: dict[str, str]) -> None:
+def test_addresses_are_unique_in_the_pool_and_kept(
+    services: list[LoadBalancerService], recorded: dict[str, str]
+) -> None:
     found = allocate(POOL, services, recorded, (C,))
     first, owners = found.addresses, {address: each[0].key for address, each in found.owners.items()}
     used = [(address, each.ports) for each in services for address in first.get(each.key, ())]
@@ -211,12 +221,12 @@ def test_addresses_are_unique_in_the_pool_and_kept(services: list[Service], reco
     assert all(address in again[key] for key, addresses in first.items() for address in addresses)
 
 
-def sharing(number: int, port: int, **fields: Any) -> Service:
-    return Service(f"a/{number:04}", sharing_key="key", ports=frozenset({("TCP", port)}), **fields)
+def sharing(number: int, port: int, **fields: Any) -> LoadBalancerService:
+    return LoadBalancerService(f"a/{number:04}", sharing_key="key", ports=frozenset({("TCP", port)}), **fields)
 
 
 def test_the_services_on_one_address_are_limited_and_leave_the_others_free() -> None:
-    found = allocate(POOL, [*(sharing(each, each) for each in range(2000)), Service("b/web")], {}, ())
+    found = allocate(POOL, [*(sharing(each, each) for each in range(2000)), LoadBalancerService("b/web")], {}, ())
     assert (len(found.owners[A]), found.addresses["b/web"]) == (allocation.MAX_SHARING, (B,))
     assert [each.reason for each in found.problems] == [Reason.ADDRESS_IN_USE] * (2000 - allocation.MAX_SHARING)
 

@@ -32,7 +32,12 @@ from kubefort_coordinator.core.state.records.documents import Cordon
 from kubefort_coordinator.features.apply import planner
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.service_addresses import holders, keys, pool
-from kubefort_coordinator.features.service_addresses.client import Endpoints, NodeState, Service, endpoints_of
+from kubefort_coordinator.features.service_addresses.client import (
+    Endpoints,
+    LoadBalancerService,
+    NodeState,
+    endpoints_of,
+)
 from kubefort_coordinator.features.service_addresses.decision import decide
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 from kubefort_coordinator.features.virtual_ip import rotate_key
@@ -48,7 +53,7 @@ STATES = {name: NodeState(ready=True, excluded=name == "cp1") for name in NODES}
 def run_pass(coordinator: Coordinator, later: float = 0.0) -> None:
     now = coordinator.monotonic() + later
     coordinator.monotonic = lambda: now
-    decide(coordinator, {WEB: Service(WEB)}, STATES, {})
+    decide(coordinator, {WEB: LoadBalancerService(WEB)}, STATES, {})
 
 
 def overview(coordinator: Coordinator) -> Overview:
@@ -112,7 +117,7 @@ async def test_drain_waits_for_the_new_holder_and_for_connections(coordinator: C
 def test_former_holder_shares_the_address_for_its_connections_until_it_is_drained(coordinator: Coordinator) -> None:
     states = STATES | {"w1": NodeState(ready=True, cordoned=True)}
     for _ in range(2):
-        decide(coordinator, {WEB: Service(WEB)}, states, {})
+        decide(coordinator, {WEB: LoadBalancerService(WEB)}, states, {})
         report(coordinator, "w1")
         coordinator.memory(ServiceProgress).changed.clear()
     (entry,) = coordinator.publisher.spec("w1").service_addresses
@@ -123,7 +128,7 @@ def test_former_holder_shares_the_address_for_its_connections_until_it_is_draine
 
 
 def test_hosts_keep_their_addresses_after_a_restore_until_the_endpoints_are_known(coordinator: Coordinator) -> None:
-    record, services = coordinator.records.require_cluster(), {WEB: Service(WEB, local=True)}
+    record, services = coordinator.records.require_cluster(), {WEB: LoadBalancerService(WEB, local=True)}
     coordinator.records.put_cluster(replace(record, term=record.term + 1))
     for endpoints, term in (({}, record.term), ({WEB: Endpoints(WEB, frozenset({"w4"}))}, record.term + 1)):
         decide(coordinator, services, STATES, endpoints)
@@ -134,7 +139,10 @@ def test_hosts_keep_their_addresses_after_a_restore_until_the_endpoints_are_know
 
 def holders_of_four(coordinator: Coordinator, later: float, *not_ready: str) -> list[str]:
     """Run a pass for four Services, and return the preferred holder of each."""
-    now, services = coordinator.monotonic() + later, {key: Service(key) for key in (WEB, "z/a", "z/b", "z/c")}
+    now, services = (
+        coordinator.monotonic() + later,
+        {key: LoadBalancerService(key) for key in (WEB, "z/a", "z/b", "z/c")},
+    )
     coordinator.monotonic = lambda: now
     decide(coordinator, services, STATES | {name: NodeState(excluded=name == "cp1") for name in not_ready}, {})
     return [candidates(coordinator, key)[0] for key in services]
@@ -184,7 +192,7 @@ def test_first_node_that_is_ready_after_an_outage_of_the_api_takes_nothing(coord
 def test_node_of_the_only_pod_keeps_the_address_until_another_is_ready_or_the_pod_has_ended(
     coordinator: Coordinator, conditions: dict[str, bool], stays: bool
 ) -> None:
-    (found,), services = case("endpoint-terminating.yaml"), {WEB: Service(WEB, local=True)}
+    (found,), services = case("endpoint-terminating.yaml"), {WEB: LoadBalancerService(WEB, local=True)}
     found["endpoints"][0]["conditions"] |= conditions
     decide(coordinator, services, STATES, {WEB: endpoints_of(found)})
     assert candidates(coordinator, WEB) == (["w1"] if stays else [])
@@ -195,7 +203,7 @@ def test_node_of_the_only_pod_keeps_the_address_until_another_is_ready_or_the_po
 
 @pytest.mark.parametrize(("port", "reason"), [(0, Reason.ADDRESS_NOT_HELD), (30000, Reason.NO_ELIGIBLE_NODE)])
 def test_holder_that_cannot_forward_is_reported(coordinator: Coordinator, port: int, reason: str) -> None:
-    decide(coordinator, {WEB: Service(WEB, health_check_node_port=port)}, STATES, {})
+    decide(coordinator, {WEB: LoadBalancerService(WEB, health_check_node_port=port)}, STATES, {})
     for name in NODES:
         report(coordinator, name, held=(ADDRESS,) if name == "w1" else (), unable=(ADDRESS,))
     assert [each.reason for each in holders.faults(coordinator)] == [reason]
@@ -204,7 +212,7 @@ def test_holder_that_cannot_forward_is_reported(coordinator: Coordinator, port: 
 def test_backup_that_holds_the_address_is_the_former_holder_after_a_change(coordinator: Coordinator) -> None:
     report(coordinator, "w1")
     report(coordinator, "w2", held=(ADDRESS,))
-    decide(coordinator, {WEB: Service(WEB)}, STATES | {"w2": NodeState(ready=True, cordoned=True)}, {})
+    decide(coordinator, {WEB: LoadBalancerService(WEB)}, STATES | {"w2": NodeState(ready=True, cordoned=True)}, {})
     assert [each.former for each in coordinator.records.service_addresses()] == [NODES["w2"]]
 
 
@@ -212,7 +220,7 @@ def test_backup_that_holds_the_address_is_the_former_holder_after_a_change(coord
 def test_only_nodes_in_the_network_of_an_address_are_its_candidates(coordinator: Coordinator, local: bool) -> None:
     (cluster,) = case("two-networks.cluster.yaml")
     set_pool(coordinator, ServiceLoadBalancer(tuple(cluster["serviceLoadBalancer"]["addresses"])))
-    services, endpoints = {WEB: Service(WEB, local=local)}, {WEB: Endpoints(WEB, frozenset(NODES))}
+    services, endpoints = {WEB: LoadBalancerService(WEB, local=local)}, {WEB: Endpoints(WEB, frozenset(NODES))}
     for name in NODES:
         report(coordinator, name, networks=())
     decide(coordinator, services, STATES, endpoints)
@@ -225,7 +233,7 @@ def test_only_nodes_in_the_network_of_an_address_are_its_candidates(coordinator:
 
 def test_shared_address_is_one_entry_for_the_nodes_and_is_listed_for_each_service(coordinator: Coordinator) -> None:
     before = coordinator.records.service_addresses()
-    services = {key: Service(key, sharing_key="k", ports=frozenset({(key, 1)})) for key in ("a/dns", WEB)}
+    services = {key: LoadBalancerService(key, sharing_key="k", ports=frozenset({(key, 1)})) for key in ("a/dns", WEB)}
     assert decide(coordinator, services, STATES, {}) == dict.fromkeys(services, (ADDRESS,))
     assert coordinator.records.service_addresses() == (replace(before[0], shared_with=("a/dns",)),)
     assert [(each.service, each.holders) for each in holders.overview(coordinator)] == [

@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kubefort_coordinator.features.service_addresses.placement import Demand, Member, place
+from kubefort_coordinator.features.service_addresses.placement import Demand, EligibleNode, place
 
 Placed = dict[str, tuple[str, ...]]
 
 
-def node(name: str, **fields: Any) -> Member:
-    return Member(name, name, reserve=name.startswith("cp"), **fields)
+def node(name: str, **fields: Any) -> EligibleNode:
+    return EligibleNode(name, name, reserve=name.startswith("cp"), **fields)
 
 
-def again(members: list[Member], placed: Placed) -> Placed:
+def again(members: list[EligibleNode], placed: Placed) -> Placed:
     return place(members, [Demand(address, previous) for address, previous in placed.items()])
 
 
@@ -58,7 +58,7 @@ def test_spread_is_even_with_few_peers_and_a_join_moves_little(nodes: int, addre
         ([node("w1", leaving=True), node("w2", steady=False), node("w3")], "w1 w2 w3", "w3", "w2"),
     ],
 )
-def test_choice_of_nodes(members: list[Member], previous: str, holder: str, backups: str) -> None:
+def test_choice_of_nodes(members: list[EligibleNode], previous: str, holder: str, backups: str) -> None:
     first, *rest = again(members, {"a": tuple(previous.split())})["a"]
     assert (first, sorted(rest)) == (holder, backups.split())
 
@@ -75,7 +75,7 @@ _DEMANDS = st.lists(st.tuples(st.lists(_NAMES, max_size=3, unique=True), st.none
 
 @given(_MEMBERS, _DEMANDS)
 def test_any_state_settles_on_nodes_that_can_serve(
-    members: tuple[Member, ...], wanted: list[tuple[list[str], frozenset[str] | None]]
+    members: tuple[EligibleNode, ...], wanted: list[tuple[list[str], frozenset[str] | None]]
 ) -> None:
     demands = [Demand(str(number), tuple(previous), nodes) for number, (previous, nodes) in enumerate(wanted)]
     placed = place(members, demands)

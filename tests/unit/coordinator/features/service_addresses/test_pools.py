@@ -24,9 +24,9 @@ from kubefort_coordinator.features.apply import planner
 from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses import pool as service_pool
 from kubefort_coordinator.features.service_addresses.allocation import allocate
-from kubefort_coordinator.features.service_addresses.client import Endpoints, NodeState, Service, service_of
+from kubefort_coordinator.features.service_addresses.client import Endpoints, LoadBalancerService, NodeState, service_of
 from kubefort_coordinator.features.service_addresses.decision import decide
-from kubefort_coordinator.features.service_addresses.placement import Demand, Member, spread
+from kubefort_coordinator.features.service_addresses.placement import Demand, EligibleNode, spread
 
 from tests.support.coordinator.services import NODES, candidates, report, set_pool, with_pool
 
@@ -54,13 +54,13 @@ HAS_NEAR = {"ingress": (NEAR,), "own_status": True}
     ],
 )
 def test_one_service(fields: dict[str, Any], addresses: tuple[str, ...], reason: str) -> None:
-    result = allocate(POOLS, [Service(WEB, **fields)], {}, ())
+    result = allocate(POOLS, [LoadBalancerService(WEB, **fields)], {}, ())
     assert (result.addresses[WEB], [each.reason for each in result.problems]) == (addresses, [reason] if reason else [])
     assert all(each.message.isprintable() for each in result.problems)
 
 
 def test_only_pools_with_auto_assign_are_used_unasked() -> None:
-    result = allocate(POOLS, [Service(f"a/{number}") for number in range(3)], {}, ())
+    result = allocate(POOLS, [LoadBalancerService(f"a/{number}") for number in range(3)], {}, ())
     assert [*result.addresses.values()] == [(NEAR,), (SPARE,), ()]
     assert [each.reason for each in result.problems] == [Reason.POOL_EXHAUSTED]
 
@@ -68,23 +68,26 @@ def test_only_pools_with_auto_assign_are_used_unasked() -> None:
 def test_services_share_an_address_only_in_the_pool_that_they_name() -> None:
     names = ("public", "spare", "public")
     services = [
-        Service(f"a/{n}", sharing_key="k", pool=each, ports=frozenset({("TCP", n)})) for n, each in enumerate(names)
+        LoadBalancerService(f"a/{n}", sharing_key="k", pool=each, ports=frozenset({("TCP", n)}))
+        for n, each in enumerate(names)
     ]
     assert [*allocate(POOLS, services, {}, ()).addresses.values()] == [(PUBLIC,), (SPARE,), (PUBLIC,)]
 
 
 def test_annotation_is_read() -> None:
     metadata = {"namespace": "shop", "name": "web", "annotations": {POOL_ANNOTATION: " public "}}
-    assert service_of({"metadata": metadata, "spec": {"type": "LoadBalancer"}}) == Service(WEB, pool="public")
+    assert service_of({"metadata": metadata, "spec": {"type": "LoadBalancer"}}) == LoadBalancerService(
+        WEB, pool="public"
+    )
 
 
-def fleet(*sizes: int, **fields: Any) -> list[Member]:
+def fleet(*sizes: int, **fields: Any) -> list[EligibleNode]:
     """Return racks of these sizes. The name and address of a node start with the number of its rack."""
     names = [(f"{rack}-{number}", str(rack)) for rack, size in enumerate(sizes) for number in range(size)]
-    return [Member(name, name, rack=rack, **fields) for name, rack in names]
+    return [EligibleNode(name, name, rack=rack, **fields) for name, rack in names]
 
 
-def announcers(members: list[Member], previous: tuple[str, ...] = ()) -> tuple[str, ...]:
+def announcers(members: list[EligibleNode], previous: tuple[str, ...] = ()) -> tuple[str, ...]:
     return spread(members, [Demand(PUBLIC, previous)])[PUBLIC]
 
 
@@ -112,7 +115,7 @@ def test_addresses_spread_over_a_large_fleet_and_a_join_changes_none() -> None:
 
 
 def test_control_planes_announce_only_if_the_workers_could_fail_together() -> None:
-    planes = [Member(f"{rack}-cp", f"{rack}-cp", reserve=True, rack=str(rack)) for rack in range(3)]
+    planes = [EligibleNode(f"{rack}-cp", f"{rack}-cp", reserve=True, rack=str(rack)) for rack in range(3)]
     assert announcers(planes + fleet(1, 1)) == ("0-0", "1-0")
     assert announcers(planes + fleet(2)) == ("0-0", "0-1", "1-cp", "2-cp")
     assert racks(chosen := announcers(planes + fleet(20))) == {"0": 6, "1": 1, "2": 1}
@@ -130,7 +133,7 @@ def test_a_silent_node_keeps_announcing_and_one_that_is_not_ready_only_if_no_oth
 def run_pass(coordinator: Coordinator, *pods: str, pool: str = "public") -> None:
     """Decide after all earlier changes have settled. With `pods`, the Service is Local and has pods on these nodes."""
     now = coordinator.monotonic() + holders.SETTLE_S + 1
-    service = Service(WEB, pool=pool, local=bool(pods), health_check_node_port=30000 if pods else 0)
+    service = LoadBalancerService(WEB, pool=pool, local=bool(pods), health_check_node_port=30000 if pods else 0)
     states = {name: NodeState(ready=True, excluded=name == "cp1") for name in NODES}
     decide(coordinator, {WEB: service}, states, {WEB: Endpoints(WEB, frozenset(pods))})
     coordinator.monotonic = lambda: now

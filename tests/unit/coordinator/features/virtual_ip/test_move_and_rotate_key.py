@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.hosts.spec import VipKey
+from kubefort.model.hosts.spec import VipKeyReference
 from kubefort.model.operations.operation import ResetArguments, VipMoveArguments, VipRotateKeyArguments
 from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.checks import vip as virtualip
@@ -177,5 +177,5 @@ async def test_scheduler_starts_a_due_rotation(fleet: Fleet) -> None:
 
 def test_key_ids_wrap_around_and_skip_ids_in_use() -> None:
     assert virtualip.free_key_id(()) == 1
-    assert virtualip.free_key_id((VipKey(7, "a"),)) == 8
-    assert virtualip.free_key_id((VipKey(1, "b"), VipKey(255, "a"))) == 2
+    assert virtualip.free_key_id((VipKeyReference(7, "a"),)) == 8
+    assert virtualip.free_key_id((VipKeyReference(1, "b"), VipKeyReference(255, "a"))) == 2

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from kfctl.actions.recovery import cluster_view, leaderless
 from kfctl.actions.recovery.cluster_view import ClusterView
-from kfctl.actions.recovery.restore_decision import Refusal, take_over
+from kfctl.actions.recovery.restore_decision import RestoreRefusal, take_over
 from kfctl.local import probes, this_host
-from kfctl.local.probes import Answer, Own
+from kfctl.local.probes import AddressResponse, Own
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model import bounds
 from kubefort.model.hosts.coordinators import ReplicaStatus
@@ -26,7 +26,7 @@ from tests.support.kfctl.views import DOWN, PLANES, UP, follower, view
 
 TAKE_OVER = ("kfctl", "coordinator", "take-over")
 NEWER = (1, 0, 0)
-REJECTS = Answer(True, True, rejects=True)
+REJECTS = AddressResponse(True, True, rejects=True)
 OWN = Own("cp1", "replica", stored=StoredState("cp1", ReplicaStatus(PLANES), ""))
 
 
@@ -63,7 +63,7 @@ def members(states: str) -> tuple[EtcdMember, ...]:
     ],
 )
 def test_the_newest_copy_says_which_hosts_may_start(
-    answers: tuple[Answer, ...], powered_on: list[str], cannot_know: bool
+    answers: tuple[AddressResponse, ...], powered_on: list[str], cannot_know: bool
 ) -> None:
     found = findings(view(*answers))
     assert [each.host for each in found[Reason.HOST_UNREACHABLE].fixes if each.kind == "power-on"] == powered_on
@@ -80,11 +80,11 @@ def test_a_host_that_runs_without_a_coordinator_is_named_in_a_take_over_since_a_
     assert commands(findings(seen)[Reason.HOST_UNREACHABLE]) == [
         ((*TAKE_OVER, "--without", "cp2,cp3,cp4"), "cp1", True)
     ]
-    assert not isinstance(take_over(seen, ("cp2", "cp3", "cp4")), Refusal)
+    assert not isinstance(take_over(seen, ("cp2", "cp3", "cp4")), RestoreRefusal)
 
 
-@pytest.mark.parametrize("other", [follower(sees_leader=True), Answer(True, True, True), REJECTS])
-def test_a_host_that_knows_better_is_named_and_nothing_is_advised(other: Answer) -> None:
+@pytest.mark.parametrize("other", [follower(sees_leader=True), AddressResponse(True, True, True), REJECTS])
+def test_a_host_that_knows_better_is_named_and_nothing_is_advised(other: AddressResponse) -> None:
     (found,) = findings(view(follower(), other, DOWN, etcd=members("r--"))).values()
     assert [(each.kind, each.host) for each in found.fixes if each.kind != "by-hand"] == [("inspect", "cp2")]
 
@@ -103,7 +103,9 @@ def test_a_worker_may_not_read_the_copies_and_so_cannot_know() -> None:
 
 
 def test_doctor_does_not_send_the_operator_to_this_host() -> None:
-    (found,) = findings(view(follower(sees_leader=True), follower(sees_leader=True), Answer(True, True, True))).values()
+    (found,) = findings(
+        view(follower(sees_leader=True), follower(sees_leader=True), AddressResponse(True, True, True))
+    ).values()
     assert [each.host for each in found.fixes if each.kind == "inspect"] == ["cp3"]
 
 
@@ -131,7 +133,7 @@ def test_the_fix_names_a_silent_host() -> None:
         ((follower(), follower(taking_over=True), follower()), (), "NoAccess"),
         ((follower(), follower(sees_leader=True), DOWN), ("cp2", "cp3"), "NoAccess"),
         ((follower(sees_leader=True), DOWN, DOWN), ("cp2", "cp3"), "NoAccess"),
-        ((follower(), Answer(True, True, True), follower()), ("cp2",), "NoAccess"),
+        ((follower(), AddressResponse(True, True, True), follower()), ("cp2",), "NoAccess"),
         ((follower(), UP, DOWN), ("cp3",), "NotAnswering"),
         ((follower(), UP, DOWN), ("cp2",), "NotAnswering"),
         ((follower(), UP, DOWN), ("cp1", "cp2", "cp3"), "take-over"),
@@ -143,22 +145,22 @@ def test_the_fix_names_a_silent_host() -> None:
         ((UP, follower(), follower()), (), "WrongHost"),
     ],
 )
-def test_take_over(answers: tuple[Answer, ...], without: tuple[str, ...], expected: str) -> None:
+def test_take_over(answers: tuple[AddressResponse, ...], without: tuple[str, ...], expected: str) -> None:
     step = take_over(view(*answers), without)
-    assert (step.reason if isinstance(step, Refusal) else step.action) == expected
+    assert (step.reason if isinstance(step, RestoreRefusal) else step.action) == expected
 
 
 @pytest.fixture
-def answers(monkeypatch: pytest.MonkeyPatch) -> dict[str, Answer]:
+def answers(monkeypatch: pytest.MonkeyPatch) -> dict[str, AddressResponse]:
     """What each address answers. The others are down."""
-    known: dict[str, Answer] = {}
+    known: dict[str, AddressResponse] = {}
     monkeypatch.setattr(probes, "ask", lambda address, _: asyncio.sleep(0, known.get(address, DOWN)))
     monkeypatch.setattr(probes, "etcd_members", lambda: asyncio.sleep(0))
     monkeypatch.setattr(probes, "own_state", lambda: asyncio.sleep(0, OWN))
     return known
 
 
-async def test_hosts_that_only_a_newer_copy_knows_are_asked_too(answers: dict[str, Answer]) -> None:
+async def test_hosts_that_only_a_newer_copy_knows_are_asked_too(answers: dict[str, AddressResponse]) -> None:
     answers["cp2"] = follower(position=NEWER, control_planes={name: name for name in ("cp1", "cp2", "cp4")})
     answers["cp4"] = follower(sees_leader=True)
     seen = await cluster_view.gather(OWN)
@@ -167,7 +169,7 @@ async def test_hosts_that_only_a_newer_copy_knows_are_asked_too(answers: dict[st
 
 
 async def test_a_leader_that_appears_after_the_question_stops_the_take_over(
-    answers: dict[str, Answer], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    answers: dict[str, AddressResponse], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(this_host, "start_service", lambda *_, **__: pytest.fail("the coordinator was restarted"))
     monkeypatch.setattr(paths, "FORCE_TAKEOVER", tmp_path / "marker")

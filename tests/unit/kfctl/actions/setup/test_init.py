@@ -21,7 +21,7 @@ from kfctl.local import coordinator_setup, enrolment, this_host
 from kubefort.config import kubectl
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.firewall.rules import Rules
+from kubefort.firewall.rules import RuleSet
 from kubefort.model import document
 from kubefort.model.hosts.status import RuntimeStatus
 from kubefort.model.operations.operation import BootstrapArguments, Loss, OperationState, Plan
@@ -271,7 +271,7 @@ async def test_failed_bootstrap_reports_error_and_resume_command(
 
 
 async def test_flags_override_the_file(
-    firewall: list[Rules], host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
+    firewall: list[RuleSet], host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
 ) -> None:
     config = tmp_path / "cluster.yaml"
     config.write_text(

@@ -19,7 +19,7 @@ from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.document import Object
 from kubefort.model.hosts.spec import Artifact, Node
 from kubefort.model.settings.cluster import Cluster, arguments
-from kubefort.model.versions import Rules
+from kubefort.model.versions import VersionRules
 from kubefort.system.paths import ETCD_DATA, PKI
 
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
@@ -43,7 +43,7 @@ _COMPONENTS = {
 }
 
 
-def kubeadm_config(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> list[Object]:
+def kubeadm_config(cluster: Cluster, rules: VersionRules, artifacts: Sequence[Artifact]) -> list[Object]:
     """Return the kubeadm-config ConfigMap and the RBAC objects for reading it."""
     data = {"ClusterConfiguration": to_yaml(cluster_configuration(cluster, rules, artifacts))}
     readers = [group(BOOTSTRAPPERS), group(NODES)]
@@ -53,7 +53,7 @@ def kubeadm_config(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]
     ]
 
 
-def cluster_configuration(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> Object:
+def cluster_configuration(cluster: Cluster, rules: VersionRules, artifacts: Sequence[Artifact]) -> Object:
     """Return kubeadm's ClusterConfiguration, in the API version for this Kubernetes minor version."""
     networking = {"dnsDomain": cluster.domain, "serviceSubnet": ",".join(cluster.service_subnets)}
     if cluster.pod_subnets:
@@ -93,7 +93,7 @@ def cluster_configuration(cluster: Cluster, rules: Rules, artifacts: Sequence[Ar
     return document
 
 
-def _settings(cluster: Cluster, component: str, rules: Rules, volumes: bool = True) -> Object:
+def _settings(cluster: Cluster, component: str, rules: VersionRules, volumes: bool = True) -> Object:
     """Include the hardening: an API server that kubeadm sets up without the encryption key could read no Secret."""
     settings = cluster.component(component)
     names, targets = {v.name for v in settings.extra_volumes}, {Path(v.mount_path) for v in settings.extra_volumes}
@@ -118,7 +118,7 @@ def _settings(cluster: Cluster, component: str, rules: Rules, volumes: bool = Tr
     return document
 
 
-def kubelet_config(cluster: Cluster, rules: Rules, cgroup_driver: str, cgroup_version: int) -> list[Object]:
+def kubelet_config(cluster: Cluster, rules: VersionRules, cgroup_driver: str, cgroup_version: int) -> list[Object]:
     """Return the kubelet-config ConfigMap and its RBAC objects."""
     document = kubelet_configuration(cluster, rules, cgroup_driver, cgroup_version)
     readers = [group(NODES), group(BOOTSTRAPPERS)]
@@ -128,7 +128,7 @@ def kubelet_config(cluster: Cluster, rules: Rules, cgroup_driver: str, cgroup_ve
     ]
 
 
-def kubelet_configuration(cluster: Cluster, rules: Rules, cgroup_driver: str, cgroup_version: int) -> Object:
+def kubelet_configuration(cluster: Cluster, rules: VersionRules, cgroup_driver: str, cgroup_version: int) -> Object:
     """Return the KubeletConfiguration for this cgroup driver ("systemd" or "cgroupfs") and version (1 or 2)."""
     document: Object = {"cgroupDriver": cgroup_driver}
     if cluster.kubelet_serving_certificates == "verified" and not cluster.kubelet.get("tlsCertFile"):

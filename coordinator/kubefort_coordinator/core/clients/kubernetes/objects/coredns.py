@@ -10,7 +10,7 @@ from kubefort.kubeadm.names import ZONE
 from kubefort.model.document import Object
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.settings.cluster import Cluster
-from kubefort.model.versions import ROLE_KEY, Rules, image_version
+from kubefort.model.versions import ROLE_KEY, VersionRules, image_version
 
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
     SYSTEM,
@@ -42,7 +42,7 @@ _CACHE_DISABLE_SINCE = (1, 9, 4)
 """The first CoreDNS whose cache plugin accepts `disable` (coredns#5540). Older ones exit when they read it."""
 
 
-def coredns(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> list[Object]:
+def coredns(cluster: Cluster, rules: VersionRules, artifacts: Sequence[Artifact]) -> list[Object]:
     """Return the RBAC objects, the Corefile, the Deployment, and the Service at the tenth service address."""
     reference = image(artifacts, _NAME)
     return [
@@ -55,7 +55,7 @@ def coredns(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> li
     ]
 
 
-def corefile(domain: str, rules: Rules, reference: str) -> str:
+def corefile(domain: str, rules: VersionRules, reference: str) -> str:
     """Return kubeadm's Corefile, without the options that the CoreDNS in the image `reference` does not support."""
     supported = (image_version(reference) or _CACHE_DISABLE_SINCE) >= _CACHE_DISABLE_SINCE
     return _corefile(domain, cache_cluster_names=rules.minor < 32 or not supported)
@@ -125,7 +125,7 @@ def _service(address: str) -> Object:
     }
 
 
-def _deployment(reference: str, rules: Rules) -> Object:
+def _deployment(reference: str, rules: VersionRules) -> Object:
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -139,7 +139,7 @@ def _deployment(reference: str, rules: Rules) -> Object:
     }
 
 
-def _pod(reference: str, rules: Rules) -> Object:
+def _pod(reference: str, rules: VersionRules) -> Object:
     return {
         "affinity": _anti_affinity(HOSTNAME, ZONE),
         "containers": [_container(reference, rules)],
@@ -188,7 +188,7 @@ def disruption_budget() -> Object:
     }
 
 
-def _container(reference: str, rules: Rules) -> Object:
+def _container(reference: str, rules: VersionRules) -> Object:
     ports = [("dns", 53, "UDP"), ("dns-tcp", 53, "TCP"), ("metrics", 9153, "TCP")]
     if rules.named_probe_ports:
         ports += [("liveness-probe", _HEALTH, "TCP"), ("readiness-probe", _READY, "TCP")]

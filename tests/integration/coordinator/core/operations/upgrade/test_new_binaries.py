@@ -37,7 +37,7 @@ from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api import bundle_admission
 from kubefort_coordinator.core.api.permissions import role_for_operation
 from kubefort_coordinator.core.checks import host_health, startup
-from kubefort_coordinator.core.clients.etcd.client import Member
+from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember
 from kubefort_coordinator.core.phases.control_plane import JoinEtcd
 from kubefort_coordinator.core.state.records.documents import NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
@@ -477,9 +477,9 @@ async def test_member_is_asked_at_its_host_and_a_differing_list_is_a_finding(
 async def test_lists_are_compared_with_each_other_and_with_the_hosts(running: Running) -> None:
     await cluster(running, ENTRIES[:3])
     hosts, members = running.world.coordinator.hosts.control_planes(), await running.fakes.etcd.members()
-    unknown = Member(0xAB, "old", ("https://192.0.2.99:2380",), (), False)
+    unknown = EtcdClusterMember(0xAB, "old", ("https://192.0.2.99:2380",), (), False)
 
-    def fixes(*lists: tuple[Member, ...]) -> list[list[tuple[tuple[str, ...], bool]]]:
+    def fixes(*lists: tuple[EtcdClusterMember, ...]) -> list[list[tuple[tuple[str, ...], bool]]]:
         found = member_lists.differences(hosts, dict(zip(PLANES, lists, strict=True)))
         return [[(fix.arguments[-3:], fix.destructive) for fix in each.fixes] for each in found]
 

@@ -290,6 +290,6 @@ async def test_no_answer_is_unchecked_and_stops_nothing(
     monkeypatch.setattr(writes, "DRY_RUN_S", 0.1)
     monkeypatch.setattr(running.fakes.kubernetes, "get", get)
     hosts = tuple(f"w-{number}" for number in range(500))
-    (warning,) = await writes.cordon_warnings(running.world.coordinator, hooks.Drain(hosts, DrainSettings()))
+    (warning,) = await writes.cordon_warnings(running.world.coordinator, hooks.PlannedDrain(hosts, DrainSettings()))
     assert "will stop" not in warning
     assert await writes.TryWrites(drained=lambda: hosts).run(running.world.coordinator) != DONE

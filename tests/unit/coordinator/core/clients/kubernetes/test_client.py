@@ -211,7 +211,7 @@ class KeepAlive:
     """
 
     def __init__(self) -> None:
-        self.ca, self.connections = CertificateAuthority(), http.Connections()
+        self.ca, self.connections = CertificateAuthority(), http.ConnectionPool()
         self.user, self.url = self.ca.issue("client"), ""
         self.writers: list[asyncio.StreamWriter] = []
         self.forgotten: set[int] = set()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from kubefort.model.document import Object
-from kubefort_coordinator.core.clients.kubernetes.owners import Owner, wanted_pods
+from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner, wanted_pods
 
 
 @pytest.mark.parametrize(
@@ -19,4 +19,4 @@ from kubefort_coordinator.core.clients.kubernetes.owners import Owner, wanted_po
     ],
 )
 def test_a_job_wants_pods_until_it_has_finished(job: Object, expected: int) -> None:
-    assert wanted_pods(Owner("shop", "batch/v1", "Job", "import"), job) == expected
+    assert wanted_pods(PodOwner("shop", "batch/v1", "Job", "import"), job) == expected
