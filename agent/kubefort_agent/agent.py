@@ -65,7 +65,9 @@ class Agent:
         for path in repaired:
             self._report.event(RESTORED_AT_START, f"{path}: was damaged, and restored from its copy", kind="Warning")
         host.event = lambda reason, message, lines: self._report.event(reason, message, diff=lines, kind="Warning")
-        self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
+        self._root = root
+        self._ledger = Ledger(host.path(paths.LEDGER))
+        self._stop = asyncio.Event()
         host.source = self._source = CoordinatorClient(
             lambda: self._link.stub(),
             host.path(paths.ARTIFACTS),
@@ -136,7 +138,7 @@ class Agent:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop.set)
         managing = map(self._shutdown.ending, (self._reconciler.run(), self.watchers.run()))
-        tasks = [*map(asyncio.ensure_future, (*managing, self._shutdown.run(), watchdog(self._status_line)))]
+        tasks = list(map(asyncio.ensure_future, (*managing, self._shutdown.run(), watchdog(self._status_line))))
         tasks.append(link := asyncio.ensure_future(self._link.run()))
         addresses = AddressWatch(self._report.changed.set)  # an operator adds one, and at once asks to use it
         notify("READY=1")

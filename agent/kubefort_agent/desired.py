@@ -104,7 +104,8 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
     )
     staged = (resource for stage, make in stages if spec.reaches(stage) for resource in make(context))
     unique = {resource.key: resource for resource in staged}.values()  # Docker and images may be needed twice
-    old, new = spec.cluster.kubernetes_version, context.spec.cluster.kubernetes_version
+    old = spec.cluster.kubernetes_version
+    new = context.spec.cluster.kubernetes_version
     patched = spec.serves_api and old != new and minor_of(old) == minor_of(new)
     ordered = with_runtime_state(_within_minor(unique, context) if patched else unique, context.spec)
     return tuple(labelled(ordered) if facts.selinux else ordered)
@@ -142,9 +143,9 @@ def _prepared(context: Context, versions: Sequence[Context]) -> Iterator[Resourc
     yield from network_managers()
     yield from disks.guards(spec)
     yield from with_bundled_runtime(context, versions, runtime(context))
-    in_use = {each.ref for each in versions[0].spec.artifacts}
-    images = (each for version in versions for each in version.spec.artifacts if each.kind == "image")
-    yield from (Image(each, staged=each.ref not in in_use) for each in images)
+    in_use = {artifact.ref for artifact in versions[0].spec.artifacts}
+    images = (artifact for version in versions for artifact in version.spec.artifacts if artifact.kind == "image")
+    yield from (Image(image, staged=image.ref not in in_use) for image in images)
     yield from _binaries(context, versions, late=False)
     yield from pod_network(context)
     if spec.cluster.pod_network == "routed":
@@ -158,10 +159,11 @@ def _binaries(context: Context, versions: Sequence[Context], *, late: bool) -> I
     because it tries them.
     """
     binaries = [
-        Binary(each, version.spec.cluster.kubernetes_version, background=late and len(versions) == 1)
+        Binary(artifact, version.spec.cluster.kubernetes_version, background=late and len(versions) == 1)
         for version in versions
-        for each in version.spec.artifacts
-        if each.kind == "binary" and late == (each.name in COMMAND_LINE_TOOLS and not context.spec.is_control_plane)
+        for artifact in version.spec.artifacts
+        if artifact.kind == "binary"
+        and late == (artifact.name in COMMAND_LINE_TOOLS and not context.spec.is_control_plane)
     ]
     yield from binaries
     yield from (binary.link for binary in binaries if binary.version == context.spec.cluster.kubernetes_version)
@@ -242,7 +244,8 @@ def _restore_check(context: Context) -> Iterator[Resource]:
 
 def _origin(context: Context) -> Iterator[Resource]:
     """Yield the marker that distinguishes this etcd membership's data from that of an earlier membership."""
-    spec, membership = context.spec, context.spec.etcd
+    spec = context.spec
+    membership = context.spec.etcd
     if membership is not None and membership.token:
         tool = _restore_tool(context) if membership.restore is not None else None
         url = membership.first_url or peer_url(spec.node)
@@ -250,14 +253,15 @@ def _origin(context: Context) -> Iterator[Resource]:
 
 
 def _restore_tool(context: Context) -> Path:
-    found = {each.name: each for each in context.spec.artifacts if each.kind == "binary"}
+    found = {artifact.name: artifact for artifact in context.spec.artifacts if artifact.kind == "binary"}
     tool = next((found[name] for name in TOOLS if name in found), None) or context.artifact("binary", TOOLS[0])
     return Binary(tool, context.spec.cluster.kubernetes_version).path
 
 
 def _credentials(context: Context) -> Iterator[Resource]:
     """Yield all certificates and kubeconfigs but kubelet's. Only the first host gets super-admin.conf (no RBAC)."""
-    spec, algorithm = context.spec, context.spec.cluster.key_algorithm
+    spec = context.spec
+    algorithm = context.spec.cluster.key_algorithm
     for certificate in certificates(spec.cluster, spec.node, spec.peers):
         kubelets = certificate.name in ("kubelet", KUBELET_SERVING)
         if kubelets or (certificate.name == "super-admin.conf" and not spec.is_first):
@@ -279,7 +283,8 @@ def _control_plane(context: Context) -> Iterator[Resource]:
 
 def _reboot(context: Context) -> Iterator[Resource]:
     """Yield the requested update or reboot. The control plane stops before its load balancer, and etcd stops last."""
-    spec, request = context.spec, context.spec.reboot
+    spec = context.spec
+    request = context.spec.reboot
     if request is not None and request.action == "update":
         yield UpdatedPackages(request, context.facts.os_family)
     elif request is not None and spec.serves_api:

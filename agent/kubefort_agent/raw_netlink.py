@@ -10,12 +10,20 @@ import socket
 import struct
 from collections.abc import Iterator
 
-ROUTE, SOCK_DIAG, NETFILTER = 0, 4, 12
-ACK, DUMP, CREATE_OR_REPLACE = 0x4, 0x300, 0x500
-_REQUEST, _MULTIPART = 0x1, 0x2
-_ERROR, _DONE = 2, 3
-_SOL_NETLINK, _GET_STRICT_CHECK = 270, 12
-_HEADER, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=HH")
+ROUTE = 0
+SOCK_DIAG = 4
+NETFILTER = 12
+ACK = 0x4
+DUMP = 0x300
+CREATE_OR_REPLACE = 0x500
+_REQUEST = 0x1
+_MULTIPART = 0x2
+_ERROR = 2
+_DONE = 3
+_SOL_NETLINK = 270
+_GET_STRICT_CHECK = 12
+_HEADER = struct.Struct("=IHHII")
+_ATTRIBUTE = struct.Struct("=HH")
 
 
 def connect(protocol: int) -> socket.socket:
@@ -34,7 +42,8 @@ def attribute(kind: int, value: bytes) -> bytes:
 
 def attributes(data: bytes, *path: int) -> dict[int, bytes]:
     """Return type → value for the attributes in `data`, or for those nested in the attribute at `path`."""
-    found, at = {}, 0
+    found = {}
+    at = 0
     while at + _ATTRIBUTE.size <= len(data):
         size, kind = _ATTRIBUTE.unpack_from(data, at)
         if size < _ATTRIBUTE.size:
@@ -67,7 +76,8 @@ def query(protocol: int, request: bytes, *, filtered: bool = False) -> Iterator[
             netlink.setsockopt(_SOL_NETLINK, _GET_STRICT_CHECK, 1)
         netlink.send(request)
         while True:
-            data, at = netlink.recv(32768), 0
+            data = netlink.recv(32768)
+            at = 0
             while at < len(data):
                 size, kind, flags, _, _ = _HEADER.unpack_from(data, at)
                 body = data[at + _HEADER.size : at + size]

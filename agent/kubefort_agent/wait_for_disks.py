@@ -18,7 +18,8 @@ INTERVAL_S = 0.5
 
 def wait(user: str, root: Path, timeout: float = TIMEOUT_S) -> int:
     """Return 0 once the service `user` may start, or WAITING after `timeout` seconds. Print what it waits for."""
-    end, printed = time.monotonic() + timeout, ""
+    end = time.monotonic() + timeout
+    printed = ""
     while reason := _blocker(user, root):
         if reason != printed:
             sys.stderr.write(f"{user} waits: {(printed := reason)}; run `kfctl doctor` on this host\n")

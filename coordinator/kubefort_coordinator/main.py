@@ -206,7 +206,7 @@ async def local_etcd_status(state_dir: Path) -> EtcdStatus:
         contextlib.closing(Coordinator(state_dir, store)) as coordinator,
     ):
         members = (await etcd_status.read(coordinator)).members
-    return EtcdStatus(tuple(msgspec.structs.replace(each, unknown=False) for each in members))
+    return EtcdStatus(tuple(msgspec.structs.replace(member, unknown=False) for member in members))
 
 
 def _read_secret() -> str:
@@ -259,7 +259,8 @@ async def run(
             state_dir, store, features=FEATURES, enrolment_port=enrolment_port, fleet_port=fleet_port
         ),
     )
-    work, heartbeat = asyncio.create_task(election.run()), asyncio.create_task(watchdog(election.summary))
+    work = asyncio.create_task(election.run())
+    heartbeat = asyncio.create_task(watchdog(election.summary))
     metrics = None if metrics_port is None else asyncio.create_task(Supervisor().run(Endpoint(election, metrics_port)))
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, work.cancel)

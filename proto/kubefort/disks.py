@@ -78,7 +78,8 @@ class Disks:
     """The directories of the host below `root`, with its records and mounts as they were at construction."""
 
     def __init__(self, root: Path = Path("/")) -> None:
-        self._root, self._mounts = root, Mounts(root)
+        self._root = root
+        self._mounts = Mounts(root)
         self.records: dict[str, DirectoryRecord] = {}
         for name in _CONTENT:
             with contextlib.suppress(OSError, InvalidInput):  # a damaged record is written again
@@ -96,7 +97,8 @@ class Disks:
         return {name: each for name, each in found.items() if each is not None}
 
     def _check(self, directory: DataDirectory) -> MissingData | None:
-        path, record = str(directory.path), self._record(directory)
+        path = str(directory.path)
+        record = self._record(directory)
         real = self._mounts.resolve(path)
         if expected := self._mounts.expected(real):
             return MissingData(path, expected, "Configured")
@@ -157,7 +159,8 @@ class Disks:
 
     def remember(self, host: str, directory: DataDirectory) -> None:
         """Mark and record a directory if it exists and its data is not missing. Safe to interrupt. Raises OSError."""
-        local, old = self._local(directory.path), self._record(directory)
+        local = self._local(directory.path)
+        old = self._record(directory)
         if not local.is_dir() or self._check(directory):
             return
         real = self._mounts.resolve(str(directory.path))

@@ -27,7 +27,10 @@ class Finding:
     """
 
     def __init__(self, id: str, severity: Severity, *todo: Fix, summary: str = "") -> None:
-        self.id, self.severity, self.fixes, self.summary = str(id), severity, todo, summary
+        self.id = str(id)
+        self.severity = severity
+        self.fixes = todo
+        self.summary = summary
         self.reason = id if isinstance(id, Reason) else Reason.HOST_CHECK_FAILED
         CATALOGUE[self.id] = self
 
@@ -39,7 +42,7 @@ class Finding:
         """Return the fixes for a host. A command whose parameter is not safe in a shell is left to a person."""
         if _SAFE_IN_SHELL.fullmatch(parameter):
             return fixes.filled(self.fixes, host=host, parameter=parameter)
-        todo = (replace(each, kind="by-hand") if "{parameter}" in str(each) else each for each in self.fixes)
+        todo = (replace(fix, kind="by-hand") if "{parameter}" in str(fix) else fix for fix in self.fixes)
         return fixes.filled(todo, host=host, parameter=fixes.UNSAFE_NAME)
 
 

@@ -25,12 +25,12 @@ SETTINGS = ("STEP", "KUBEFORT_SEED", "PYTEST_ADDOPTS", artifacts.VERSIONS_VARIAB
 
 
 def arguments(scenarios: list[str]) -> tuple[str, ...]:
-    return (*record.PYTEST, "-x", *(f"{TESTS}::test_scenario[{each}]" for each in scenarios))
+    return (*record.PYTEST, "-x", *(f"{TESTS}::test_scenario[{scenario}]" for scenario in scenarios))
 
 
 def route(journey: Journey) -> Route:
     """A journey's code is its cluster, its list of scenarios, their modules, and the check of health between them."""
-    own = [each for each in SCENARIOS if each.startswith(f"{journey.name}/")]
+    own = [scenario for scenario in SCENARIOS if scenario.startswith(f"{journey.name}/")]
     modules = (sys.modules[scenario.__module__] for scenario in journey.scenarios)
     code = "\n".join(
         [*own, (REPOSITORY / TESTS).read_text(), inspect.getsource(journey.cluster), *map(inspect.getsource, modules)]
@@ -46,7 +46,7 @@ def use_official_bundles(product: str) -> None:
     default = versions.parse(versions.pinned(versions.DEFAULT))
     os.environ[artifacts.VERSIONS_VARIABLE] = f"{versions.pinned(f'v1.{default.minor - 1}')} {default}"
     directory = paths.cache() / "bundles-official" / product
-    for other in {*directory.parent.glob("*")} - {directory}:
+    for other in set(directory.parent.glob("*")) - {directory}:
         shutil.rmtree(other)
     os.environ[bundle.OFFICIAL_VARIABLE] = str(directory)
 
@@ -61,12 +61,12 @@ def main() -> int:
     official = options.source == OFFICIAL
     journeys = OFFICIAL_JOURNEYS if official else JOURNEYS
     routes = {journey.name: route(journey) for journey in journeys}
-    scenarios = [each for each in SCENARIOS if each.partition("/")[0] in routes]
+    scenarios = [scenario for scenario in SCENARIOS if scenario.partition("/")[0] in routes]
     changed = [name for name in SETTINGS if os.environ.get(name)]
     os.environ.setdefault("KUBEFORT_SEED", record.digest(REPOSITORY))  # a second attempt meets the same faults
     if official:
         use_official_bundles(record.digest(REPOSITORY))
-    if options.only and {*options.only} <= {*scenarios}:
+    if options.only and set(options.only) <= set(scenarios):
         print("Single scenarios do not count for the gate.", flush=True)
         os.execv(sys.executable, [sys.executable, *arguments(options.only)])
     if unknown := [name for name in options.only if name not in routes]:

@@ -39,7 +39,9 @@ class Gate:
     """The journeys, by name, and their results on the product as it is when this object is made."""
 
     def __init__(self, top: Path, routes: Mapping[str, Route], *, official: bool = False) -> None:
-        self._top, self._routes, self._product = top, routes, record.digest(top)
+        self._top = top
+        self._routes = routes
+        self._product = record.digest(top)
         self._results, self._record = (OFFICIAL_RESULTS, OFFICIAL_RECORD) if official else (RESULTS, RECORD)
         self._title = "The official gate" if official else "The gate"
         self._command = "make gate SOURCE=official" if official else "make gate"
@@ -72,13 +74,15 @@ class Gate:
         return 0 if all(self.state(name) == "passed" for name in names) else 1
 
     def _travel(self, name: str) -> None:
-        route, last = self._routes[name], self.result(name)
+        route = self._routes[name]
+        last = self.result(name)
         file = self._top / self._results / f"{name}.{self._product}.{platform.node()}.json"
         repeats = () if last is None else (*last.repeats, *([last.reason] if last.reason else []))
         commit = record.git(self._top, "rev-parse", "HEAD")[:12]
         result = Result("failed", commit, route.code, record.today(), 0, INTERRUPTED, {}, self._product, repeats)
         record.write(file, {name: result})  # stays if this process dies
-        log, started = file.with_name(f"{name}-{len(repeats) + 1}.log"), time.monotonic()
+        log = file.with_name(f"{name}-{len(repeats) + 1}.log")
+        started = time.monotonic()
         failure, ran = record.execute(self._top, route.arguments, log, JOURNEY_MINUTES)
         lines = log.read_text(errors="replace").splitlines()
         if failure:

@@ -37,7 +37,8 @@ def check_health(operator: Operator) -> None:
 @contextlib.contextmanager
 def reported(title: str, lab: Lab) -> Iterator[None]:
     """Print the duration of a step for `make gate`. If the step fails, save the hosts' logs."""
-    begin, result = time.monotonic(), "FAILED"
+    begin = time.monotonic()
+    result = "FAILED"
     try:
         yield
         result = "passed"

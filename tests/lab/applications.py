@@ -46,7 +46,9 @@ def ensure(name: str) -> Path:
 
 
 def _build(name: str, target: Path) -> None:
-    application, root, layer = APPLICATIONS[name], target / "root", target / "root.tar"
+    application = APPLICATIONS[name]
+    root = target / "root"
+    layer = target / "root.tar"
     with step(f"building the {name} image (once)"):
         for package in debian.with_dependencies(SUITE, application.packages, "").glob("*.deb"):
             if not package.name.startswith(UNUSED_PACKAGES):

@@ -92,7 +92,9 @@ def _paths(image: Image) -> Iterable[str]:
 
 def _entry(path: str, kind: bytes, mode: int) -> tarfile.TarInfo:
     entry = tarfile.TarInfo(path)
-    entry.type, entry.mode, entry.mtime = kind, mode, 0
+    entry.type = kind
+    entry.mode = mode
+    entry.mtime = 0
     return entry
 
 

@@ -162,10 +162,12 @@ def _from_official(version: str, target: Path) -> None:
         (target / name).hardlink_to(download.file(url, _digest(f"{url}.sha256")))
         (target / name).chmod(0o755)
     images = kubeadm_images(target / "kubeadm", version)
-    etcd, coredns = _tag(images["etcd"]), _tag(images["coredns"])
+    etcd = _tag(images["etcd"])
+    coredns = _tag(images["coredns"])
     if etcd.startswith("3.5."):  # Kubefort upgrades to 3.6 only from 3.5.26 or later
         etcd = f"3.5.{max(26, int(etcd.removeprefix('3.5.')))}"
-    release, name = f"{GITHUB}/etcd-io/etcd/releases/download/v{etcd}", f"etcd-v{etcd}-linux-amd64.tar.gz"
+    release = f"{GITHUB}/etcd-io/etcd/releases/download/v{etcd}"
+    name = f"etcd-v{etcd}-linux-amd64.tar.gz"
     archive = download.file(f"{release}/{name}", _digest(f"{release}/SHA256SUMS", name))
     _extract(archive, ("etcd", "etcdctl", "etcdutl"), target)
     url = f"{GITHUB}/coredns/coredns/releases/download/v{coredns}/coredns_{coredns}_linux_amd64.tgz"

@@ -37,7 +37,8 @@ def ensure(version: str, references: Mapping[Any, str]) -> Path:
 
 
 def _add(version: str, references: Mapping[Any, str], target: Path) -> None:
-    source, work = _with_stream(artifacts.suite(version)), target / "work"
+    source = _with_stream(artifacts.suite(version))
+    work = target / "work"
     manifest = json.loads((target / "manifest.json").read_text())
     for name, ref in references.items():
         binary = f"/usr/sbin/{name}"

@@ -124,7 +124,8 @@ class Emulator:
 
     def _ipmi(self, uuid: str) -> list[str]:
         machine.install({"ipmi_sim": "openipmi"})
-        guid, here = UUID(uuid).bytes_le.hex(), self.directory
+        guid = UUID(uuid).bytes_le.hex()
+        here = self.directory
         (here / "lan.conf").write_text(
             f'name "bmc"\nset_working_mc 0x20\nstartlan 1\naddr {self.ip} {self.port}\npriv_limit admin\n'
             + "".join(f"allowed_auths_{level} md5\n" for level in ("callback", "user", "operator", "admin"))

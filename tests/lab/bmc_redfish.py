@@ -22,7 +22,8 @@ def _set(_driver: object, _system: str, reset_type: str) -> None:
 
 
 if __name__ == "__main__":
-    fakedriver.FakeDriver.get_power_state, fakedriver.FakeDriver.set_power_state = _get, _set
+    fakedriver.FakeDriver.get_power_state = _get
+    fakedriver.FakeDriver.set_power_state = _set
     config = main.app.config
     main.app.configure(config_file=f"{sys.argv[1]}/sushy.conf")
     main.app.run(config["ADDRESS"], config["PORT"], ssl_context=(f"{sys.argv[1]}/bmc.crt", f"{sys.argv[1]}/bmc.key"))

@@ -73,7 +73,8 @@ def _download(version: str, target: Path) -> None:
     with step(f"downloading the official bundle of {version}"):
         run(*CREATE, version, f"--output-dir={target}", timeout=1800)
     machine.prepare()
-    path, manifest = target / "images/busybox.tar", json.loads((target / "manifest.json").read_text())
+    path = target / "images/busybox.tar"
+    manifest = json.loads((target / "manifest.json").read_text())
     (target / "work").mkdir()
     write(_busybox(image.ensure(artifacts.suite(version)), target / "work"), path)
     shutil.rmtree(target / "work")

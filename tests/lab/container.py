@@ -92,7 +92,8 @@ class ContainerHost(Host):
 
     def _start_after_reboots(self) -> None:
         """Start the container again whenever the host reboots itself, until it stops in any other way."""
-        command, null = ("setsid", "--fork", "sh", "-c", _RESTART, self.container), subprocess.DEVNULL
+        command = ("setsid", "--fork", "sh", "-c", _RESTART, self.container)
+        null = subprocess.DEVNULL
         subprocess.run(command, stdin=null, stdout=null, stderr=null, cwd="/", check=True)
 
     def login_command(self, terminal: bool) -> list[str]:

@@ -106,7 +106,8 @@ def _fill(image: str, file: Path) -> None:
         suite = image.partition(":")[0].replace("/", "_")
         if old.name.startswith(suite):
             old.unlink()
-    partial, mount = file.with_suffix(".half"), file.parent / "mount"
+    partial = file.with_suffix(".half")
+    mount = file.parent / "mount"
     with partial.open("wb") as handle:
         handle.truncate(SIZE_GIB * 2**30)
     run("mkfs.ext4", "-q", "-F", "-m", "0", "-E", "lazy_itable_init=1,lazy_journal_init=0", partial, timeout=120)

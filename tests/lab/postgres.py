@@ -11,7 +11,8 @@ from tests.lab.archive import Image, write
 from tests.lab.paths import build_once, cache
 from tests.lab.shell import run, step
 
-SUITE, MAJOR = "trixie", 17
+SUITE = "trixie"
+MAJOR = 17
 IMAGE = "kubefort.lab/postgres:1"
 USER = 999
 VOLUME = "/var/lib/postgresql"
@@ -55,7 +56,7 @@ def _build(target: Path) -> None:
         (root / "etc/passwd").write_text(f"postgres:x:{USER}:{USER}::{VOLUME}:/bin/sh\n")
         own = f"/usr/lib/postgresql/{MAJOR}"
         binaries = [*(f"{own}/bin/{name}" for name in BINARIES), *(f"{own}/lib/{name}" for name in MODULES)]
-        linked = "".join(run("chroot", root, "/lib64/ld-linux-x86-64.so.2", "--list", each) for each in binaries)
+        linked = "".join(run("chroot", root, "/lib64/ld-linux-x86-64.so.2", "--list", binary) for binary in binaries)
         named = (*binaries, *re.findall(r"(/\S+) \(0x", linked), "/entrypoint", "/etc/passwd", "/usr/bin/busybox")
         files = [root / name.lstrip("/") for name in (*named, "/usr/share/zoneinfo/Etc/UTC")]
         files += [path for path in (root / f"usr/share/postgresql/{MAJOR}").rglob("*") if path.is_file()]

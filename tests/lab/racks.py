@@ -23,7 +23,8 @@ from tests.lab import machine, network
 from tests.lab.shell import run, run_coded, until
 
 RACKS = (1, 2, 3)
-SPINE_AS, HOST_AS = 65000, 65010
+SPINE_AS = 65000
+HOST_AS = 65010
 PASSWORD = "lab-secret"
 FRR = Path("/usr/lib/frr")
 DAEMONS = ("zebra", "bfdd", "bgpd")
@@ -178,7 +179,8 @@ class Router:
                 f"address-family ipv4 unicast\nnetwork {self.subnet}\nexit-address-family",
             ]
         else:
-            peers, rack = {_link(self.prefix, number)[1]: SPINE_AS + number for number in RACKS}, []
+            peers = {_link(self.prefix, number)[1]: SPINE_AS + number for number in RACKS}
+            rack = []
         lines = [
             "log timestamp precision 3",
             "bfd\nprofile fast\nreceive-interval 100\ntransmit-interval 100\nexit\nexit",
@@ -205,7 +207,9 @@ class Racks:
     """
 
     def __init__(self, lab: str, prefix: str) -> None:
-        self.lab, self.prefix, self.client = lab, prefix, f"{prefix}.0.2"
+        self.lab = lab
+        self.prefix = prefix
+        self.client = f"{prefix}.0.2"
         self.spine = Router(lab, prefix, 0)
         self.routers = {number: Router(lab, prefix, number) for number in RACKS}
         self.all = [self.spine, *self.routers.values()]

@@ -11,7 +11,9 @@ from pathlib import Path
 
 CPU = Path("/sys/fs/cgroup/cpu")
 BUDGET = "cpu.rt_runtime_us"
-ALL_HOSTS, FIRST_UNIT, OTHER_UNIT = 900_000, 100_000, 50_000
+ALL_HOSTS = 900_000
+FIRST_UNIT = 100_000
+OTHER_UNIT = 50_000
 """Real-time budgets, in microseconds per second."""
 
 

@@ -19,7 +19,9 @@ class CommandError(LabError):
     """A command exited with a non-zero code, or timed out (`code` is None)."""
 
     def __init__(self, argv: Sequence[str], code: int | None, output: str) -> None:
-        self.argv, self.code, self.output = tuple(argv), code, output
+        self.argv = tuple(argv)
+        self.code = code
+        self.output = output
         how = "did not finish in time" if code is None else f"failed with exit code {code}"
         super().__init__(f"`{' '.join(argv)[:600]}` {how}: {output.strip()[-3000:]}")
 
@@ -65,7 +67,8 @@ def run_coded(
     except subprocess.TimeoutExpired as error:
         output = (error.stdout or b"") + (error.stderr or b"")
         raise CommandError(command, None, output.decode(errors="replace")) from error
-    out, err = done.stdout.decode(errors="replace"), done.stderr.decode(errors="replace")
+    out = done.stdout.decode(errors="replace")
+    err = done.stderr.decode(errors="replace")
     if check and done.returncode != 0:
         raise CommandError(command, done.returncode, out + err)
     return done.returncode, out if done.returncode == 0 else out + err
@@ -73,7 +76,8 @@ def run_coded(
 
 def pipe(producer: Sequence[str | Path], consumer: Sequence[str | Path], timeout: float) -> str:
     """Run `producer | consumer` and return the consumer's stdout."""
-    first, second = [str(word) for word in producer], [str(word) for word in consumer]
+    first = [str(word) for word in producer]
+    second = [str(word) for word in consumer]
     with subprocess.Popen(first, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL) as source:
         try:
             done = subprocess.run(second, stdin=source.stdout, capture_output=True, timeout=timeout, check=False)

@@ -50,7 +50,8 @@ class RebootCheck:
     """Finds out whether the host needs a reboot. It checks again only after packages or kernels have changed."""
 
     def __init__(self, root: Path, kernel: str) -> None:
-        self._root, self._kernel = root, kernel
+        self._root = root
+        self._kernel = kernel
         self._token: object = None
         self._booted = 0.0
         self._reasons: tuple[str, ...] = ()
@@ -71,7 +72,8 @@ class RebootCheck:
         token = self._fingerprints()
         if token == self._token:
             return False
-        self._reasons, self._token = await self._check(), token
+        self._reasons = await self._check()
+        self._token = token
         return True
 
     def _fingerprints(self) -> object:
@@ -92,7 +94,7 @@ class RebootCheck:
                 # An error also exits with 1, and plugins print to stdout. Only the list of packages tells them apart.
                 if output.code == 1:
                     packages += re.findall(r"^ +\* (\S+)$", output.stdout, re.MULTILINE)
-        return (*found, *(f"{name} was updated" for name in sorted({*packages})))
+        return (*found, *(f"{name} was updated" for name in sorted(set(packages))))
 
 
 async def is_shutdown_blocked() -> bool:
@@ -145,7 +147,8 @@ async def force_power_off_at(moment: float, grace_s: float) -> None:
     because systemd would wait 90 s for one that ignores it, such as a FUSE daemon that has lost its server. Does
     nothing if that moment is already set. Raises CommandFailed.
     """
-    unit, seconds = f"kubefort-deadline-{moment:.0f}.service", max(0.0, moment - time.monotonic())
+    unit = f"kubefort-deadline-{moment:.0f}.service"
+    seconds = max(0.0, moment - time.monotonic())
     if (await run("systemctl", "is-active", "--quiet", unit, check=False)).code:
         power_off_and_kill = f"trap '' TERM HUP; systemctl poweroff --force; sleep {grace_s:.1f}; kill -s KILL -- -1"
         script = f"sleep {seconds:.1f} || exit; {power_off_and_kill}"

@@ -36,7 +36,8 @@ class Child:
     """A child process that runs `module`, started on demand. `timeout` is in seconds for each batch."""
 
     def __init__(self, module: str, timeout: float = 60.0) -> None:
-        self._module, self._timeout = module, timeout
+        self._module = module
+        self._timeout = timeout
         self._process = LineProtocolProcess(*command_line(module))
         self._lock = asyncio.Lock()
         self._idle_timer: asyncio.TimerHandle | None = None

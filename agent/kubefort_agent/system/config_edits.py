@@ -64,7 +64,8 @@ def put(data: Data, key: Key, value: object) -> None:
 def changed_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[Key]:
     """Yield the keys whose values differ. Tables are compared key by key."""
     for name in {**old, **new}:
-        before, after = old.get(name, {}), new.get(name, {})
+        before = old.get(name, {})
+        after = new.get(name, {})
         if isinstance(before, Mapping) and isinstance(after, Mapping):
             yield from ((name, *key) for key in changed_keys(before, after))
         elif before != after:
@@ -119,14 +120,16 @@ class Edits:
     """The edited files of one binary. `name` identifies their record on disk."""
 
     def __init__(self, root: Path, name: str, syntax: Syntax) -> None:
-        self._root, self._syntax = root, syntax
+        self._root = root
+        self._syntax = syntax
         self.path = root / str(EDITS / f"{name}.json").lstrip("/")
         stored = self.path.read_bytes() if self.path.exists() else b"{}"
         self.records = decode(stored, dict[str, ConfigEditRecord], str(self.path))
 
     def original(self, path: str) -> bytes | None:
         """Return the file as it would be without Kubefort's keys. See `original_content`."""
-        text, record = read(self._root, path), self.records.get(path)
+        text = read(self._root, path)
+        record = self.records.get(path)
         if record is None:
             return text
         if text is None or text in (record.written, record.replaced):
@@ -139,13 +142,16 @@ class Edits:
 
         A key that the owner has changed since keeps the owner's value. A deleted file counts as unchanged.
         """
-        text, record, parse = read(self._root, path), self.records.get(path), self._syntax.parse
+        text = read(self._root, path)
+        record = self.records.get(path)
+        parse = self._syntax.parse
         if record is None:
             return parse(text or b"", path)
         original = parse(record.original or b"", path)
         if text is None or text in (record.written, record.replaced):
             return original
-        current, written = parse(text, path), parse(record.written, path)
+        current = parse(text, path)
+        written = parse(record.written, path)
         self._syntax.keep_format(original, written)
         reverted = copy.deepcopy(current)
         for key in changed_keys(original, written):
@@ -168,11 +174,13 @@ class Edits:
 
     def write(self, path: str, wanted: Data) -> None:
         """Give the file the content `wanted`. Its comments and owner are kept, and its mode unless it is private."""
-        file, text, earlier = local(self._root, path), self.render(path, wanted), self.records.get(path)
+        file = local(self._root, path)
+        text = self.render(path, wanted)
+        earlier = self.records.get(path)
         was_private = earlier is not None and earlier.private
         private = _adds_password({} if was_private else self.original_content(path), wanted)
         mode = file.stat().st_mode & 0o7777 if file.exists() and not was_private else earlier.mode if earlier else 0o644
-        missing = tuple(str(each) for each in Path(path).parents if not local(self._root, str(each)).exists())
+        missing = tuple(str(parent) for parent in Path(path).parents if not local(self._root, str(parent)).exists())
         created = earlier.created if earlier else missing
         self.records[path] = ConfigEditRecord(self.original(path), text, read(self._root, path), mode, created, private)
         files.write_twice(self.path, encode(self.records), 0o600)

@@ -148,6 +148,7 @@ class FlatYaml:
         """Keep nothing: the keys are independent."""
 
 
-TOML, YAML = ContainerdToml(), FlatYaml()
+TOML = ContainerdToml()
+YAML = FlatYaml()
 SYNTAXES: dict[str, Syntax] = {"containerd": TOML, "crictl": YAML}
 """The name of a record of edits → the format of its files."""

@@ -14,7 +14,10 @@ from io import BytesIO
 from pathlib import Path
 from typing import BinaryIO
 
-METADATA, ENTRY, STATE, SNAPSHOT = 1, 2, 3, 5
+METADATA = 1
+ENTRY = 2
+STATE = 3
+SNAPSHOT = 5
 """WAL record types."""
 
 FIRST = "0000000000000000-0000000000000000.wal"
@@ -78,7 +81,8 @@ def _records(log: BinaryIO) -> Iterator[tuple[int, dict[int, int]]]:
     while True:
         begin = log.tell()
         frame = int.from_bytes(log.read(8), "little")
-        length, padding = frame & ((1 << 56) - 1), (frame >> 56) & 7
+        length = frame & ((1 << 56) - 1)
+        padding = (frame >> 56) & 7
         record = log.read(length) if 0 < length < 64 * _CHUNK_SIZE else b""
         try:
             numbers, data = _message(record)
@@ -99,9 +103,11 @@ def _message(message: bytes) -> tuple[dict[int, int], dict[int, bytes]]:
     while at < len(message):
         tag, at = _varint(message, at)
         number, at = _varint(message, at)
-        field, kind = tag >> 3, tag & 7
+        field = tag >> 3
+        kind = tag & 7
         if kind == 2 and at + number <= len(message):
-            contents[field], at = message[at : at + number], at + number
+            contents[field] = message[at : at + number]
+            at = at + number
         elif kind == 0 and field:
             numbers[field] = number
         else:
@@ -113,5 +119,7 @@ def _varint(message: bytes, at: int) -> tuple[int, int]:
     """Return the value of the varint at offset `at`, and the offset after it."""
     value = shift = 0
     while message[at] & 0x80:
-        value, at, shift = value | (message[at] & 0x7F) << shift, at + 1, shift + 7
+        value = value | (message[at] & 0x7F) << shift
+        at = at + 1
+        shift = shift + 7
     return value | message[at] << shift, at + 1

@@ -11,7 +11,13 @@ from pathlib import Path
 
 from kubefort.system import log
 
-ATTRIB, CLOSE_WRITE, MOVED_FROM, MOVED_TO, CREATE, DELETE, ONLYDIR = 0x4, 0x8, 0x40, 0x80, 0x100, 0x200, 0x1000000
+ATTRIB = 0x4
+CLOSE_WRITE = 0x8
+MOVED_FROM = 0x40
+MOVED_TO = 0x80
+CREATE = 0x100
+DELETE = 0x200
+ONLYDIR = 0x1000000
 """linux/inotify.h"""
 
 _MASK = ATTRIB | CLOSE_WRITE | MOVED_FROM | MOVED_TO | CREATE | DELETE | ONLYDIR
@@ -28,7 +34,8 @@ class FileWatch:
     """
 
     def __init__(self, root: Path, changed: Callable[[Path], None]) -> None:
-        self._root, self._changed = root, changed
+        self._root = root
+        self._changed = changed
         self._paths: frozenset[Path] = frozenset()
         self._directories: dict[int, Path] = {}
         self._libc = ctypes.CDLL(None, use_errno=True)

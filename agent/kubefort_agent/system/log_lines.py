@@ -35,7 +35,8 @@ def batches(lines: Iterable[LogLine]) -> Iterator[Lines]:
         size += len(line.text) + 50
         if size >= BATCH_SIZE:
             yield tuple(batch)
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield tuple(batch)
 

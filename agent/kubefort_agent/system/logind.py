@@ -15,8 +15,10 @@ _UNITS_S = {"ms": 1e-3, "us": 1e-6, "s": 1, "m": 60, "h": 3600, "d": 86400, "w":
 
 def inhibit_delay(root: Path, *, without: Path | None = None) -> float:
     """Return InhibitDelayMaxSec in seconds, as it would be if the drop-in `without` did not exist."""
-    main = [path for each in _DIRECTORIES if (path := root / each / "logind.conf").exists()][-1:]
-    drop_ins = {path.name: path for each in _DIRECTORIES for path in (root / each / "logind.conf.d").glob("*.conf")}
+    main = [path for directory in _DIRECTORIES if (path := root / directory / "logind.conf").exists()][-1:]
+    drop_ins = {
+        path.name: path for directory in _DIRECTORIES for path in (root / directory / "logind.conf.d").glob("*.conf")
+    }
     delay = DEFAULT_DELAY_S
     for path in (*main, *(drop_ins[name] for name in sorted(drop_ins))):
         text = path.read_text(errors="replace") if path != without and path.is_file() else ""

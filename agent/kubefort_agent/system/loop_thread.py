@@ -100,7 +100,8 @@ class SharedEvent(asyncio.Event):
     _thread = 0
 
     async def wait(self) -> Any:
-        self._thread, self._waiting = threading.get_ident(), asyncio.get_running_loop()
+        self._thread = threading.get_ident()
+        self._waiting = asyncio.get_running_loop()
         return await super().wait()
 
     def set(self) -> None:

@@ -60,7 +60,9 @@ def sets_sysctl(root: Path, name: str) -> bool:
 
 def _sysctl_lines(root: Path, after: str = "", more: Sequence[Path] = ()) -> Iterator[tuple[str, str, str]]:
     """Yield (name or pattern, value, file) in the order of `sysctl --system`, and then from the files in `more`."""
-    named = {path.name: path for each in _SYSCTL_DIRECTORIES for path in (root / each / "sysctl.d").glob("*.conf")}
+    named = {
+        path.name: path for directory in _SYSCTL_DIRECTORIES for path in (root / directory / "sysctl.d").glob("*.conf")
+    }
     for path in (*(named[name] for name in sorted(named) if name > after), root / "etc/sysctl.conf", *more):
         file = f"/{path.relative_to(root)}"
         for key, value in re.findall(r"^[ \t]*-?([][\w./*?-]+)[ \t]*=(.*)$", unit_files.read(root, file), re.MULTILINE):
@@ -71,7 +73,7 @@ def _sysctl_lines(root: Path, after: str = "", more: Sequence[Path] = ()) -> Ite
 def command_drop_ins(root: Path, unit: str) -> list[str]:
     """Return the drop-ins that replace the command of a unit."""
     lines = unit_files.lines(unit_files.texts(unit, root))
-    return sorted({each.path for each in lines if each.key == "ExecStart" and each.path.endswith(".conf")})
+    return sorted({line.path for line in lines if line.key == "ExecStart" and line.path.endswith(".conf")})
 
 
 def kubelet_process(root: Path) -> tuple[int, list[str]]:
@@ -79,7 +81,7 @@ def kubelet_process(root: Path) -> tuple[int, list[str]]:
     for pid in processes.masters("kubelet", "", root):
         with contextlib.suppress(OSError):
             words = [word.encode(errors="replace").decode() for word in processes.command_line(pid, root)[1:]]
-            if not {"--version", "--help"} & {*words}:
+            if not {"--version", "--help"} & set(words):
                 return pid, words
     return 0, []
 
@@ -99,9 +101,11 @@ def kubelet(
 
     The settings are the operator's `fields`, and `flags` and FIXED_PATHS with their two dashes.
     """
-    given, found = {flag: flag_values(value) for flag, value in flags_in(words).items()}, {}
+    given = {flag: flag_values(value) for flag, value in flags_in(words).items()}
+    found = {}
     for flag, value in {**FIXED_PATHS, **flags}.items():
-        wanted, actual = flag_values(value), given.get(flag.replace("_", "-"), ())
+        wanted = flag_values(value)
+        actual = given.get(flag.replace("_", "-"), ())
         if not actual and wanted and flag not in FIXED_PATHS:
             found[f"--{flag}"] = f"the kubelet runs without --{flag}"
         elif actual and wanted and not _ends_with(flag, actual, wanted):

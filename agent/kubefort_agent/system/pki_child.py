@@ -33,7 +33,8 @@ def sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
     Raises KubefortError if the current time is outside the CA's validity period, which suggests a wrong clock.
     """
     signer = x509.load_pem_x509_certificate(ca.encode())
-    not_before, not_after = signer.not_valid_before_utc, signer.not_valid_after_utc
+    not_before = signer.not_valid_before_utc
+    not_after = signer.not_valid_after_utc
     now = datetime.datetime.now(datetime.timezone.utc)
     if not not_before <= now <= not_after:
         raise KubefortError(
@@ -54,7 +55,8 @@ def sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
 def lifetime_remaining(pem: bytes) -> float:
     """Return the remaining fraction of a certificate's lifetime: 1 when new, negative after it expires."""
     found = x509.load_pem_x509_certificate(pem)
-    not_before, not_after = found.not_valid_before_utc, found.not_valid_after_utc
+    not_before = found.not_valid_before_utc
+    not_after = found.not_valid_after_utc
     return (not_after - datetime.datetime.now(datetime.timezone.utc)) / max(
         not_after - not_before, datetime.timedelta(seconds=1)
     )
@@ -119,7 +121,8 @@ def _wrong_names(found: x509.Certificate, wanted: Certificate) -> list[str]:
         names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         dns, addresses = set(names.get_values_for_type(x509.DNSName)), set(names.get_values_for_type(x509.IPAddress))
     except x509.ExtensionNotFound:
-        dns, addresses = set(), set()
+        dns = set()
+        addresses = set()
     if dns != set(wanted.dns_names):
         lines.append(f"DNS names are {sorted(dns)}, expected {sorted(wanted.dns_names)}")
     if addresses != {ipaddress.ip_address(address) for address in wanted.ip_addresses}:

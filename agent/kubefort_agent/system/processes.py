@@ -137,7 +137,8 @@ def _processes(name: str, root: Path, pods: Set[str] = frozenset()) -> list[tupl
 
     Only these go to psutil, which needs 0.1 ms for each process: five times as long as it takes to skip one.
     """
-    found, proc = [], root / "proc"
+    found = []
+    proc = root / "proc"
     own = _network(f"{proc}/self")
     with procfs(root):
         for pid in outside_workloads(root, pods):

@@ -74,7 +74,8 @@ def environment(settings: Sequence[Line], root: Path, instead: Mapping[str, str]
     pairs = (word.partition("=") for each in values(settings, "Environment") for word in split(each.value))
     found = {name: value for name, _, value in pairs}
     for each in values(settings, "EnvironmentFile"):
-        pattern, given = each.value.removeprefix("-"), instead or {}
+        pattern = each.value.removeprefix("-")
+        given = instead or {}
         for text in [given[pattern]] if pattern in given else [read(root, path) for path in matching(each, root)]:
             for name, double, single, bare in _ASSIGNMENT.findall(text):
                 escaped = (double or bare.strip()).replace("\\\n", "")

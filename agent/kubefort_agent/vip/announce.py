@@ -23,10 +23,15 @@ from kubefort_agent.vip.netlink import rejected
 _YIELDING_S = 0.5
 """Ten times what FRR needs to pass an update on."""
 _PREFERENCES = {**{each.value: each for each in Preference}, YIELDING: Preference.NORMAL}
-_NEW_ROUTE, _DELETE_ROUTE, _GET_ROUTE = 24, 25, 26
-_DESTINATION, _METRIC, _TABLE = 1, 6, 15
+_NEW_ROUTE = 24
+_DELETE_ROUTE = 25
+_GET_ROUTE = 26
+_DESTINATION = 1
+_METRIC = 6
+_TABLE = 15
 _BLACKHOLE = 6
-_ROUTE, _NUMBER = struct.Struct("=8BI"), struct.Struct("=I")
+_ROUTE = struct.Struct("=8BI")
+_NUMBER = struct.Struct("=I")
 
 
 class RouteOwner(IntEnum):
@@ -56,11 +61,14 @@ class Announcements:
 
     def write(self, wanted: Mapping[str, Preference], now: float = 0.0) -> None:
         """Announce exactly these addresses. Add before deleting, so that a new preference leaves no gap."""
-        until, self._yielding_until = self._yielding_until, {}
-        present, metrics = set(self._routes()), {text(pack(each)): int(how) for each, how in wanted.items()}
+        until = self._yielding_until
+        self._yielding_until = {}
+        present = set(self._routes())
+        metrics = {text(pack(each)): int(how) for each, how in wanted.items()}
         for address in {address for address, metric in present if metric <= YIELDING < metrics.get(address, 0)}:
             if now < (end := until.get(address, now + _YIELDING_S)):
-                metrics[address], self._yielding_until[address] = YIELDING, end
+                metrics[address] = YIELDING
+                self._yielding_until[address] = end
         routes = set(metrics.items())
         with raw_netlink.connect(raw_netlink.ROUTE) as netlink:
             for kind, flags, changed in (

@@ -54,8 +54,11 @@ class Anycast:
 
     def __init__(self, path: Path, config: AnycastFile, run_dir: Path) -> None:
         now = monotonic()
-        self._path, self._file_stamp, self._config = path, file_stamp(path), config
-        self._kernel, self._announcements = Kernel(), Announcements(RouteOwner.API)
+        self._path = path
+        self._file_stamp = file_stamp(path)
+        self._config = config
+        self._kernel = Kernel()
+        self._announcements = Announcements(RouteOwner.API)
         self._rules = NftRunner(run_dir, _RULES_FILE, "open requests fail when the routers choose another host")
         self._status = StatusServer(run_dir / vip.SOCKET_PATH.name, self._command)
         self._events = Events()
@@ -70,7 +73,9 @@ class Anycast:
         self._hold_until = self._finish_until = self._others_since = self._poll_at = self._repair_at = 0.0
         self._needed = self._stopping = False
         self._movers: list[StatusConnection] = []
-        self._reason, self._since, self._transitions = "", now, 0
+        self._reason = ""
+        self._since = now
+        self._transitions = 0
         self._denied: list[str] = []
         self._warnings: dict[str, str] = {}
         self.done = False
@@ -83,7 +88,9 @@ class Anycast:
 
     def stop(self, now: float, *, restart: bool) -> None:
         """Withdraw gracefully, or leave everything to the next process. Call `close` when `done`."""
-        self._stopping, self.done, self._poll_at = True, restart, now
+        self._stopping = True
+        self.done = restart
+        self._poll_at = now
 
     def close(self) -> None:
         self._rules.wait()
@@ -91,11 +98,13 @@ class Anycast:
         self._kernel.close()
 
     def waits(self) -> tuple[list[int], list[int], list[float | None]]:
-        reads, writes, times = [*self._status.filenos(), self._rules.fileno()], list[int](), list[float | None]()
+        reads = [*self._status.filenos(), self._rules.fileno()]
+        writes = list[int]()
+        times = list[float | None]()
         for check in filter(None, (self._health, self._others)):
             (writes if check.wants_write else reads).append(check.fileno())
             times.append(check.deadline)
-        return [each for each in reads if each >= 0], [each for each in writes if each >= 0], [*times, self._poll_at]
+        return [read for read in reads if read >= 0], [write for write in writes if write >= 0], [*times, self._poll_at]
 
     def step(self, now: float, ready: set[int]) -> None:
         if self.done:
@@ -120,21 +129,25 @@ class Anycast:
             self._leave(now)
 
     def reload(self, now: float) -> None:
-        self._file_stamp, self._warnings["file"] = file_stamp(self._path), ""
+        self._file_stamp = file_stamp(self._path)
+        self._warnings["file"] = ""
         try:
             if not isinstance(config := vip.load_any(self._path), AnycastFile):
                 raise InvalidInput(f"{self._path} is for a layer 2 virtual IP")
         except KubefortError as error:
             self._warn("file", f"cannot reload the configuration, keeping the previous one: {error.message}")
             return
-        old, self._config, self._repair_at = self._config, config, now
+        old = self._config
+        self._config = config
+        self._repair_at = now
         if config.health != old.health:
             self._health.configure(config.health, now)
         log(6, "configuration reloaded")
 
     def _decide(self, now: float) -> tuple[Preference | None, str]:
         """Return how to announce the address, or None to withdraw it, and why."""
-        health, settings = self._health, self._config.health
+        health = self._health
+        settings = self._config.health
         withdraws = self._stopping or self._config.leaving
         self._needed &= self._config.leaving
         self._leaving_since = min(self._leaving_since, now) if withdraws or now < self._hold_until else math.inf
@@ -165,7 +178,8 @@ class Anycast:
                 self._others.configure(None, now)
             self._others = None
         elif self._others is None:
-            self._others, self._others_since = Eligibility(), now
+            self._others = Eligibility()
+            self._others_since = now
             self._others.configure(_through_routers(self._config), now)
         elif self._others.status().healthy:
             self._others_since = now
@@ -186,7 +200,8 @@ class Anycast:
             self._events.add_state(State.BACKUP if preference is None else State.MASTER, reason)
         self._reason = reason
         if self._finish_until and now >= self._finish_until:
-            changed, self._finish_until = True, 0.0
+            changed = True
+            self._finish_until = 0.0
         if not changed and now < self._repair_at:
             return
         self._repair_at = now + _REPAIR_INTERVAL_S
@@ -198,7 +213,7 @@ class Anycast:
             self._announcements.write(wanted, now)
             self._repair_at = min(self._repair_at, self._announcements.deadline)
             # A killed process may have left an address without a route.
-            for address in {*self._local, *self._config.addresses} - {*wanted} if not self._finish_until else ():
+            for address in {*self._local, *self._config.addresses} - set(wanted) if not self._finish_until else ():
                 remove_address(self._kernel, address)
                 self._local.discard(address)
             self._warnings["kernel"] = ""
@@ -232,10 +247,12 @@ class Anycast:
         if request.command == "status":
             return VipReply(ok=True, status=self._document(now))
         if request.command == "leave":
-            self._stopping, self._poll_at = True, now
+            self._stopping = True
+            self._poll_at = now
         else:
             # The agent may be about to restart the API server. If it does, the health check withdraws the address.
-            self._hold_until, self._poll_at = now + (30.0 if request.hold_s is None else request.hold_s), now
+            self._hold_until = now + (30.0 if request.hold_s is None else request.hold_s)
+            self._poll_at = now
         self._movers.append(client)
         return None
 
@@ -294,6 +311,7 @@ def remove_address(kernel: Kernel, address: str) -> None:
 
 
 def _through_routers(config: AnycastFile) -> VipHealth:
-    url, address = urlsplit(config.health.url), config.addresses[0]
+    url = urlsplit(config.health.url)
+    address = config.addresses[0]
     url = url._replace(netloc=f"[{address}]:{url.port}" if ":" in address else f"{address}:{url.port}")
     return msgspec.structs.replace(config.health, url=url.geturl(), server_name="kubernetes", etcd=None)

@@ -13,12 +13,16 @@ from collections.abc import Sequence
 from kubefort_agent.vip import bpf_filter
 from kubefort_agent.vip.codec import checksum, text
 
-_ETH_ARP, _ETH_IPV6 = 0x0806, 0x86DD
+_ETH_ARP = 0x0806
+_ETH_IPV6 = 0x86DD
 _FIRST_REPEAT_S = 0.02
 _BROADCAST = b"\xff" * 6
 _ALL_NODES = bytes.fromhex("ff020000000000000000000000000001")
 _ALL_NODES_MAC = bytes.fromhex("333300000001")
-_ICMPV6, _NEIGHBOUR_SOLICITATION, _NEIGHBOUR_ADVERTISEMENT, _OVERRIDE = 58, 135, 136, 0x20000000
+_ICMPV6 = 58
+_NEIGHBOUR_SOLICITATION = 135
+_NEIGHBOUR_ADVERTISEMENT = 136
+_OVERRIDE = 0x20000000
 _SOLICITED = 0x40000000
 _SOLICITED_NODE = bytes.fromhex("ff0200000000000000000001ff")
 
@@ -92,7 +96,10 @@ class ArpAnnouncer:
     """
 
     def __init__(self, interface: str, mac: bytes, repeat: int, interval: float, refresh: float) -> None:
-        self._mac, self._repeat, self._interval, self._refresh = mac, repeat, interval, refresh
+        self._mac = mac
+        self._repeat = repeat
+        self._interval = interval
+        self._refresh = refresh
         self._repeats_left = 0
         self.deadline: float | None = None
         self._frames: list[bytes] = []
@@ -139,7 +146,8 @@ class ConflictDetector:
     """
 
     def __init__(self, interface: str, mac: bytes, addresses: Sequence[bytes]) -> None:
-        self._mac, self._addresses = mac, addresses
+        self._mac = mac
+        self._addresses = addresses
         kind = _ETH_IPV6 if addresses and len(addresses[0]) == 16 else _ETH_ARP
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)
         self._socket.setblocking(False)
@@ -178,5 +186,6 @@ def parse_claim(frame: bytes) -> tuple[bytes, bytes] | None:
         return frame[6:12], frame[62:78]
     if len(frame) < 42 or frame[12:20] != b"\x08\x06\x00\x01\x08\x00\x06\x04":
         return None
-    mac, address = frame[22:28], frame[28:32]
+    mac = frame[22:28]
+    address = frame[28:32]
     return (mac, address) if address != bytes(4) else None

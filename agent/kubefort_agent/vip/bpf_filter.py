@@ -11,9 +11,20 @@ import struct
 from collections.abc import Iterable
 
 _SO_ATTACH_FILTER = 26
-_LOAD_BYTE, _LOAD_HALF, _LOAD_WORD, _LOAD_BYTE_AFTER_HEADER, _HEADER_TO_X = 0x30, 0x28, 0x20, 0x50, 0xB1
-_STORE, _LOAD_STORED_TO_X, _SHIFT_LEFT, _ADD, _ADD_X, _SUBTRACT_X = 0x02, 0x61, 0x64, 0x04, 0x0C, 0x1C
-_AND, _EQUAL, _RETURN = 0x54, 0x15, 0x06
+_LOAD_BYTE = 0x30
+_LOAD_HALF = 0x28
+_LOAD_WORD = 0x20
+_LOAD_BYTE_AFTER_HEADER = 0x50
+_HEADER_TO_X = 0xB1
+_STORE = 0x02
+_LOAD_STORED_TO_X = 0x61
+_SHIFT_LEFT = 0x64
+_ADD = 0x04
+_ADD_X = 0x0C
+_SUBTRACT_X = 0x1C
+_AND = 0x54
+_EQUAL = 0x15
+_RETURN = 0x06
 _ACCEPT = 0xFFFF
 # Bytes that may follow the addresses: none, VRRPv2 authentication data, the HMAC trailer, or both.
 _TAIL_SIZES = (0, 8, 28, 36)
@@ -27,7 +38,8 @@ def build_filter(vrid: int, *, others: bool) -> list[Instruction]:
 
     With `others`, the filter is inverted and accepts every other packet.
     """
-    good, bad = 21, 22
+    good = 21
+    bad = 22
     instructions: list[tuple[int, int, int, int]] = [
         (_LOAD_BYTE, 0, 0, 8),
         (_EQUAL, 2, bad, 255),
@@ -75,7 +87,9 @@ def interface_events(indexes: Iterable[int]) -> list[Instruction]:
 
 def neighbours(size: int, low: int, high: int) -> list[Instruction]:
     """Build a filter for ARP (`size` 4) or neighbour discovery (16) about addresses that end in `low` to `high`."""
-    load_word, greater, at_least = 0x20, 0x25, 0x35
+    load_word = 0x20
+    greater = 0x25
+    at_least = 0x35
     target = [(load_word, 0, 0, 38 if size == 4 else 74), (at_least, 0, 2, low), (greater, 1, 0, high)]
     if size == 4:
         first = [(load_word, 0, 0, 28), (at_least, 0, 1, low), (greater, 0, 3, high)]

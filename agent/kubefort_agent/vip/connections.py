@@ -40,15 +40,20 @@ from kubefort_agent.vip.flow_messages import (
 from kubefort_agent.vip.realtime import log, monotonic
 
 # Polls follow advertisements if these come between the two times.
-_POLL_EARLIEST_S, _POLL_LATEST_S = 0.08, 0.15
+_POLL_EARLIEST_S = 0.08
+_POLL_LATEST_S = 0.15
 _READ_LIMIT = 512
-_SLICE_S, _PAUSE_S = 0.004, 0.001
+_SLICE_S = 0.004
+_PAUSE_S = 0.001
 # How long a former holder may keep the address so that its resets get out. The new holder resets the rest.
 _LAST_RESETS_S = 0.03
 # Linux answers one tickle per connection in 500 ms. The kernel of a frozen holder keeps the address for up to 2 s.
 _ROUNDS_S = (0.0, 0.55, 1.1, 2.2, 5.0)
-_RENEW_S, _SILENCE_S, _REMEMBER_S = 2.0, 15.0, 60.0
-_LIST_EVERY_S, _LIST_AT_MOST_EVERY_S = 10.0, 0.3
+_RENEW_S = 2.0
+_SILENCE_S = 15.0
+_REMEMBER_S = 60.0
+_LIST_EVERY_S = 10.0
+_LIST_AT_MOST_EVERY_S = 0.3
 _MAX_SUBSCRIBERS = 16
 # About a second. Polls are counted instead of seconds, so that a stall of this host is not blamed on the other.
 _SILENT_POLLS = 10
@@ -113,7 +118,8 @@ class RouterConnections:
     def claimed(self, now: float) -> None:
         """Note that this host has added and announced the address."""
         self._held = self._has_sockets = True
-        self._followed, self._silent_polls = b"", None
+        self._followed = b""
+        self._silent_polls = None
         self._jobs.pop("reset", None)
         self._reconsider(now)
 
@@ -126,7 +132,9 @@ class RouterConnections:
         """Note that this host is about to give up the address. With `reset`, another router has taken it."""
         if reset:
             self._reset_before_release()
-        self._held, self._forwarding, self._rounds = False, False, []
+        self._held = False
+        self._forwarding = False
+        self._rounds = []
         self._silent_polls = None
         self._settle_at = self._list_at = math.inf
         self._jobs.pop("tickle", None)
@@ -162,7 +170,9 @@ class RouterConnections:
     def advertised(self, now: float, source: bytes) -> None:
         """Note that the router `source` holds the address. Call this after the state machine's actions."""
         if source != self._followed or now - self._advertised > _SILENCE_S:
-            self._followed, self._answered, self._renewed = source, now, 0.0
+            self._followed = source
+            self._answered = now
+            self._renewed = 0.0
             self.holder_forwards = False
         if now - self._renewed >= _RENEW_S:
             self._listen()
@@ -180,7 +190,8 @@ class RouterConnections:
             self._poll(now)
         if self._forwarding and self._drain.deadline is None:
             # The former holder resets what is left after a drain, but it may have failed. nft needs a moment.
-            self._forwarding, self._rounds = False, [now + delay for delay in _ROUNDS_S[1:]]
+            self._forwarding = False
+            self._rounds = [now + delay for delay in _ROUNDS_S[1:]]
         if self._rounds and now >= self._rounds[0] and "tickle" not in self._jobs:
             # The first round is the one that clients wait for, so it sends half as many packets.
             quick = len(self._rounds) == len(_ROUNDS_S)
@@ -215,7 +226,8 @@ class RouterConnections:
         self._settle_at = now + min(1.2 * self._config.interval_ms / 1000, 0.6)
 
     def _settle(self, now: float) -> None:
-        self._settle_at, self._list_at = math.inf, now
+        self._settle_at = math.inf
+        self._list_at = now
         self._listen()
         if not self._watches:
             with self._reporting("watch"):
@@ -283,7 +295,8 @@ class RouterConnections:
         self._known.add(now, sender, message)
         if sender != self._followed:
             return
-        self._answered, self.holder_forwards = now, message.kind == FLOWS
+        self._answered = now
+        self.holder_forwards = message.kind == FLOWS
         if message.kind == ONLY_FLOWS and not self._held and self._drain.serves(now):
             # This was no planned move, but for example the end of a network partition.
             self.end_drain()
@@ -309,7 +322,8 @@ class RouterConnections:
         with self._reporting("list"):
             for address in self._addresses:
                 size = 2 * len(address) + 4
-                flows, count = tcp_table.flows(address), MAX_PAYLOAD // size
+                flows = tcp_table.flows(address)
+                count = MAX_PAYLOAD // size
                 while listed < MAX_LISTED:
                     part = list(itertools.islice(flows, count))
                     self._share(part, size)

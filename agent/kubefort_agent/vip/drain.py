@@ -109,7 +109,8 @@ class ConnectionDrain:
 
     def configure(self, config: VipFile) -> None:
         """Use these addresses, which are of the same IP family, for the next drain."""
-        self._config, self._cidrs = config, (*config.addresses, *config.extra_addresses)
+        self._config = config
+        self._cidrs = (*config.addresses, *config.extra_addresses)
 
     @property
     def can_forward(self) -> bool:
@@ -132,7 +133,8 @@ class ConnectionDrain:
         if not self.can_forward:
             return False
         self._run(self._nft, "-f", "-", script=ruleset(self._config, interface, old_master))
-        self.deadline, self.old_master = now + self._config.drain_s, old_master
+        self.deadline = now + self._config.drain_s
+        self.old_master = old_master
         return self._child > 0
 
     def keep_forwarding(self, now: float) -> None:
@@ -161,7 +163,8 @@ class ConnectionDrain:
 
     def stop_forwarding(self) -> None:
         if self.deadline is not None:
-            self.deadline, self.old_master = None, b""
+            self.deadline = None
+            self.old_master = b""
             self._run(self._nft, "-f", "-", script=delete_table(self._family))
 
     def serve(self, now: float, interface: str, open_ended: bool = False) -> None:
@@ -183,10 +186,12 @@ class ConnectionDrain:
             log(4, self.warning)
             self.stop_serving()
             return
-        self._serving_until, self.open_ended = now + seconds, open_ended
+        self._serving_until = now + seconds
+        self.open_ended = open_ended
 
     def stop_serving(self) -> None:
-        self._serving_until, self.open_ended = 0.0, False
+        self._serving_until = 0.0
+        self.open_ended = False
         for cidr in self._cidrs:
             host = ipaddress.ip_interface(cidr).ip
             try:

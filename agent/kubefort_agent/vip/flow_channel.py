@@ -13,7 +13,8 @@ from kubefort_agent.vip.auth import AuthError
 from kubefort_agent.vip.codec import pack, text
 from kubefort_agent.vip.flow_messages import Codec, Message
 
-_SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
+_SO_SNDBUFFORCE = 32
+_SO_RCVBUFFORCE = 33
 _IP_RECVTTL = 12
 # As for advertisements, this TTL proves that the sender is on the same network.
 _TTL = 255
@@ -37,10 +38,13 @@ class FlowChannel:
             return
         self._source = pack(self.config.source)
         if len(self._source) == 4:
-            family, level, options = socket.AF_INET, socket.IPPROTO_IP, (socket.IP_TTL, _IP_RECVTTL)
+            family = socket.AF_INET
+            level = socket.IPPROTO_IP
+            options = (socket.IP_TTL, _IP_RECVTTL)
             self._scope = ()
         else:
-            family, level = socket.AF_INET6, socket.IPPROTO_IPV6
+            family = socket.AF_INET6
+            level = socket.IPPROTO_IPV6
             options = (socket.IPV6_UNICAST_HOPS, socket.IPV6_RECVHOPLIMIT)
             self._scope = (0, socket.if_nametoindex(self.config.vrrp_interface or self.config.interface))
         with contextlib.ExitStack() as on_error:

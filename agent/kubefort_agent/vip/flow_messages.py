@@ -23,12 +23,17 @@ from kubefort.model.network.vip import VipFile
 from kubefort_agent.vip.auth import AuthError, newer
 from kubefort_agent.vip.tickle import FLOW_SIZES
 
-SUBSCRIBE, RENEW, SERVING, FLOWS, ONLY_FLOWS = 1, 2, 3, 4, 5
+SUBSCRIBE = 1
+RENEW = 2
+SERVING = 3
+FLOWS = 4
+ONLY_FLOWS = 5
 """The kinds. SUBSCRIBE asks for a new list. SERVING asks the holder to keep forwarding connections to the sender.
 ONLY_FLOWS also says that the holder forwards nothing to another host."""
 MAX_PAYLOAD = 1152
 """A multiple of both flow sizes that fits in IPv6's smallest MTU."""
-MAX_LISTED, MAX_ADDED = 32768, 8192
+MAX_LISTED = 32768
+MAX_ADDED = 8192
 """The most flows that a list starts with, and the number of additions after which the holder starts a new list."""
 MAX_SENDERS = 4
 
@@ -63,7 +68,8 @@ class Codec:
 
     def decode(self, config: VipFile, data: bytes, source: bytes, destination: bytes) -> Message:
         """Verify and decode a message. Raises AuthError if it must be rejected."""
-        body, signature = data[:-_HMAC_SIZE], data[-_HMAC_SIZE:]
+        body = data[:-_HMAC_SIZE]
+        signature = data[-_HMAC_SIZE:]
         if not _HEAD.size <= len(body) <= _HEAD.size + MAX_PAYLOAD:
             raise AuthError("length", f"a message of {len(data)} bytes")
         version, kind, vrid, key_id, sequence, session, list_id, size = _HEAD.unpack_from(body)
@@ -119,7 +125,8 @@ class KnownFlows:
         lists = self._senders.pop(sender, None) or _Lists(message.list_id)
         if len(self._senders) >= MAX_SENDERS:
             del self._senders[next(iter(self._senders))]
-        self._senders[sender], lists.heard = lists, now
+        self._senders[sender] = lists
+        lists.heard = now
         if message.list_id != lists.list_id:
             lists.list_id, lists.previous, lists.current = message.list_id, lists.current, {}
         if _count(lists.current) < MAX_LISTED + 2 * MAX_ADDED:

@@ -160,7 +160,9 @@ class Group:
             self.lost += missed if 0 < missed < 50 else 0
         if advertisement.priority:
             router.interval_ms = advertisement.interval_ms
-        router.last_seen, router.priority, router.clock_offset = now, advertisement.priority, offset
+        router.last_seen = now
+        router.priority = advertisement.priority
+        router.clock_offset = offset
         router.adverts += 1
         return router
 

@@ -64,17 +64,22 @@ class HealthState:
         self.failures += not passed
         if passed:
             self._steady_since = self._steady_since if self._passing(now) else now
-            self._passed_at, self._served_at, self._running = now, now, False
+            self._passed_at = now
+            self._served_at = now
+            self._running = False
         elif result.serving:
             self._served_at = max(self._served_at, now - ETCD_LAG_S)
         self.last = result
         self._streak = self._streak + 1 if (passed if self.down else result.conclusive) else 0
         if self._streak >= (self.settings.rise if self.down else self.settings.fall) or (passed and self.checks == 1):
-            self.down, self._streak = not passed, 0
+            self.down = not passed
+            self._streak = 0
 
     def assume_up(self, now: float) -> None:
         """Continue where an earlier process found the server up: only evidence makes it slow or down."""
-        self.down, self._passed_at, self._served_at = False, now, now
+        self.down = False
+        self._passed_at = now
+        self._served_at = now
 
     def responded(self, now: float) -> None:
         """Note a sign of life during a failed check or after it. The server runs, so it may be waiting for etcd."""
@@ -94,7 +99,8 @@ class HealthState:
         `harmless` means that all open connections would continue. `returning` means that this host lost the address
         for being slow, so it must pass its checks for longer, or the address could move back and forth.
         """
-        move, reset = self.settings.move_after_s, self.settings.reset_after_s
+        move = self.settings.move_after_s
+        reset = self.settings.reset_after_s
         steady = now - self._steady_since
         if self.down or not self._passing(now) or steady < move:
             return None
@@ -134,7 +140,8 @@ class HealthChecker:
         self._context = _context(settings.ca_file) if scheme == "https" else None
         self._server_name = settings.server_name or self._host
         self._settings = settings
-        self._interval, self._timeout = settings.interval_ms / 1000, settings.timeout_ms / 1000
+        self._interval = settings.interval_ms / 1000
+        self._timeout = settings.timeout_ms / 1000
         self.responded = False
         self._socket: socket.socket | None = None
         self._phase = "idle"
@@ -179,7 +186,8 @@ class HealthChecker:
         return None
 
     def _begin(self, now: float) -> None:
-        self._started, self._received = now, b""
+        self._started = now
+        self._received = b""
         self.deadline = now + self._timeout
         self._reused = self._socket is not None
         if self._socket is None:
@@ -225,7 +233,8 @@ class HealthChecker:
             self._received += data
             response = parse_response(self._received)
             if response is not None:
-                result, self.responded = interpret_response(*response[:2]), True
+                result = interpret_response(*response[:2])
+                self.responded = True
                 # Reconnect after a failure: a load balancer may route the new connection to a healthy server.
                 return self._end(now, result, keep=response[2] and not result.cause)
             if len(self._received) > _MAX_BYTES:
@@ -236,7 +245,8 @@ class HealthChecker:
         if self._reused and not self._received:
             # A server may close an idle connection at any time, so retry instead of counting a failure.
             self._disconnect()
-            self._phase, self.deadline = "idle", now
+            self._phase = "idle"
+            self.deadline = now
             return None
         cause = "tls" if self._phase == "handshake" else "error"
         return self._end(now, HealthCheckResult(cause, why, conclusive=True))
@@ -352,9 +362,11 @@ class Eligibility:
         """Apply new health check settings. The current health state stays until the next result."""
         if self._probe is not None:
             self._probe.close()
-        self._probe, self.warning = None, ""
+        self._probe = None
+        self.warning = ""
         if settings is None:
-            self._state, self._status = None, HealthStatus(healthy=True, reason="not checked")
+            self._state = None
+            self._status = HealthStatus(healthy=True, reason="not checked")
             return
         self._state = self._state or HealthState(settings)
         self._state.settings = settings

@@ -224,7 +224,8 @@ class Loop:
 
     def _end_useless_drain(self, now: float) -> None:
         """Stop forwarding after a cancelled takeover. Stop serving if the holder answers and this host does not."""
-        machine, health = self._machine, self._config.health
+        machine = self._machine
+        health = self._config.health
         if machine.state is not State.BACKUP or machine.preparing:
             return
         if not self._drain.serves(now):
@@ -269,9 +270,10 @@ class Loop:
 
     def _keep_holding(self, now: float, old: VipFile) -> bool:
         """Apply REJOIN_FIELDS on the master, without a gap for the addresses that stay. Return False if it cannot."""
-        config, before = self._config, self._ownership
+        config = self._config
+        before = self._ownership
         same = (old.source, old.version, old.routes) == (config.source, config.version, config.routes)
-        if before is None or not before.held or not same or not {*old.addresses} & {*config.addresses}:
+        if before is None or not before.held or not same or not set(old.addresses) & set(config.addresses):
             return False
         with contextlib.ExitStack() as opened:
             try:
@@ -284,13 +286,14 @@ class Loop:
             except (OSError, Unavailable):
                 return False
             opened.pop_all()
-        self._connections.dropping({*map(codec.pack, (*config.addresses, *config.extra_addresses))})
+        self._connections.dropping(set(map(codec.pack, (*config.addresses, *config.extra_addresses))))
         self._connections.close()
         self._connections.claimed(now)
         self._drain.configure(config)
         before.close_for(ownership)
         self._sockets.close()
-        self._sockets, self._ownership = sockets, ownership
+        self._sockets = sockets
+        self._ownership = ownership
         self._links = {link.index: link.name, vrrp.index: vrrp.name}
         return True
 
@@ -318,7 +321,8 @@ class Loop:
             self._sockets.close()
         self._stop_detecting()
         self._connections.close()
-        self._sockets, self._ownership = None, None
+        self._sockets = None
+        self._ownership = None
         self._machine.reason = reason
 
     def _perform(self, now: float, actions: list[Action], contested: bool = False) -> None:
@@ -387,7 +391,8 @@ class Loop:
             self._warnings = [f"cannot reload the configuration, keeping the previous one: {error.message}"]
             log(4, self._warnings[0])
             return
-        old, self._config = self._config, config
+        old = self._config
+        self._config = config
         rejoin = any(getattr(old, name) != getattr(config, name) for name in REJOIN_FIELDS)
         if rejoin and not self._keep_holding(now, old):
             if self._machine.state is State.MASTER:
@@ -418,7 +423,8 @@ class Loop:
 
     def _command(self, client: StatusConnection, request: VipRequest) -> VipReply | None:
         now = monotonic()
-        machine, config = self._machine, self._config
+        machine = self._machine
+        config = self._config
         if request.command == "status":
             return VipReply(ok=True, status=self._document(now))
         if request.command == "leave":

@@ -226,7 +226,8 @@ class StateMachine:
             return []
         if self.slow:
             self._recovered_at = now
-        self.healthy, self.slow = healthy, slow
+        self.healthy = healthy
+        self.slow = slow
         return self._advertise_if_master(now)
 
     def receive(self, now: float, source: bytes, priority: int, interval: float, offer: bool = False) -> list[Action]:
@@ -250,7 +251,8 @@ class StateMachine:
                 self.deadline = now + self.master_down_interval(now)
                 return []
             if self._relieving:  # The slow master has gone silent, so there is nothing to forward.
-                self._preparing, self._relieving = None, False
+                self._preparing = None
+                self._relieving = False
                 self._live_master = None
             if self._preparing is not None:
                 return self._become_master(now, self._preparing[1])
@@ -326,7 +328,8 @@ class StateMachine:
     def _keeps_preparing(self, now: float, priority: int, interval: float) -> bool:
         """Wait for `prepared` while the master serves. Return False if this router would no longer preempt it."""
         if priority == 0 and not self._offered:
-            self._offered, self.deadline = True, now + PREPARE_TIMEOUT_S
+            self._offered = True
+            self.deadline = now + PREPARE_TIMEOUT_S
         if not self._offered and now < self._prepare_until and not self._is_unhealthy(now, priority):
             self.deadline = now + max(PREPARE_TIMEOUT_S, 2 * interval)
         return self._offered or priority <= self.priority(now)
@@ -375,7 +378,8 @@ class StateMachine:
         deadline = self.deadline
         actions = self._take_over(now, "the master's server is slow, and this host's is not")
         if self.preparing:
-            self._relieving, self.deadline = True, deadline
+            self._relieving = True
+            self.deadline = deadline
         return actions
 
     def _is_late(self, now: float, intervals: int) -> bool:
@@ -405,7 +409,8 @@ class StateMachine:
     def _is_ignored(self, now: float) -> bool:
         window = 2 * MAX_IGNORED_ADVERTS * self.settings.interval
         if not self._ignored_count or now - self._ignored_since > window:
-            self._ignored_since, self._ignored_count = now, 0
+            self._ignored_since = now
+            self._ignored_count = 0
         self._ignored_count += 1
         return self._ignored_count >= MAX_IGNORED_ADVERTS and now - self._ignored_since >= window / 4
 
@@ -424,7 +429,9 @@ class StateMachine:
     def _become_master(self, now: float, reason: str) -> list[Action]:
         self.predecessor = self._preparing[0] if self._preparing else b""
         self._become(State.MASTER, reason)
-        self._claimed_at, self._announced_at, self._ignored_count = now, now, 0
+        self._claimed_at = now
+        self._announced_at = now
+        self._ignored_count = 0
         # Claim before advertising, so that this host already serves the VIP when the old master releases it.
         return [Claim(), *self._advertise(now)]
 
@@ -461,7 +468,8 @@ class StateMachine:
     def _become(self, state: State, reason: str) -> None:
         if state is not self.state:
             self.transitions += 1
-        self.state, self.reason = state, reason
+        self.state = state
+        self.reason = reason
         self.handing_over = self._grace_used = self._relieving = False
         self._slow_since = math.inf
         self._preparing = self._live_master = None

@@ -51,8 +51,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--run-dir": vip.SOCKET_PATH.parent,
         "--state-dir": Path("/var/lib/kubefort-vip"),
     }
-    command, options = (argv[0] if argv else ""), argv[1:]
-    names, values = options[::2], options[1::2]
+    command = argv[0] if argv else ""
+    options = argv[1:]
+    names = options[::2]
+    values = options[1::2]
     if (
         command not in ("run", "cleanup", "probe", "metrics")
         or len(names) != len(values)

@@ -13,7 +13,9 @@ Sample = tuple[dict[str, str], float]
 
 def text(status: VipStatus) -> str:
     """Render the status in the Prometheus text exposition format, version 0.0.4."""
-    health, peers, flows = status.health, status.peers, status.connections
+    health = status.health
+    peers = status.peers
+    flows = status.connections
     offsets = [({"peer": p.address}, p.clock_offset_s) for p in peers if p.clock_offset_s is not None]
     metrics = (
         _metric("holder", "gauge", "Whether this host holds the virtual IP.", status.holder),

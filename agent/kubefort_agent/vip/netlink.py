@@ -26,7 +26,9 @@ from kubefort_agent import raw_netlink
 from kubefort_agent.vip import bpf_filter
 from kubefort_agent.vip.codec import pack, text
 
-_LOOPBACK, _IFA_ADDRESS, _FOREVER = 1, 1, 0xFFFFFFFF
+_LOOPBACK = 1
+_IFA_ADDRESS = 1
+_FOREVER = 0xFFFFFFFF
 _EVENTS_PER_STEP = 4
 """pyroute2 needs 0.2 ms to decode an event, and an advertisement may be due at any time."""
 

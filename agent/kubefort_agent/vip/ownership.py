@@ -19,14 +19,17 @@ from kubefort_agent.vip.realtime import log, schedule
 # Renewals per lifetime. This allows for one late renewal, and for the kernel's rounding by some hundredths of a second.
 _RENEWALS_PER_LIFETIME = 3.3
 
-_DONE, _FAILED = b".", b"!"
+_DONE = b"."
+_FAILED = b"!"
 
 
 class Ownership:
     """Manages the VIP on one interface. Call `timer` at `deadline`, which is None while the VIP is not held."""
 
     def __init__(self, kernel: Kernel, config: VipFile, link: NetworkLink) -> None:
-        self._kernel, self._config, self._link = kernel, config, link
+        self._kernel = kernel
+        self._config = config
+        self._link = link
         self._cidrs = (*config.addresses, *config.extra_addresses)
         self._lifetime = config.lifetime_s or (2 if config.interval_ms >= 1000 else 1)
         self._renewal: float | None = None
@@ -64,7 +67,8 @@ class Ownership:
             self._kernel.replace_route(self._link.index, route.destination, route.gateway)
 
     def release(self) -> None:
-        self.held, self._renewal = False, None
+        self.held = False
+        self._renewal = None
         self._renewing.quiet = False
         self._announcer.stop()
         remove_all(self._kernel, self._link.index, self._config)
@@ -76,7 +80,7 @@ class Ownership:
 
     def close_for(self, successor: Ownership) -> None:
         """Close after `successor` has claimed its addresses. Remove only those that it does not have."""
-        kept = {*map(pack, successor._cidrs)} if successor._link.index == self._link.index else set()
+        kept = set(map(pack, successor._cidrs)) if successor._link.index == self._link.index else set()
         self._renewing.close()
         self._announcer.close()
         for cidr in (each for each in self._cidrs if pack(each) not in kept):
@@ -160,7 +164,8 @@ class Renewal:
         with self._worker, self._netlink, contextlib.suppress(OSError):
             while self._worker.recv(1):
                 code = max(raw_netlink.change(self._netlink, request) for request in self._requests)
-                self._errno, self.busy = code or self._errno, False
+                self._errno = code or self._errno
+                self.busy = False
                 # Read `quiet` after the renewal: if the VIP was released meanwhile, the loop must remove it again.
                 if code or not self.quiet:
                     self._worker.send(_FAILED if code else _DONE)

@@ -21,7 +21,8 @@ _PROBE_INTERVAL_S = 0.5
 
 def probe(config: VipFile, seconds: float) -> VipProbe:
     """Listen for VRRP routers and probe the addresses. Blocks for `seconds`. Raises Unavailable or InvalidInput."""
-    link, vrrp = _link(config.interface), _link(config.vrrp_interface or config.interface)
+    link = _link(config.interface)
+    vrrp = _link(config.vrrp_interface or config.interface)
     addresses = [codec.pack(address) for address in config.addresses]
     speakers: dict[tuple[bytes, int], ObservedRouter] = {}
     try:

@@ -23,7 +23,9 @@ class Process:
     """Holds the API's virtual IP and the Service addresses. Raises InvalidInput if neither file is valid."""
 
     def __init__(self, api_path: Path, services_path: Path, run_dir: Path, state_dir: Path) -> None:
-        self._api_path, self._services_path, self._directories = api_path, services_path, (run_dir, state_dir)
+        self._api_path = api_path
+        self._services_path = services_path
+        self._directories = (run_dir, state_dir)
         self._signals = realtime.Signals()
         # An invalid vip.json is an error unless Service addresses give the process another reason to run.
         self._api = None if services_path.exists() else self._open_api()
@@ -41,7 +43,8 @@ class Process:
         self._denied = realtime.enter()
         for warning in self._denied:
             log(4, warning)
-        watchdog, watchdog_at = realtime.watchdog_interval(), 0.0
+        watchdog = realtime.watchdog_interval()
+        watchdog_at = 0.0
         try:
             if self._api is not None:
                 self._api.start(self._denied)
@@ -75,7 +78,8 @@ class Process:
         # Use select(2) because its timeout has microsecond resolution. epoll has only milliseconds.
         timeout = max(0.0, deadline - monotonic())
         readable, writable, _ = select.select([self._signals.fileno(), *reads], writes, [], timeout)
-        ready, now = {*readable, *writable}, monotonic()
+        ready = {*readable, *writable}
+        now = monotonic()
         if self._signals.fileno() in ready:
             self._on_signals(now)
         if self._api is not None:
@@ -101,7 +105,8 @@ class Process:
         log(3, f"cannot hold Service addresses, trying again in {_RESTART_SERVICES_S:g} s: {describe(error)}")
         if self._services is not None:
             self._services.abandon()
-        self._services, self._services_at = None, monotonic() + _RESTART_SERVICES_S
+        self._services = None
+        self._services_at = monotonic() + _RESTART_SERVICES_S
 
     def _on_signals(self, now: float) -> None:
         numbers = self._signals.read()

@@ -14,8 +14,11 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-_MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
-_MADV_DONTNEED, _MADV_DONTNEED_LOCKED = 4, 24
+_MCL_CURRENT = 1
+_MCL_FUTURE = 2
+_MCL_ONFAULT = 4
+_MADV_DONTNEED = 4
+_MADV_DONTNEED_LOCKED = 24
 _PRIORITY = 50
 
 
@@ -96,7 +99,7 @@ def spawn(argv: Sequence[str], file_actions: Sequence[tuple[Any, ...]] = ()) -> 
 
     posix_spawn blocks until the child has run as far as exec. A busy host delays that without real-time scheduling.
     """
-    start = partial(os.posix_spawn, argv[0], list(argv), {"PATH": ""}, file_actions=[*file_actions])
+    start = partial(os.posix_spawn, argv[0], list(argv), {"PATH": ""}, file_actions=list(file_actions))
     if os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK != os.SCHED_FIFO:
         return start()
     os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(_PRIORITY))

@@ -28,9 +28,11 @@ def ruleset(config: AnycastFile) -> str:
     """Build the script that replaces the rules. They cover the first address, at the port of the health check."""
     if not config.peers:
         return NO_RULES
-    address, port = config.addresses[0], urlsplit(config.health.url).port
+    address = config.addresses[0]
+    port = urlsplit(config.health.url).port
     ip, kind = ("ip6", "ipv6_addr") if ":" in address else ("ip", "ipv4_addr")
-    flow, keys = f"{ip} saddr . tcp sport", f"type {kind} . inet_service; size 65535; flags dynamic,timeout"
+    flow = f"{ip} saddr . tcp sport"
+    keys = f"type {kind} . inet_service; size 65535; flags dynamic,timeout"
     # `socket wildcard 1` matches if the packet would go to the listener. `socket transparent 0` matches if there is any
     # socket, also one that is half open. A host without the address forwards its pods' packets.
     copies = "\n    ".join(f"{ip} daddr set {peer} dup to {peer}" for peer in config.peers)
@@ -72,8 +74,10 @@ def service_rules(table: str, peers: Mapping[str, tuple[str, ...]], source: str)
     if not groups:
         return ""
     ours = ", ".join(map(", ".join, groups.values()))
-    flow, key = "ip saddr . tcp sport . tcp dport", "type ipv4_addr . inet_service . inet_service"
-    size, copy = "size 65535; flags dynamic,timeout", f"ip dscp {FORWARDED_DSCP}"
+    flow = "ip saddr . tcp sport . tcp dport"
+    key = "type ipv4_addr . inet_service . inet_service"
+    size = "size 65535; flags dynamic,timeout"
+    copy = f"ip dscp {FORWARDED_DSCP}"
     unknown = "tcp flags & syn == 0 ct state new,invalid"
     copies = "\n    ".join(
         f"ip daddr {{ {', '.join(addresses)} }} "

@@ -137,7 +137,8 @@ class VrrpSockets:
 
     def _receive_ipv6(self) -> Packet | None:
         payload, ancillary, _, sender = self._in.recvmsg(2048, 128)
-        ttl, destination = 0, b""
+        ttl = 0
+        destination = b""
         for level, kind, data in ancillary:
             if level == socket.IPPROTO_IPV6 and kind == socket.IPV6_HOPLIMIT:
                 ttl = struct.unpack_from("=i", data)[0]

@@ -22,7 +22,8 @@ class StatusConnection:
     """One client connection. A handler that returns None must call `reply` later."""
 
     def __init__(self, connection: socket.socket, deadline: float) -> None:
-        self.connection, self.deadline = connection, deadline
+        self.connection = connection
+        self.deadline = deadline
         self.line = b""
         self.has_request = False
 
@@ -38,7 +39,8 @@ class StatusServer:
     """A non-blocking server for the status socket. Call `step` with the file descriptors that are ready."""
 
     def __init__(self, path: Path, handler: Handler) -> None:
-        self._path, self._handler = path, handler
+        self._path = path
+        self._handler = handler
         self._clients: dict[int, StatusConnection] = {}
         # Listen under a temporary name and then rename, so that a client can connect as soon as the path exists.
         unready = path.with_name(f".{path.name}.new")

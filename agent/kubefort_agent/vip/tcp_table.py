@@ -19,8 +19,10 @@ from kubefort_agent import raw_netlink
 from kubefort_agent.vip import bpf_filter
 from kubefort_agent.vip.codec import pack, text
 
-_SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
-_BYTECODE, _SOURCE_IS = 1, 7
+_SOCK_DIAG_BY_FAMILY = 20
+_SOCK_DESTROY = 21
+_BYTECODE = 1
+_SOURCE_IS = 7
 # ESTABLISHED, SYN_SENT, SYN_RECV, FIN_WAIT1 and CLOSE_WAIT: the states in which a client may still wait for data.
 _STATES = sum(1 << state for state in (1, 2, 3, 4, 8))
 ESTABLISHED = 1 << 1

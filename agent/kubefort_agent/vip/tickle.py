@@ -17,7 +17,8 @@ from kubefort_agent.vip.codec import checksum, text
 FLOW_SIZES = (12, 36)
 """The size of an IPv4 flow and of an IPv6 flow."""
 
-_ACK, _SYN_ACK = 0x10, 0x12
+_ACK = 0x10
+_SYN_ACK = 0x12
 _TTL = 64
 _SO_SNDBUFFORCE = 32
 
@@ -34,7 +35,8 @@ def packets(one: bytes, quick: bool = False) -> list[bytes]:
     Connection tracking in front of the client finds the ACK out of its window, so a firewall drops it and a NAT does
     not translate it. It lets a SYN-ACK pass unchecked, which the client answers in the same way (RFC 5961 section 4).
     """
-    pair, ports = one[:-4], one[-4:]
+    pair = one[:-4]
+    ports = one[-4:]
     if len(pair) == 8:
         # The kernel fills in the identification and the checksum.
         header = struct.pack("!BBHIBBH", 0x45, 0, 40, 0, _TTL, socket.IPPROTO_TCP, 0) + pair

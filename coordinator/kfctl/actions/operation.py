@@ -28,7 +28,11 @@ _CANDIDATES = {
 
 def only_candidate(operations: Sequence[OperationState], verb: str) -> str:
     """Return the ID of the operation to pause, abort or resume. Raises Refused if there is none, or several."""
-    current = [each for each in operations if each.status == "running" or (each.resumable and not each.superseded_by)]
+    current = [
+        operation
+        for operation in operations
+        if operation.status == "running" or (operation.resumable and not operation.superseded_by)
+    ]
     for statuses in _CANDIDATES[verb]:
         found = [each for each in current if each.status in statuses]
         if len(found) == 1:
@@ -89,7 +93,8 @@ async def perform(
                 ask(losses.question(f"{operation.title}?", operation.losses, drains=drains))
                 if drains:
                     arguments = with_confirmation(arguments, operation.losses, answered=True)
-                confirmed, operation = operation, await client.start(kind, arguments)
+                confirmed = operation
+                operation = await client.start(kind, arguments)
                 for warning in operation.warnings:
                     if warning not in confirmed.warnings:  # for example, a host failed during the prompt
                         click.echo(f"Warning: {warning}.", err=True)

@@ -91,7 +91,8 @@ class Client:
         self._open(operator)
 
     def _open(self, operator: Operator) -> None:
-        self.operator, self.address = operator, operator.address
+        self.operator = operator
+        self.address = operator.address
         self._channel = identity.channel(operator.address, operator.identity)
         self._stub = ControlServiceStub(self._channel)
 
@@ -159,7 +160,7 @@ class Client:
     async def _page(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> tuple[Overview, list[str]]:
         request.query = document.encode(query)
         answer = await self._call(self._stub.GetOverview, request, metadata=self._metadata)
-        return document.decode_response(answer.overview, Overview, "the coordinator's overview"), [*answer.remaining]
+        return document.decode_response(answer.overview, Overview, "the coordinator's overview"), list(answer.remaining)
 
     async def checked_overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS, *, thorough: bool = False) -> Overview:
         """Return the overview after the coordinator has checked hosts, nodes and add-ons. `health` is never None.
@@ -319,7 +320,7 @@ class Client:
     async def set_operator_role(self, name: str, role: str, force: bool, dry_run: bool) -> list[str]:
         """Change an operator's role, and return the IDs of the tokens that this deletes."""
         request = wire.SetOperatorRoleRequest(name=name, role=role, force=force, dry_run=dry_run)
-        return [*(await self._call(self._stub.SetOperatorRole, request)).deleted_tokens]
+        return list((await self._call(self._stub.SetOperatorRole, request)).deleted_tokens)
 
     async def revoke_operator(self, name: str, force: bool, dry_run: bool) -> wire.RevokeOperatorResponse:
         request = wire.RevokeOperatorRequest(name=name, force=force, dry_run=dry_run)
@@ -327,7 +328,8 @@ class Client:
 
     async def audit(self, user: str, since: float, limit: int) -> tuple[list[AuditEntry], bool]:
         """Return the newest `limit` audit entries (0 for all), oldest first, and whether older ones exist."""
-        entries, page = list[AuditEntry](), b""
+        entries = list[AuditEntry]()
+        page = b""
         while True:
             wanted = min(limit - len(entries), 1000) if limit else 0
             request = wire.ReadAuditRequest(user=user, since=since, limit=wanted, page=page)

@@ -65,8 +65,8 @@ def load(path: Path) -> Operator:
 
 def with_coordinators(who: Operator, addresses: Sequence[str], path: Path) -> Operator:
     """Save the addresses (host:port) of all coordinators, unless `who` has another route to them, such as a tunnel."""
-    known = {*who.address.split(",")}
-    if known >= {*addresses} or known.isdisjoint(addresses):
+    known = set(who.address.split(","))
+    if known >= set(addresses) or known.isdisjoint(addresses):
         return who
     who = msgspec.structs.replace(who, address=",".join(addresses))
     with contextlib.suppress(OSError):

@@ -62,13 +62,13 @@ class ClusterConfigFile:
 
     @property
     def has_charts(self) -> bool:
-        return any(each.chart for each in self.cluster.all_addons)
+        return any(addon.chart for addon in self.cluster.all_addons)
 
     @property
     def repositories(self) -> tuple[str, ...]:
         found = (
-            each.chart.repository if each.chart else each.url if isinstance(each, Named) else ""
-            for each in self.cluster.all_addons
+            addon.chart.repository if addon.chart else addon.url if isinstance(addon, Named) else ""
+            for addon in self.cluster.all_addons
         )
         return tuple(dict.fromkeys(filter(None, found)))
 
@@ -98,7 +98,8 @@ class Collector:
 
     def collect(self, present: Mapping[str, Path]) -> AddonArtifacts:
         """Return what the add-ons need. Charts that are `present` are not downloaded again. Raises KubefortError."""
-        needs, addons = AddonArtifacts(dict(present)), self.config.cluster.all_addons
+        needs = AddonArtifacts(dict(present))
+        addons = self.config.cluster.all_addons
         apis = {f"{version}/{kind}" for version, kinds in _BUILT_IN.items() for kind in kinds.split()}
         apis |= {*_BUILT_IN, *self.config.api_versions}
         first: dict[str, list[Use]] = {}
@@ -108,7 +109,7 @@ class Collector:
         for addon in addons:  # as on a running cluster, which has the CRDs of all of them
             with _collecting(addon):
                 uses = self._change(addon, needs, apis, first.get(addon.name))
-                listed = [pod_images.use_of(each) for each in addon.images]
+                listed = [pod_images.use_of(image) for image in addon.images]
             for use in dict.fromkeys((*uses, *listed)):
                 self._add(addon, use, needs)
         return needs
@@ -173,7 +174,7 @@ class Collector:
             for number, text in enumerate(self._values(addon)):
                 Path(work, f"{number}.yaml").write_text(self._substituted(text), encoding="utf-8")
                 command.append(f"--values={work}/{number}.yaml")
-            command += [f"--api-versions={each}" for each in sorted(apis)]
+            command += [f"--api-versions={api}" for api in sorted(apis)]
             return asyncio.run(run(*command, timeout=charts.TIMEOUT_S)).stdout
 
     def _chart(self, addon: Addon, chart: Chart, needs: AddonArtifacts) -> Path:

@@ -39,7 +39,7 @@ def metadata(name: str, top: Mapping[str, Any], config: str, layers: list[str]) 
             {
                 "Config": blob_name(config),
                 "RepoTags": [] if "@" in name else [name],
-                "Layers": [*map(blob_name, layers)],
+                "Layers": list(map(blob_name, layers)),
             }
         ],
     }

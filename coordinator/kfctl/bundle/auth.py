@@ -25,8 +25,10 @@ class _Transport(requests.adapters.BaseAdapter):
     def send(self, request: Any, *_: Any, **__: Any) -> requests.Response:
         if self._needs_tls and not request.url.startswith("https:"):
             raise Refused(f"the registry asks for credentials at {request.url}, which is not encrypted; expected https")
-        response, form = requests.Response(), request.body and request.body.encode()
-        response.status_code, response.raw = 200, io.BytesIO(fetch(request.url, request.headers, form=form))
+        response = requests.Response()
+        form = request.body and request.body.encode()
+        response.status_code = 200
+        response.raw = io.BytesIO(fetch(request.url, request.headers, form=form))
         return response
 
 
@@ -35,7 +37,8 @@ class _RefreshTokenAuth(oras.auth.TokenAuth):  # type: ignore[misc]
 
     def __init__(self, session: requests.Session, refresh_token: str) -> None:
         super().__init__()
-        self.session, self._form = session, {"grant_type": "refresh_token", "refresh_token": refresh_token}
+        self.session = session
+        self._form = {"grant_type": "refresh_token", "refresh_token": refresh_token}
 
     def request_anonymous_token(self, challenge: Any) -> Any:
         form = {**self._form, "client_id": "kfctl", "service": challenge.service, "scope": challenge.scope}

@@ -107,20 +107,22 @@ def own_architecture() -> Architecture:
 
 def create(contents: BundleContents, directory: Path, sources: Sources, note: Callable[[str], None]) -> Manifest:
     """Create a bundle in `directory`, or continue one. The manifest is written last. `note` reports each download."""
-    version, releases = parse(contents.version), contents.releases()
-    extra = [Reference.parse(each) for each in contents.images]
+    version = parse(contents.version)
+    releases = contents.releases()
+    extra = [Reference.parse(image) for image in contents.images]
     _refuse_foreign_manifest(directory)
     bundle = _Bundle(directory.absolute(), sources, contents.architecture, note)
     base = _read_base(contents, directory)
     if contents.base and base and base.kubernetes_version == str(version):
-        etcd, artifacts = base.etcd_version, [bundle.copy(contents.base, each, each) for each in base.artifacts]
+        etcd = base.etcd_version
+        artifacts = [bundle.copy(contents.base, artifact, artifact) for artifact in base.artifacts]
     else:
         etcd, artifacts = _download(bundle, version, releases, contents.etcd.removeprefix("v"))
-    if HELM in releases and not any((each.kind, each.name) == ("binary", HELM) for each in artifacts):
+    if HELM in releases and not any((artifact.kind, artifact.name) == ("binary", HELM) for artifact in artifacts):
         artifacts += bundle.helm(releases[HELM])
-    named = {*(each.name for each in extra), *(each.name for each in artifacts if each.kind == "image")}
+    named = {*(each.name for each in extra), *(artifact.name for artifact in artifacts if artifact.kind == "image")}
     balancers = map(Reference.parse, balancer_images(contents.config.cluster) if contents.config else ())
-    names = image_names([*extra, *(each for each in balancers if each.name not in named)], artifacts)
+    names = image_names([*extra, *(balancer for balancer in balancers if balancer.name not in named)], artifacts)
     artifacts += [bundle.image(reference, name) for reference, name in names.items()]
     if contents.base and base and base.kubernetes_version != str(version):
         artifacts = _with_addons_of(bundle, contents.base, base, artifacts)
@@ -171,7 +173,9 @@ def _read_base(contents: BundleContents, directory: Path) -> Manifest | None:
         )
     if is_same and contents.etcd.removeprefix("v").partition("-")[0] not in ("", base.etcd_version):
         raise InvalidInput(f"cannot change etcd {base.etcd_version} of {contents.base}", "omit --etcd or --base")
-    helm = next((each.version for each in base.artifacts if (each.kind, each.name) == ("binary", HELM)), "")
+    helm = next(
+        (artifact.version for artifact in base.artifacts if (artifact.kind, artifact.name) == ("binary", HELM)), ""
+    )
     if is_same and helm and contents.helm.removeprefix("v") not in ("", helm):
         raise InvalidInput(f"cannot change Helm {helm} of {contents.base}", "omit --helm")
     return base
@@ -181,9 +185,10 @@ def _with_addons_of(
     bundle: _Bundle, directory: Path, base: Manifest, artifacts: list[BundleArtifact]
 ) -> list[BundleArtifact]:
     """Return `artifacts` and the add-ons' files from the bundle of another version."""
-    found = {(each.kind, each.ref or each.name): each for each in artifacts}
-    for old in (each for each in base.artifacts if each.addons):
-        key, new = (old.kind, old.ref or old.name), old
+    found = {(artifact.kind, artifact.ref or artifact.name): artifact for artifact in artifacts}
+    for old in (artifact for artifact in base.artifacts if artifact.addons):
+        key = (old.kind, old.ref or old.name)
+        new = old
         if old.kind == "image":  # a short name, such as "pause", now belongs to the new version's image
             name = _unique_name(Reference.parse(old.ref))
             new = msgspec.structs.replace(old, name=name, file=f"images/{name}.tar")
@@ -198,17 +203,20 @@ def _with_addons(
 
     Files of a base bundle stay, because the cluster uses them until the new cluster.yaml is applied.
     """
-    charts = {each.name: bundle.directory / each.file for each in artifacts if each.kind == "chart"}
+    charts = {artifact.name: bundle.directory / artifact.file for artifact in artifacts if artifact.kind == "chart"}
     binary = bundle.native_helm(helm, artifacts) if config.has_charts else Path(HELM)
     collector = addons.Collector(config, version, binary, bundle.directory, dict(bundle.sources.mirrors), bundle.note)
     needs = collector.collect(charts)
-    present = {each.ref for each in artifacts}
+    present = {artifact.ref for artifact in artifacts}
     artifacts = [
         *artifacts,
         *(bundle.chart(name, path) for name, path in needs.charts.items() if name not in charts),
-        *(bundle.image(each, _unique_name(each)) for each in needs.images if str(each) not in present),
+        *(bundle.image(image, _unique_name(image)) for image in needs.images if str(image) not in present),
     ]
-    users = (needs.users.get(each.ref or (each.name if each.kind == "chart" else ""), ()) for each in artifacts)
+    users = (
+        needs.users.get(artifact.ref or (artifact.name if artifact.kind == "chart" else ""), ())
+        for artifact in artifacts
+    )
     return [msgspec.structs.replace(each, addons=names) for each, names in zip(artifacts, users, strict=True)]
 
 
@@ -276,7 +284,9 @@ class _Bundle:
     def native_helm(self, version: str, artifacts: Sequence[BundleArtifact]) -> Path:
         """Return a helm that runs on this machine: the bundle's, or else a download."""
         if self.architecture == own_architecture():
-            return self.directory / next(each.file for each in artifacts if (each.kind, each.name) == ("binary", HELM))
+            return self.directory / next(
+                artifact.file for artifact in artifacts if (artifact.kind, artifact.name) == ("binary", HELM)
+            )
         native = _Bundle(self.directory / WORK, self.sources, own_architecture(), self.note)
         (found,) = native.helm(version)
         return native.directory / found.file
@@ -360,7 +370,8 @@ class _Bundle:
         self, url: str, checksums: str, kind: Kind, names: tuple[str, ...], version: str = ""
     ) -> Iterator[BundleArtifact]:
         """Download an archive and extract the files `names` from it, or all executables if `names` is empty."""
-        archive, found = self._file(url, checksums, self.directory / WORK / url.rpartition("/")[2]), set()
+        archive = self._file(url, checksums, self.directory / WORK / url.rpartition("/")[2])
+        found = set()
         try:
             with tarfile.open(archive) as tar:
                 for member in tar:
@@ -375,8 +386,8 @@ class _Bundle:
                         yield self._artifact(kind, name, path, version=version)
         except tarfile.TarError as error:
             raise InvalidInput(f"{url} is not a tar archive", "check the URL") from error
-        if not found or {*names} - found:
-            raise InvalidInput(f"{url} does not contain {', '.join(sorted({*names} - found)) or 'any executable'}")
+        if not found or set(names) - found:
+            raise InvalidInput(f"{url} does not contain {', '.join(sorted(set(names) - found)) or 'any executable'}")
 
     def _artifact(self, kind: Kind, name: str, path: Path, ref: str = "", version: str = "") -> BundleArtifact:
         relative = str(path.relative_to(self.directory))

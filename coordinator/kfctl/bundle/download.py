@@ -37,7 +37,9 @@ class HttpError(KubefortError):
     def __init__(self, url: str, code: int, headers: Mapping[str, str], origin: str) -> None:
         problem = " (a redirect loop, or a redirect without an http or https URL)" if 300 <= code < 400 else ""
         super().__init__(f"{url}: HTTP {code}{problem}", "check the version, the URL and the proxy (https_proxy)")
-        self.code, self.headers, self.origin = code, headers, origin
+        self.code = code
+        self.headers = headers
+        self.origin = origin
 
 
 class _Proxies(urllib.request.ProxyHandler):
@@ -98,7 +100,8 @@ def opened(
 
 def retrying(request: Callable[[], T], progress: Callable[[], int] = int) -> T:
     """Run `request`, and repeat it as RETRY says. The count starts again each time `progress()` sets a record."""
-    retry, record = RETRY, progress()
+    retry = RETRY
+    record = progress()
     while True:
         try:
             return request()
@@ -109,7 +112,8 @@ def retrying(request: Callable[[], T], progress: Callable[[], int] = int) -> T:
                     raise
                 response = urllib3.HTTPResponse(status=error.code, headers=error.headers)
             if progress() > record:
-                retry, record = RETRY, progress()
+                retry = RETRY
+                record = progress()
             try:
                 retry = retry.increment("GET", response=response)
             except urllib3.exceptions.MaxRetryError:

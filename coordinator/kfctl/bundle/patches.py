@@ -38,7 +38,8 @@ class Patches:
         minor = minor_only(wanted)
         if minor is None:
             return str(parse(wanted))
-        own, why = newest_patch(wanted, at_hand), ""
+        own = newest_patch(wanted, at_hand)
+        why = ""
         try:
             if published := self.published(minor):
                 version = newest_patch(wanted, filter(None, (published, own)))

@@ -45,7 +45,8 @@ def find(text: str) -> list[Use]:
 
 def _maps(root: object) -> Iterator[dict[str, Any]]:
     """Yield each map once, however many aliases it has. The examples in a CRD's schema start no pod."""
-    pending, seen = [root], set()
+    pending = [root]
+    seen = set()
     while pending:
         node = pending.pop()
         if id(node) in seen:
@@ -62,7 +63,7 @@ def _named(spec: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the image and the pull policy of each container and each image volume."""
     found = [(each.get("image"), each.get("imagePullPolicy")) for key in _CONTAINERS for each in _items(spec, key)]
     volumes = (each["image"] for each in _items(spec, "volumes") if isinstance(each.get("image"), dict))
-    found += [(each.get("reference"), each.get("pullPolicy")) for each in volumes]
+    found += [(volume.get("reference"), volume.get("pullPolicy")) for volume in volumes]
     for image, policy in found:
         if _text(image):
             yield _text(image), _text(policy)

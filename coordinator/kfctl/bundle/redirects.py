@@ -36,7 +36,8 @@ class Redirects(HTTPRedirectHandler):
     """
 
     def __init__(self, authorizations: Mapping[str, str], *, allow_downgrade: bool = False) -> None:
-        self._authorizations, self._allow_downgrade = authorizations, allow_downgrade
+        self._authorizations = authorizations
+        self._allow_downgrade = allow_downgrade
         self.origins: list[str] = []
 
     def describe(self, url: str) -> str:
@@ -49,7 +50,7 @@ class Redirects(HTTPRedirectHandler):
         Raises Refused for a downgrade from https to http that is not allowed.
         """
         target = origin(request.full_url)
-        downgraded = target.startswith("http:") and any(each.startswith("https:") for each in self.origins)
+        downgraded = target.startswith("http:") and any(origin.startswith("https:") for origin in self.origins)
         if downgraded and not self._allow_downgrade:
             raise Refused(
                 f"{self.origins[-1]} redirects to {target}, which is not encrypted; expected an https URL",

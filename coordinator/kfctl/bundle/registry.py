@@ -30,7 +30,8 @@ T = TypeVar("T")
 
 HUB = "https://registry-1.docker.io"
 
-_OCI_INDEX, _OCI_MANIFEST = "application/vnd.oci.image.index.v1+json", "application/vnd.oci.image.manifest.v1+json"
+_OCI_INDEX = "application/vnd.oci.image.index.v1+json"
+_OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 _MANIFESTS = (
     _OCI_INDEX,
     "application/vnd.docker.distribution.manifest.list.v2+json",
@@ -111,7 +112,8 @@ class RegistryClient:
 
     def __init__(self, base: str) -> None:
         parts = urllib.parse.urlsplit(base.rstrip("/"))
-        self._base, self._prefix = f"{parts.scheme}://{parts.netloc}", re.sub(r"^/v2(?=/|$)", "", parts.path)
+        self._base = f"{parts.scheme}://{parts.netloc}"
+        self._prefix = re.sub(r"^/v2(?=/|$)", "", parts.path)
         self._host = "docker.io" if self._base == HUB else parts.netloc
         self._authorizations: dict[str, str] = {}  # origin → Authorization header
 
@@ -139,12 +141,12 @@ class RegistryClient:
         body, top = chain[0]
         media_type = top.media_type or (_OCI_INDEX if top.manifests else _OCI_MANIFEST)
         descriptor = {"mediaType": media_type, "digest": _digest(body), "size": len(body)}
-        layers = [each.digest for each in image.layers]
+        layers = [layer.digest for layer in image.layers]
         small = archive.metadata(str(reference), descriptor, image.config.digest, layers)
         small |= {archive.blob_name(_digest(each)): each for each in (config, *(body for body, _ in chain))}
         directory = target.with_name(f".{target.name}.blobs")
         if not archive.holds(target, small, layers):
-            blobs = {archive.blob_name(each.digest): self._blob(reference, each, directory) for each in image.layers}
+            blobs = {archive.blob_name(layer.digest): self._blob(reference, layer, directory) for layer in image.layers}
             archive.write(target, {**small, **blobs})
         shutil.rmtree(directory, ignore_errors=True)
 
@@ -152,7 +154,8 @@ class RegistryClient:
         return f"{self._base}/v2{self._prefix}/{reference.repository}/{kind}/{name}"
 
     def _blob(self, reference: Reference, blob: _Descriptor, directory: Path) -> Path:
-        url, sha256 = self._url(reference, "blobs", blob.digest), blob.digest.partition(":")[2]
+        url = self._url(reference, "blobs", blob.digest)
+        sha256 = blob.digest.partition(":")[2]
         request = functools.partial(download, url, directory / sha256, sha256, self._authorizations, blob.size)
         self._authorized(reference, request)
         return directory / sha256
@@ -163,7 +166,8 @@ class RegistryClient:
 
     def _get(self, reference: Reference, kind: str, name: str) -> bytes:
         """Return a manifest or a small blob. If `name` is a digest, the content is verified."""
-        url, is_digest = self._url(reference, kind, name), name.startswith("sha256:")
+        url = self._url(reference, kind, name)
+        is_digest = name.startswith("sha256:")
         headers = {"Accept": ", ".join(_MANIFESTS)} if kind == "manifests" else {}
         request = functools.partial(fetch, url, headers, self._authorizations, _MAX_MANIFEST, allow_downgrade=is_digest)
         body = self._authorized(reference, request)

@@ -21,7 +21,8 @@ def verify(directory: Path, keys: Sequence[str] = ()) -> Manifest:
 
 def verify_files(bundle: Bundle) -> Manifest:
     """Verify every file of a bundle and return the manifest. Raises InvalidInput that lists the damaged files."""
-    manifest, directory = bundle.manifest, bundle.file.path.parent
+    manifest = bundle.manifest
+    directory = bundle.file.path.parent
     wrong = []
     for artifact in manifest.artifacts:
         try:
@@ -56,7 +57,8 @@ def verify_directory(directory: Path, keys: Sequence[str] = ()) -> Verified:
     """Verify a bundle or a release. Raises InvalidInput, or Refused if there are `keys` and none of them signed it."""
     if (directory / MANIFEST).exists():
         bundle = read_bundle(directory, keys)
-        manifest, signer = verify_files(bundle), bundle.require_signed(keys)
+        manifest = verify_files(bundle)
+        signer = bundle.require_signed(keys)
         return Verified("bundle", manifest.kubernetes_version, len(manifest.artifacts), bundle.file, signer)
     if not (directory / SUMS).exists():
         raise InvalidInput(

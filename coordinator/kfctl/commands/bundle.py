@@ -199,7 +199,7 @@ def create(
         note(f"warning: {warning}")
     if dry_run:
         origins: tuple[str, ...] = (sources.registry, sources.binaries, sources.github, sources.helm)
-        origins += tuple(str(Reference.parse(each)) for each in images)
+        origins += tuple(str(Reference.parse(image)) for image in images)
         origins += config.repositories if config else ()
         names = ", ".join(
             (f"Kubernetes {version} for {contents.architecture}", *map(" ".join, contents.releases().items()))

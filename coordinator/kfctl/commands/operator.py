@@ -70,7 +70,8 @@ def request(config: Path, dry_run: bool, output: Output) -> None:
     from kfctl.actions.access import operators
     from kfctl.output.formatting import print_result
 
-    csr, key = operators.request(config, dry_run=dry_run), str(operators.key_file(config))
+    csr = operators.request(config, dry_run=dry_run)
+    key = str(operators.key_file(config))
     if dry_run:
         print_result(output, f"would create {key}", "dry-run", keyFile=key, csr="")
     else:
@@ -179,7 +180,7 @@ def revoke(config: Path, name: str, force: bool, yes: bool, dry_run: bool, outpu
     response = call(config, lambda client: client.revoke_operator(name, force, dry_run))
     if created := ", ".join(response.created_operators):
         click.echo(f"warning: the operators that {name} created keep their access: {created}", err=True)
-    tokens = [*response.deleted_tokens]
+    tokens = list(response.deleted_tokens)
     text = f"{'would revoke' if dry_run else 'revoked operator'} {name}{_deleted(tokens, dry_run)}"
     print_result(output, text, "dry-run" if dry_run else "revoked", operator=name, deletedTokens=tokens)
 

@@ -53,7 +53,7 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
         return
     overview = call(
         context.obj,
-        lambda client: client.overview(HostQuery(states=tuple(each for each in STATES if each != "Ready"))),
+        lambda client: client.overview(HostQuery(states=tuple(state for state in STATES if state != "Ready"))),
     )
     changes: dict[str, list[str]] = {}
     unknown: list[str] = []
@@ -69,7 +69,7 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
             lines.append("not converged yet")
         if lines:
             changes[host.name] = lines
-    changes |= {f"add-on {each.name}": [each.pending] for each in overview.addons if each.pending}
+    changes |= {f"add-on {addon.name}": [addon.pending] for addon in overview.addons if addon.pending}
     if output == "json":
         echo_json({"changes": changes, "unknown": unknown})
     else:

@@ -181,6 +181,7 @@ def command(
         ignored=ignored,
         ca_cert_hashes=(ca_cert_hash.lower(),) if ca_cert_hash else (),
     )
-    names, moves = tuple(name for each in lost for name in each), bool(vip or endpoint or service_addresses)
+    names = tuple(name for each in lost for name in each)
+    moves = bool(vip or endpoint or service_addresses)
     request = RestoreChoices(options.source, names, snapshot, from_host, discard, sync, moves, yes)
     RestoreCommand(request, options, sources, timeout, output, yes, dry_run).run()

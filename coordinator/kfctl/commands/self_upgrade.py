@@ -81,7 +81,9 @@ def command(
                 names = [file.name for each in ("SHA256SUMS*", "k*.deb", "k*.rpm") for file in directory.glob(each)]
                 source = staging.readable(client, directory, names, keep_on_error=not dry_run)
                 sources.append(str(await stack.enter_async_context(source)))
-            arguments = SelfUpgradeArguments(version.removeprefix("v"), (*sources,), int(rollback_timeout), hosts=hosts)
+            arguments = SelfUpgradeArguments(
+                version.removeprefix("v"), tuple(sources), int(rollback_timeout), hosts=hosts
+            )
             await perform(config, "self-upgrade", rollout.applied_to(arguments), timeout, dry_run, output)
 
     run(upgrade())

@@ -55,7 +55,7 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
         from kfctl.local import probes
 
         causes = leaderless.findings(run(cluster_view.gather(run(probes.own_state()))), error)
-        message = "; ".join(dict.fromkeys((error.message, *(each.message for each in causes))))
+        message = "; ".join(dict.fromkeys((error.message, *(cause.message for cause in causes))))
         raise Unavailable(message, causes[0].command) from error
     require_found(overview)
     found = with_local_missing_data(findings(overview))

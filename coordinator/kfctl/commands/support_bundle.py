@@ -90,7 +90,8 @@ def command(
     problems = support_archive.write(bundle, path)
     for problem in problems:
         note(f"Warning: {problem}")
-    names, count = [each.name for each in bundle.hosts], path.stat().st_size
-    complete = sum(not each.error for each in bundle.hosts)
+    names = [host.name for host in bundle.hosts]
+    count = path.stat().st_size
+    complete = sum(not host.error for host in bundle.hosts)
     text = f"wrote {path} ({size(count)}, {complete} of {len(names)} hosts); review it before you share it"
     print_result(output, text, "written", file=str(path), size=count, hosts=names, problems=problems)

@@ -48,8 +48,8 @@ def status(context: click.Context, output: Output) -> None:
     from kfctl.output.vip import document, page
 
     overview = call(context.obj, lambda client: client.overview(CONTROL_PLANES))
-    names = {name for each in overview.service_addresses for name in (*each.candidates, *each.draining)}
-    uses_bgp = bool(overview.cluster and overview.cluster.bgp) or any(each.bgp for each in members(overview))
+    names = {name for address in overview.service_addresses for name in (*address.candidates, *address.draining)}
+    uses_bgp = bool(overview.cluster and overview.cluster.bgp) or any(member.bgp for member in members(overview))
     if names or uses_bgp:
         by_name = names and not (uses_bgp and overview.summary.hosts <= MAX_HOSTS)
         query = HostQuery(names=tuple(names)) if by_name else HostQuery(limit=MAX_HOSTS)

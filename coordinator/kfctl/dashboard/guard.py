@@ -55,7 +55,8 @@ class Sessions:
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
-        self._ticket, self._expires = b"", 0.0
+        self._ticket = b""
+        self._expires = 0.0
         self._secrets: set[bytes] = set()
 
     def new_ticket(self) -> str:
@@ -68,7 +69,8 @@ class Sessions:
         """Use up the ticket in an Authorization header and return a session secret, or None if it is not valid."""
         if _digest(authorization) != self._ticket or self._clock() > self._expires:
             return None
-        secret, self._ticket = secrets.token_urlsafe(32), b""
+        secret = secrets.token_urlsafe(32)
+        self._ticket = b""
         self._secrets.add(_digest(f"Bearer {secret}"))
         return secret
 

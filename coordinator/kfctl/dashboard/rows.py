@@ -95,7 +95,7 @@ def findings(found: Iterable[Problem]) -> list[Data]:
 
 def addresses(overview: Overview) -> list[Data]:
     """Return the virtual IP and the addresses of Services. `uncertain`: a silent host may hold the address."""
-    away = {each.name for each in overview.hosts if not each.connected}
+    away = {host.name for host in overview.hosts if not host.connected}
 
     def row(address: str, service: str, holders: Sequence[str], able: Sequence[str], draining: Sequence[str]) -> Data:
         return {
@@ -113,9 +113,9 @@ def addresses(overview: Overview) -> list[Data]:
     ]
     if overview.cluster is None or overview.cluster.vip is None:
         return rows
-    members = [each.name for each in vip.members(overview)]
+    members = [member.name for member in vip.members(overview)]
     api = row(overview.cluster.vip.address, "Kubernetes API", vip.holders(overview), members, ())
-    uncertain = not all(each.known for each in vip.members(overview))
+    uncertain = not all(member.known for member in vip.members(overview))
     return [{**api, "uncertain": uncertain, **_mode(bgp=overview.cluster.vip.mode == "bgp")}, *rows]
 
 
@@ -125,7 +125,7 @@ def _mode(*, bgp: bool) -> Data:
 
 def certificates(hosts: Iterable[HostOverview], overview: Overview | None = None) -> list[Data]:
     """Return the certificates of `hosts` by expiry; with `overview`, also the fleet CAs and the fleet's earliest."""
-    found = [(each.name, state) for each in hosts if each.status for state in each.status.certificates]
+    found = [(host.name, state) for host in hosts if host.status for state in host.status.certificates]
     found += [("", each) for each in overview.fleet_cas] if overview else []
     rows = {(host, c.name): _certificate(host, c.name, c.not_after, c.issuer, served(c)) for host, c in found}
     if overview and (first := overview.summary.earliest_expiry):

@@ -23,13 +23,17 @@ from kfctl.api.client import Client, connect
 
 T = TypeVar("T")
 
-REFRESH_S, ETCD_S, CHECK_S, RECHECK_S = 2.0, 5.0, 30.0, 10.0
+REFRESH_S = 2.0
+ETCD_S = 5.0
+CHECK_S = 30.0
+RECHECK_S = 10.0
 """Seconds between two calls. A health check comes after RECHECK_S if it found errors or if hosts have changed."""
 PHASES_PER_S = 1000
 """A running operation gets one second between two calls for this many phases."""
 PAGE_WAIT_S = 1.0
 """How long a request from the page waits for a call. It then gets the previous answer."""
-TIMEOUT_S, CHECK_TIMEOUT_S = 12.0, 40.0
+TIMEOUT_S = 12.0
+CHECK_TIMEOUT_S = 40.0
 IDLE_S = 30.0
 REFUSED_S = 30.0
 """Seconds between attempts with credentials that were refused. The coordinator audits refusals."""
@@ -37,7 +41,8 @@ RECONNECT_S = 3600.0
 """Connecting renews the operator certificate and follows a rotation of the fleet CA."""
 SAMPLE = 50
 """How many hosts, unhealthy ones first, are fetched with each refresh, besides the control plane."""
-MAX_QUERIES, MAX_EVENTS = 16, 5000
+MAX_QUERIES = 16
+MAX_EVENTS = 5000
 
 
 @dataclass
@@ -96,11 +101,9 @@ class DashboardSource:
         self._queries: dict[Hashable, CachedAnswer[Any]] = {}
         self._event_count = 0
         self._etcd = CachedAnswer[EtcdStatus]()
-        self.live, self.check, self.event_stream = (
-            CachedAnswer[Overview](),
-            CachedAnswer[Overview](),
-            CachedAnswer[None](),
-        )
+        self.live = CachedAnswer[Overview]()
+        self.check = CachedAnswer[Overview]()
+        self.event_stream = CachedAnswer[None]()
         self.events: dict[Event, int] = {}
         self.failover: tuple[str, str, float] | None = None
 
@@ -117,7 +120,8 @@ class DashboardSource:
         overview = (await self.live.settled()).value
         if overview is None or self._client is None:
             return
-        client, first = self._client, not self.check.started
+        client = self._client
+        first = not self.check.started
         self.event_stream.refresh(lambda: self._follow_events(client), REFRESH_S)
         self.check.refresh(lambda: self._check(client, overview), self._check_interval(overview))
         if first:
@@ -174,14 +178,14 @@ class DashboardSource:
     async def _disconnect(self) -> None:
         self._client = None
         answers: tuple[CachedAnswer[Any], ...] = (self.check, self._etcd, self.event_stream, *self._queries.values())
-        for task in (each.task for each in answers if each.task):
+        for task in (answer.task for answer in answers if answer.task):
             task.cancel()
         await self._connection.aclose()
 
     def _check_interval(self, overview: Overview) -> float:
         problems = self.check.value.health.problems if self.check.value and self.check.value.health else ()
         doubtful = self.check.error or any(
-            each.severity == "error" or each.reason == Reason.PENDING for each in problems
+            problem.severity == "error" or problem.reason == Reason.PENDING for problem in problems
         )
         return RECHECK_S if doubtful or self._checked_for != overview.summary.states else CHECK_S
 

@@ -23,7 +23,7 @@ MAX_PHASES = 100
 def summary(operation: OperationState, now: float) -> Data:
     """Describe an operation without its phases. `now` is a Unix time on the coordinator's clock."""
     end = now if operation.status == "running" else operation.ended
-    current = next((each for each in operation.phases if each.status == "running"), None)
+    current = next((phase for phase in operation.phases if phase.status == "running"), None)
     waiting = f": waiting for {current.waiting_for}" if current and current.waiting_for else ""
     return {
         "id": operation.id,
@@ -31,7 +31,7 @@ def summary(operation: OperationState, now: float) -> Data:
         "status": operation.status,
         "created": operation.created,
         "seconds": max(0.0, end - operation.created),
-        "done": operation.earlier_phases + sum(each.status == "done" for each in operation.phases),
+        "done": operation.earlier_phases + sum(phase.status == "done" for phase in operation.phases),
         "total": operation.earlier_phases + len(operation.phases) + operation.later_phases,
         "current": current.title + waiting if current else "",
         "requestedBy": operation.requested_by,
@@ -44,7 +44,8 @@ def summary(operation: OperationState, now: float) -> Data:
 def timeline(operation: OperationState, now: float, params: Params) -> Data:
     """Return the totals by step, the slowest hosts, and one page of rows: by default, that of the current phase."""
     end = now if operation.status == "running" else operation.ended
-    lanes, steps = defaultdict[str, list[PhaseState]](list), defaultdict[str, list[float]](list)
+    lanes = defaultdict[str, list[PhaseState]](list)
+    steps = defaultdict[str, list[float]](list)
     for phase in operation.phases:
         for host in (phase.host,) if phase.host else phase.batch or ("",):
             lanes[host].append(phase)
@@ -89,22 +90,22 @@ def _seconds(phase: PhaseState, end: float) -> float:
 
 
 def _row(host: str, phases: Sequence[PhaseState], end: float) -> Data:
-    statuses = {each.status for each in phases}
+    statuses = {phase.status for phase in phases}
     return {
         "host": host,
         "status": next(each for each in ("failed", "running", "pending", "done") if each in statuses),
-        "seconds": sum(_seconds(each, end) for each in phases),
+        "seconds": sum(_seconds(phase, end) for phase in phases),
         "omitted": max(0, len(phases) - MAX_PHASES),
         "phases": [
             {
-                "name": each.name,
-                "title": each.title,
-                "status": each.status,
-                "started": each.started,
-                "seconds": _seconds(each, end),
-                "waitingFor": each.waiting_for,
-                "warnings": each.warnings,
+                "name": phase.name,
+                "title": phase.title,
+                "status": phase.status,
+                "started": phase.started,
+                "seconds": _seconds(phase, end),
+                "waitingFor": phase.waiting_for,
+                "warnings": phase.warnings,
             }
-            for each in phases[:MAX_PHASES]
+            for phase in phases[:MAX_PHASES]
         ],
     }

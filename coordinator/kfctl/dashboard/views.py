@@ -27,7 +27,10 @@ from kfctl.output.formatting import with_defaults
 
 STALE_S = 8.0
 """The age at which data no longer counts as live."""
-BRIEF, BRIEF_HOSTS, MAX_FINDINGS, MAX_SNAPSHOTS = 4, 8, 200, 200
+BRIEF = 4
+BRIEF_HOSTS = 8
+MAX_FINDINGS = 200
+MAX_SNAPSHOTS = 200
 
 
 @dataclass(frozen=True)
@@ -52,9 +55,11 @@ async def state(source: DashboardSource, params: Params) -> Data:
     await source.refresh()
     if source.live.value is None:
         return {"connection": _connection(source), "cluster": None}
-    picture, name = _picture(source, source.live.value), params.get("view", "")
+    picture = _picture(source, source.live.value)
+    name = params.get("view", "")
     view = await _VIEWS[name](picture, params) if name in _VIEWS else {}
-    overview, cluster = picture.overview, picture.overview.cluster
+    overview = picture.overview
+    cluster = picture.overview.cluster
     states = Counter(overview.summary.states) + Counter(each.state for each in picture.flagged.values())
     states["Ready"] -= len(picture.flagged)
     if picture.flagged and (checked := source.current_check) and checked.summary.matched > len(checked.hosts):
@@ -69,7 +74,7 @@ async def state(source: DashboardSource, params: Params) -> Data:
             "time": picture.now + source.live.age,
         },
         "verdict": _verdict(picture),
-        "states": [(each, states[each]) for each in fleet.STATES if states[each] > 0],
+        "states": [(state, states[state]) for state in fleet.STATES if states[state] > 0],
         "running": [timeline.summary(each, picture.now) for each in overview.running[:BRIEF]],
         "viewName": name,
         "view": view,
@@ -78,7 +83,7 @@ async def state(source: DashboardSource, params: Params) -> Data:
 
 def _picture(source: DashboardSource, live: Overview) -> Picture:
     checked = source.current_check
-    listed = {each.name: each for each in live.known_hosts}
+    listed = {host.name: host for host in live.known_hosts}
     for each in checked.hosts if checked else ():
         if fleet.host_state(each, live.time) == "Ready":  # any other host is among the live ones, or has recovered
             listed.setdefault(each.name, replace(each, state="Ready"))
@@ -89,13 +94,14 @@ def _picture(source: DashboardSource, live: Overview) -> Picture:
         for row in judged
         if listed[row.name].state == "Ready" != row.state
     }
-    overview = replace(live, hosts=(*(listed | flagged).values(),), other_hosts=(), health=health)
+    overview = replace(live, hosts=tuple((listed | flagged).values()), other_hosts=(), health=health)
     found = sorted(findings(overview, advice=True), key=lambda f: f.severity != "error")
     return Picture(source, overview, flagged, found, live.time)
 
 
 def _connection(source: DashboardSource) -> Data:
-    live, error = source.live, source.live.error
+    live = source.live
+    error = source.live.error
     if error is None:
         kind = "loading" if live.value is None else "slow" if live.age > STALE_S else "live"
     elif isinstance(error, (Refused, UntrustedServer)):
@@ -113,13 +119,14 @@ def _connection(source: DashboardSource) -> Data:
 
 
 def _verdict(picture: Picture) -> Data:
-    check, checked = picture.source.check, picture.overview.health is not None
-    errors = sum(each.severity == "error" for each in picture.findings)
+    check = picture.source.check
+    checked = picture.overview.health is not None
+    errors = sum(finding.severity == "error" for finding in picture.findings)
     if picture.overview.cluster is None:
         kind = "empty"
     elif errors:
         kind = "unhealthy"
-    elif any(each.reason == Reason.PENDING for each in picture.findings):
+    elif any(finding.reason == Reason.PENDING for finding in picture.findings):
         kind = "unchecked"
     else:
         kind = "healthy" if checked else "unchecked" if check.error else "checking"
@@ -146,7 +153,7 @@ def _progress(answer: CachedAnswer[Any]) -> Data:
 
 def _events(picture: Picture, events: Sequence[Event]) -> Data:
     source = picture.source
-    shown = [rows.event(each, source.events[each]) for each in events]
+    shown = [rows.event(event, source.events[event]) for event in events]
     return {"rows": shown, "error": "" if source.live.error else _message(source.event_stream.error)}
 
 
@@ -164,17 +171,18 @@ async def _members(picture: Picture) -> Data:
 
 
 async def _overview(picture: Picture, params: Params) -> Data:
-    overview, summary = picture.overview, picture.overview.summary
+    overview = picture.overview
+    summary = picture.overview.summary
     return {
         "etcd": await _members(picture),
         "findings": rows.findings(picture.findings[: BRIEF + 1]),
         "findingsTotal": len(picture.findings),
-        "hosts": [rows.host(each) for each in fleet.queried(overview, HostQuery(limit=BRIEF_HOSTS)).hosts],
+        "hosts": [rows.host(host) for host in fleet.queried(overview, HostQuery(limit=BRIEF_HOSTS)).hosts],
         "hostsTotal": summary.hosts,
         "kubernetesVersions": Counter(summary.kubernetes_versions).most_common(BRIEF_HOSTS),
         "agentVersions": Counter(summary.agent_versions).most_common(BRIEF_HOSTS),
         "components": [{"name": name, "modes": modes} for name, modes in sorted(summary.run_modes.items())],
-        "operations": [timeline.summary(each, picture.now) for each in _newest_operations(picture)[:BRIEF]],
+        "operations": [timeline.summary(operation, picture.now) for operation in _newest_operations(picture)[:BRIEF]],
         "addresses": rows.addresses(overview)[:BRIEF],
         "certificates": rows.certificates(overview.hosts, overview)[:BRIEF],
         "events": _events(picture, _newest_events(picture)[:BRIEF_HOSTS]),
@@ -188,7 +196,8 @@ async def _findings(picture: Picture, params: Params) -> Data:
 
 async def _select(picture: Picture, query: HostQuery) -> tuple[Sequence[HostOverview] | None, int, Data]:
     """Return the hosts of a query (None until they arrive), how many match, and the progress of the call."""
-    overview, source = picture.overview, picture.source
+    overview = picture.overview
+    source = picture.source
     if source.live.value is not None and len(source.live.value.hosts) >= overview.summary.hosts:
         found = fleet.queried(overview, query)
         return found.hosts, found.summary.matched, {}
@@ -196,10 +205,10 @@ async def _select(picture: Picture, query: HostQuery) -> tuple[Sequence[HostOver
     if answer.value is None:
         return None, 0, _progress(answer)
     # The coordinator selects by what agents report. The flagged hosts go on top of the first page.
-    flagged = fleet.queried(replace(overview, hosts=(*picture.flagged.values(),)), replace(query, offset=0)).hosts
+    flagged = fleet.queried(replace(overview, hosts=tuple(picture.flagged.values())), replace(query, offset=0)).hosts
     first = () if query.offset else flagged
     listed = {each.name for each in flagged} if not query.states else picture.flagged
-    hosts = [*first, *(each for each in answer.value.hosts if each.name not in listed)]
+    hosts = [*first, *(host for host in answer.value.hosts if host.name not in listed)]
     return hosts, max(answer.value.summary.matched, len(hosts)), _progress(answer)
 
 
@@ -221,7 +230,7 @@ async def _hosts(picture: Picture, params: Params) -> Data:
     page = paging.describe(number, matched)
     if hosts is not None and page["number"] < number:
         hosts, _, progress = await _select(picture, replace(query, offset=(page["number"] - 1) * paging.SIZE))
-    return progress if hosts is None else {"hosts": [rows.host(each) for each in hosts], "page": page, **progress}
+    return progress if hosts is None else {"hosts": [rows.host(host) for host in hosts], "page": page, **progress}
 
 
 async def _host(picture: Picture, params: Params) -> Data:
@@ -232,27 +241,32 @@ async def _host(picture: Picture, params: Params) -> Data:
     return {
         **rows.host_details(hosts[0]),
         **progress,
-        "findings": rows.findings([each for each in picture.findings if name in each.hosts][:MAX_FINDINGS]),
+        "findings": rows.findings([finding for finding in picture.findings if name in finding.hosts][:MAX_FINDINGS]),
         "certificates": rows.certificates(hosts),
-        "events": _events(picture, [each for each in _newest_events(picture) if each.host == name][:BRIEF_HOSTS]),
+        "events": _events(picture, [event for event in _newest_events(picture) if event.host == name][:BRIEF_HOSTS]),
     }
 
 
 async def _operations(picture: Picture, params: Params) -> Data:
-    found = [each for each in _newest_operations(picture) if paging.matches(params, each.title, each.id, each.status)]
+    found = [
+        operation
+        for operation in _newest_operations(picture)
+        if paging.matches(params, operation.title, operation.id, operation.status)
+    ]
     shown, page = paging.cut(found, paging.number(params))
     return {"operations": [timeline.summary(each, picture.now) for each in shown], "page": page}
 
 
 async def _operation(picture: Picture, params: Params) -> Data:
-    listed = next((each for each in picture.overview.operations if each.id == params.get("id")), None)
+    listed = next((operation for operation in picture.overview.operations if operation.id == params.get("id")), None)
     if listed is None:
         return {}
     answer = await picture.source.operation(listed)
     if answer.value is None:
         return _progress(answer)
     now = picture.now + answer.received - picture.source.live.received
-    summary, shown = timeline.summary(answer.value, now), timeline.timeline(answer.value, now, params)
+    summary = timeline.summary(answer.value, now)
+    shown = timeline.timeline(answer.value, now, params)
     return {"operation": summary, "timeline": shown, **_progress(answer)}
 
 
@@ -278,11 +292,11 @@ async def _certificates(picture: Picture, params: Params) -> Data:
 
 async def _event_list(picture: Picture, params: Params) -> Data:
     found = [
-        each
-        for each in _newest_events(picture)
-        if params.get("kind", "") in ("", each.kind)
-        and params.get("reason", "") in ("", each.reason)
-        and paging.matches(params, each.host, each.reason, each.message)
+        event
+        for event in _newest_events(picture)
+        if params.get("kind", "") in ("", event.kind)
+        and params.get("reason", "") in ("", event.reason)
+        and paging.matches(params, event.host, event.reason, event.message)
     ]
     shown, page = paging.cut(found, paging.number(params))
     return {"events": _events(picture, shown), "page": page}

@@ -94,7 +94,8 @@ async def call(failure: str, *arguments: str, stdin: str = "", timeout: float = 
 async def _admit(address: str) -> Operator:
     """Create operator credentials. The private key leaves this process only when kfctl.json is written."""
     with tempfile.TemporaryDirectory(prefix="kfctl-") as directory:
-        request, answer = Path(directory) / "operator.csr", Path(directory) / "operator.pem"
+        request = Path(directory) / "operator.csr"
+        answer = Path(directory) / "operator.pem"
         key = identity.new_key()
         files.write(request, identity.new_csr(key, _name()), 0o600)
         await _setup(address, "--operator-csr", str(request), "--operator-cert-out", str(answer))

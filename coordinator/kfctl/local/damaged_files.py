@@ -21,7 +21,8 @@ _RANDOM_KEY_BYTES = 32
 
 def problems(spec: NodeSpec | None, host: str) -> Iterator[Problem]:
     """Yield one finding for each fix, in the order in which to apply them. `spec` is the one stored on this host."""
-    here, move = spec.node.name if spec else "", f"{_STOP} && {_move(paths.COORDINATOR)}"
+    here = spec.node.name if spec else ""
+    move = f"{_STOP} && {_move(paths.COORDINATOR)}"
     if damaged := [*_coordinator_keys(spec), *([paths.DATABASE] if _has_lost_data(paths.DATABASE, spec) else [])]:
         why = "the coordinator's keys and database cannot be rebuilt; if you have an intact copy of a key, put it back"
         restore = fixes.script(f"{move} && kfctl restore BACKUP --bundle DIR")
@@ -70,7 +71,8 @@ def _torn(candidates: Iterable[Path]) -> list[Path]:
 
 def _coordinator_keys(spec: NodeSpec | None) -> Iterator[Path]:
     """Yield a single coordinator's damaged keys. One of several coordinators gets them from etcd again."""
-    directory, external = paths.COORDINATOR, spec is None or bool(spec.cluster.external_cas)
+    directory = paths.COORDINATOR
+    external = spec is None or bool(spec.cluster.external_cas)
     if not os.path.exists(paths.DATABASE):
         return
     for path in sorted((*directory.glob("pki/**/*.crt"), *directory.glob("pki/**/*.key"))):

@@ -117,7 +117,8 @@ async def control_planes(hosts: Sequence[str]) -> list[str]:
 
     def ask(host: str) -> list[str]:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         try:
             with contextlib.closing(HTTPSConnection(host, API_PORT, timeout=LOOKUP_S, context=context)) as connection:
                 connection.request("GET", "/api/v1/namespaces/kube-public/configmaps/cluster-info")
@@ -258,7 +259,8 @@ async def _send(request: wire.EnrolRequest, address: str, ca: str) -> wire.Enrol
 
 async def _while_busy(attempt: Callable[[], Awaitable[T]]) -> T:
     """Retry an attempt that a busy coordinator kept waiting or dropped. A wrong address fails at once."""
-    deadline, pauses = time.monotonic() + BUSY_S, backoff(0.5, 10.0)
+    deadline = time.monotonic() + BUSY_S
+    pauses = backoff(0.5, 10.0)
     while True:
         try:
             return await attempt()
@@ -297,9 +299,10 @@ async def own_states(
     """Yield the states of this host's operation until it finishes. With `resume`, first resume a failed join."""
     check_valid(member.identity)
     request = wire.WatchOwnOperationRequest(resume=resume, ignored_checks=ignored)
-    spec, addresses = stored_spec(), [member.fleet_address]
+    spec = stored_spec()
+    addresses = [member.fleet_address]
     if spec is not None and spec.store_epoch:  # the leader can change
-        addresses = [host_port(each.address, paths.FLEET_PORT) for each in spec.control_planes()]
+        addresses = [host_port(plane.address, paths.FLEET_PORT) for plane in spec.control_planes()]
     async with identity.channel(",".join(addresses), member.identity) as channel:
         try:
             async for answer in FleetServiceStub(channel).WatchOwnOperation(request):

@@ -31,7 +31,9 @@ from kubefort.system.retry import within
 from kfctl.local import coordinator_setup, this_host
 from kfctl.local.enrolment import enrolled, stored_spec
 
-PROBE_S, STATUS_S, DESCRIBE_S = 3.0, 6.0, 60.0
+PROBE_S = 3.0
+STATUS_S = 6.0
+DESCRIBE_S = 60.0
 STATUS_BYTES = 64 << 10
 EXPIRED = 10
 """OpenSSL's code for a certificate that has a trusted issuer, but has expired."""
@@ -77,7 +79,9 @@ class AddressResponse:
 async def own_state() -> Own:
     """Read this host's files. Only root finds anything."""
     state: Literal["none", "single", "replica"] = "single" if os.path.exists(paths.DATABASE) else "none"
-    state, stored, member = "replica" if coordinator_setup.is_replica() else state, None, None
+    state = "replica" if coordinator_setup.is_replica() else state
+    stored = None
+    member = None
     with contextlib.suppress(KubefortError):
         stored = await stored_state() if state != "none" else None
     with contextlib.suppress(PermissionError):
@@ -145,7 +149,8 @@ async def _replica_status(address: str) -> AddressResponse:
 def trusting(cas: str) -> ssl.SSLContext:
     """Return a context that accepts only this cluster: a proxy or another network's machine can also answer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_flags = False, ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.check_hostname = False
+    context.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN
     for each in re.findall(r"-----BEGIN CERTIFICATE-----[\w\s+/=]*-----END CERTIFICATE-----", cas, re.ASCII):
         with contextlib.suppress(ssl.SSLError):  # `doctor` must work on a host with a damaged file
             context.load_verify_locations(cadata=each)
@@ -166,7 +171,7 @@ async def listening(targets: Iterable[tuple[str, int]], context: ssl.SSLContext 
         writer.transport.abort()
         return host_port(host, port)
 
-    return list(filter(None, await asyncio.gather(*(probe(*each) for each in targets))))
+    return list(filter(None, await asyncio.gather(*(probe(*target) for target in targets))))
 
 
 async def restart_alone(address: str, check: Callable[[], Awaitable[None]]) -> None:

@@ -31,7 +31,7 @@ def is_hidden(file: Path) -> bool:
     """Return whether `file` exists, but the coordinator has no permission to read it."""
     try:
         parents = {*file.parents, *file.resolve().parents}
-        return not _allows(file, stat.S_IROTH) or not all(_allows(each, stat.S_IXOTH) for each in parents)
+        return not _allows(file, stat.S_IROTH) or not all(_allows(parent, stat.S_IXOTH) for parent in parents)
     except OSError:
         return False
 
@@ -50,7 +50,8 @@ async def readable(
         yield directory
         return
     # A repeated command uses the same path, and so continues the same operation.
-    upload, is_needed = hashlib.sha256(os.fsencode(f"{this_host.hostname()}{directory}")).hexdigest()[:16], False
+    upload = hashlib.sha256(os.fsencode(f"{this_host.hostname()}{directory}")).hexdigest()[:16]
+    is_needed = False
     try:
         await client.upload(upload)
         copies = [await _upload(client, upload, directory, name) for name in names]

@@ -47,7 +47,8 @@ def exclusive_lock(command: str, hint: str) -> Iterator[None]:
 @contextlib.asynccontextmanager
 async def wait_for_lock(command: str, hint: str) -> AsyncIterator[None]:
     """Acquire the lock like `exclusive_lock`, but wait up to LOCK_TIMEOUT_S for it. Use it for short steps."""
-    pauses, end = backoff(0.1, 1.0), time.monotonic() + LOCK_TIMEOUT_S
+    pauses = backoff(0.1, 1.0)
+    end = time.monotonic() + LOCK_TIMEOUT_S
     with contextlib.ExitStack() as stack:
         while True:
             try:
@@ -123,7 +124,7 @@ async def addresses(preferred: str = "") -> tuple[str, ...]:
 async def is_behind_gateway(address: str, own: str) -> bool:
     """Return whether the kernel's route from `own` to an address has a gateway, or there is no route."""
     found = await run("ip", "-json", "route", "get", address, "from", own, timeout=10, check=False)
-    return all({"gateway", "via"} & {*each} for each in json.loads(found.stdout or "[]"))
+    return all({"gateway", "via"} & set(load) for load in json.loads(found.stdout or "[]"))
 
 
 async def networks() -> tuple[str, ...]:
@@ -131,7 +132,7 @@ async def networks() -> tuple[str, ...]:
     found = []
     for family, everything in (("-4", "0.0.0.0/0"), ("-6", "::/0")):
         routes = json.loads((await run("ip", family, "-json", "route", timeout=10, check=False)).stdout or "[]")
-        direct = (each["dst"] for each in routes if not {"gateway", "via", "nexthops", "type"} & {*each})
+        direct = (route["dst"] for route in routes if not {"gateway", "via", "nexthops", "type"} & set(route))
         found += [everything if each == "default" else each for each in direct]
     return tuple(found)
 
@@ -142,7 +143,8 @@ async def advertise_address(towards: str = "", near: Iterable[str] = ()) -> str:
     `near` are addresses of the cluster, such as its virtual IP. The first that needs no gateway replaces `towards`,
     because a default route may lead through NAT. Raises InvalidInput.
     """
-    own, direct = await own_addresses.assigned(), await networks()
+    own = await own_addresses.assigned()
+    direct = await networks()
     known = (each.partition("/")[0] for each in near)
     towards = next((each for each in known if parse_address(each) and network_of(each, direct)), towards)
     if found := own_addresses.instead_of((towards and source_address(towards)) or source_address(), own):

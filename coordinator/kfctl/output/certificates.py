@@ -18,10 +18,10 @@ def rows(overview: Overview, hosts: tuple[str, ...] = ()) -> list[tuple[str, Cer
     if unknown := [name for name in hosts if name not in known]:
         raise Refused(f"host {', '.join(unknown)} not found", "run `kfctl nodes` to list the hosts")
     found = [
-        (host.name, each)
+        (host.name, certificate)
         for host in overview.hosts
         if host.status is not None and (not hosts or host.name in hosts)
-        for each in host.status.certificates
+        for certificate in host.status.certificates
     ]
     found += [] if hosts else [("", each) for each in overview.fleet_cas]  # they belong to no host
     return sorted(found, key=lambda row: (row[1].not_after, row[0], row[1].name))

@@ -37,9 +37,11 @@ def clock(seconds: float) -> str:
 
 def size(count: int) -> str:
     """Format a number of bytes, for example as 512 MiB."""
-    number, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
+    number = float(count)
+    units = ["B", "KiB", "MiB", "GiB", "TiB"]
     while number >= 1024 and len(units) > 1:
-        number, units = number / 1024, units[1:]
+        number = number / 1024
+        units = units[1:]
     return f"{number:.0f} {units[0]}"
 
 

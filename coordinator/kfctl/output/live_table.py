@@ -52,7 +52,7 @@ class Live:
         if operation.later_phases:
             table.add_row(Text(*_SYMBOLS["pending"]), f"{operation.later_phases} later phases")
         yield table
-        yield from (Text(printable_lines(each), "yellow") for each in warnings)
+        yield from (Text(printable_lines(warning), "yellow") for warning in warnings)
 
     def state(self, operation: OperationState) -> None:
         self._operation = operation

@@ -19,12 +19,12 @@ _HEADINGS = {
 
 def of(operations: Iterable[OperationState]) -> tuple[Loss, ...]:
     """Return the losses of a plan. Several of its operations may drain the same pods."""
-    return tuple(dict.fromkeys(loss for each in operations for loss in each.losses))
+    return tuple(dict.fromkeys(loss for operation in operations for loss in operation.losses))
 
 
 def sections(losses: Sequence[Loss]) -> list[str]:
     """Return a heading with indented lines for each kind of loss."""
-    lines = {heading: [each.message for each in losses if each.kind == kind] for kind, heading in _HEADINGS.items()}
+    lines = {heading: [loss.message for loss in losses if loss.kind == kind] for kind, heading in _HEADINGS.items()}
     return ["\n  ".join([heading, *messages]) for heading, messages in lines.items() if messages]
 
 

@@ -40,7 +40,8 @@ class Lines:
         self._phases: tuple[PhaseState, ...] = ()
 
     def state(self, operation: OperationState) -> None:
-        changed, self._phases = changed_positions(self._phases, operation.phases), operation.phases
+        changed = changed_positions(self._phases, operation.phases)
+        self._phases = operation.phases
         for number in changed:
             phase = operation.phases[number]
             now = (phase.status, phase.waiting_for if phase.status == "running" else "")
@@ -74,7 +75,8 @@ class Json:
         self._phases: tuple[PhaseState, ...] = ()
 
     def state(self, operation: OperationState) -> None:
-        before, self._phases = self._phases, operation.phases
+        before = self._phases
+        self._phases = operation.phases
         if operation.status == "running" and len(before) == len(operation.phases) > MANY:
             for position in changed_positions(before, operation.phases):
                 self._write("phase", id=operation.id, position=position, phase=operation.phases[position])
@@ -117,7 +119,8 @@ async def follow(
     operation is waiting for, or `beginning` if no state has arrived. Time in the queue for downloads does not count.
     """
     last: OperationState | None = None
-    left, loop = timeout, asyncio.get_running_loop()
+    left = timeout
+    loop = asyncio.get_running_loop()
 
     def count(limit: asyncio.Timeout, *, queued: bool) -> None:
         nonlocal left
@@ -127,7 +130,8 @@ async def follow(
 
     async def watch(limit: asyncio.Timeout) -> OperationState:
         nonlocal last
-        pauses, reported = backoff(0.2, 5.0), False
+        pauses = backoff(0.2, 5.0)
+        reported = False
         while True:
             try:
                 async for state in states():

@@ -26,12 +26,12 @@ def page(overview: Overview, found: Sequence[Problem] | None = None) -> str:
     if (hidden := overview.summary.matched - len(overview.hosts)) > 0:
         parts[-1] += f"\n... and {hidden} more hosts. To list them, add --limit=0, or select some with --status or -l."
     if overview.addons:
-        rows = ((each.name, each.source, each.pending or "none") for each in overview.addons)
+        rows = ((addon.name, addon.source, addon.pending or "none") for addon in overview.addons)
         parts.append(columns([("ADD-ON", "SOURCE", "PENDING CHANGES"), *rows]))
     parts += [_operation(operation, overview.time) for operation in overview.running[:MAX_OPERATIONS]]
     if (hidden := len(overview.running) - MAX_OPERATIONS) > 0:
         parts.append(f"... and {hidden} more running operations. To list them, run `kfctl operation list`.")
-    if queued := [each for each in overview.operations if each.status == "queued"]:
+    if queued := [operation for operation in overview.operations if operation.status == "queued"]:
         parts.append("\n".join(f"Queued: {each.title} ({each.id}), after {each.after}" for each in queued))
     found = sorted(findings(overview) if found is None else found, key=lambda each: each.severity != "error")
     # Show only the first line of a long cause, such as a preflight report. `kfctl doctor` prints all of it.
@@ -45,7 +45,8 @@ def page(overview: Overview, found: Sequence[Problem] | None = None) -> str:
     if sentences:
         heading = "Warnings" if healthy(found) else "Problems"
         parts.append(
-            f"{heading} (run `kfctl doctor` for fixes):\n" + "\n".join(printable(each, 5000) for each in sentences)
+            f"{heading} (run `kfctl doctor` for fixes):\n"
+            + "\n".join(printable(sentence, 5000) for sentence in sentences)
         )
     else:
         parts.append("No problems found.")
@@ -56,7 +57,8 @@ def _cluster(overview: Overview) -> str:
     cluster = overview.cluster
     if cluster is None:
         return f"No cluster yet. Coordinator: Kubefort {overview.version}"
-    anycast, newest = cluster.vip is not None and cluster.vip.mode == "bgp", newest_snapshot(overview)
+    anycast = cluster.vip is not None and cluster.vip.mode == "bgp"
+    newest = newest_snapshot(overview)
     held = (", " if anycast else " and ").join(holders(overview)) or "no host"
     holder = f"announced over BGP by {held}" if anycast else f"held by {held}"
     holder = "holder unknown" if holder_fault(members(overview)) == Reason.UNKNOWN else holder
@@ -81,7 +83,9 @@ def _cluster(overview: Overview) -> str:
 def counts(summary: FleetSummary) -> str:
     """Return the number of hosts in each state, such as "5: 1 Unreachable, 4 Ready"."""
     return f"{summary.hosts}: " + ", ".join(
-        f"{summary.states[each]} {each}" for each in dict.fromkeys((*STATES, *summary.states)) if each in summary.states
+        f"{summary.states[fromkey]} {fromkey}"
+        for fromkey in dict.fromkeys((*STATES, *summary.states))
+        if fromkey in summary.states
     )
 
 

@@ -16,15 +16,16 @@ from kfctl.output.formatting import columns, duration
 
 def document(overview: Overview) -> dict[str, object]:
     """Return the JSON output. `status` is the kubefort.model.network.vip.VipStatus that kubefort-vip reports."""
-    vip, held = overview.cluster.vip if overview.cluster else None, holders(overview)
+    vip = overview.cluster.vip if overview.cluster else None
+    held = holders(overview)
     return {
         "address": vip.address if vip else "",
         "mode": vip.mode if vip else "",
         "holder": held[0] if len(held) == 1 else "",
         "holders": held,
         "hosts": [
-            {"name": each.name, "connected": each.connected, "clockOffset": each.clock, "status": each.status}
-            for each in members(overview)
+            {"name": member.name, "connected": member.connected, "clockOffset": member.clock, "status": member.status}
+            for member in members(overview)
         ],
         "services": _service_entries(overview),
         "bgp": [{"name": host.name, "connected": host.connected, "status": each} for host, each in _speakers(overview)],
@@ -75,7 +76,8 @@ def _announcer_row(member: VipCandidate, route: str) -> tuple[str, ...]:
     if not member.known:
         why = "no answer in time" if member.connected else "the agent is not connected"
         return member.name, "unknown", "-", "-", why
-    own, status = member.bgp or BgpStatus(), member.status
+    own = member.bgp or BgpStatus()
+    status = member.status
     announces = "reduced" if route in own.reduced else "leaving" if route in own.leaving else "yes"
     why = f"for {duration(status.since_s)}: {status.reason}" if status else "kubefort-vip is not responding"
     return (
@@ -94,14 +96,15 @@ def _speakers(overview: Overview) -> list[tuple[HostOverview, BgpStatus]]:
 
 def _sessions(overview: Overview) -> str:
     """Return the table of BGP sessions and their problems, or "" if no host has a peer."""
-    rows, notes = list[tuple[str, ...]](), list[str]()
+    rows = list[tuple[str, ...]]()
+    notes = list[str]()
     for host, status in _speakers(overview):
         if not host.connected or status.unknown or not status.sessions:
             state = "unknown" if not host.connected or status.unknown else "BIRD is not responding"
             rows.append((host.name, "-", "-", "-", state, "-", "-", "-"))
             continue
-        rows += (_session_row(host.name, each, overview.time) for each in status.sessions)
-        faults = (bgp.words(each, host.name) for each in status.sessions if each.is_faulty)
+        rows += (_session_row(host.name, session, overview.time) for session in status.sessions)
+        faults = (bgp.words(session, host.name) for session in status.sessions if session.is_faulty)
         notes += (f"  {host.name}: {what}; {why}" for what, why, _ in faults)
     if not rows:
         return ""
@@ -114,7 +117,8 @@ def _sessions(overview: Overview) -> str:
 
 
 def _session_row(host: str, each: BgpSession, now: float) -> tuple[str, ...]:
-    state, age = f"down ({each.failure})" if each.failure else each.state, duration(max(0.0, now - each.since))
+    state = f"down ({each.failure})" if each.failure else each.state
+    age = duration(max(0.0, now - each.since))
     return host, each.peer, str(each.peer_as), str(each.local_as), state, age, each.bfd or "off", str(each.exported)
 
 
@@ -154,7 +158,8 @@ def _row(member: VipCandidate) -> tuple[str, ...]:
         why = why if member.known else "no answer in time"
         why = why if member.connected else "the agent is not connected"
         return member.name, "unknown", *("-",) * 7, why
-    own, now = status.priority, status.effective_priority
+    own = status.priority
+    now = status.effective_priority
     return (
         member.name,
         status.state,
@@ -194,17 +199,17 @@ def _service_entries(overview: Overview) -> list[dict[str, object]]:
     """Return the Service addresses for JSON. `holder` is empty unless exactly one host reports holding the address."""
     return [
         {
-            "address": each.address,
-            "service": each.service,
-            "pool": each.pool,
-            "mode": "bgp" if each.bgp else "layer2",
-            "holder": each.holders[0] if len(each.holders) == 1 else "",
-            "holders": each.holders,
-            "backups": _backups(each),
-            "draining": each.draining,
-            "externalTrafficPolicy": "Local" if each.local else "Cluster",
+            "address": address.address,
+            "service": address.service,
+            "pool": address.pool,
+            "mode": "bgp" if address.bgp else "layer2",
+            "holder": address.holders[0] if len(address.holders) == 1 else "",
+            "holders": address.holders,
+            "backups": _backups(address),
+            "draining": address.draining,
+            "externalTrafficPolicy": "Local" if address.local else "Cluster",
         }
-        for each in overview.service_addresses
+        for address in overview.service_addresses
     ]
 
 
@@ -213,29 +218,29 @@ def _service_addresses(overview: Overview) -> str:
     pool = overview.cluster.service_load_balancer if overview.cluster else None
     if pool is None:
         return ""
-    in_use = {each.address for each in overview.service_addresses}
+    in_use = {address.address for address in overview.service_addresses}
     parts = [columns([("Service addresses", f"{', '.join(pool.ranges())} ({len(in_use)} in use)")])]
     disconnected = {host.name for host in overview.hosts if not host.connected}
     rows = [
         (
-            each.address,
-            each.service,
-            ",".join(each.holders) or ("unknown" if disconnected.intersection(each.candidates) else "none"),
-            ",".join(_backups(each)) or "-",
-            "Local" if each.local else "Cluster",
-            ",".join(each.draining) or "-",
-            *([f"{each.pool} ({'bgp' if each.bgp else 'layer2'})"] if pool.pools else []),
+            address.address,
+            address.service,
+            ",".join(address.holders) or ("unknown" if disconnected.intersection(address.candidates) else "none"),
+            ",".join(_backups(address)) or "-",
+            "Local" if address.local else "Cluster",
+            ",".join(address.draining) or "-",
+            *([f"{address.pool} ({'bgp' if address.bgp else 'layer2'})"] if pool.pools else []),
         )
-        for each in overview.service_addresses
+        for address in overview.service_addresses
     ]
     if rows:
         heading = ("ADDRESS", "SERVICE", "HOLDER", "BACKUPS", "POLICY", "DRAINING", *(["POOL"] if pool.pools else []))
         parts.append(columns([heading, *rows]))
-    notes = [f"  {each.message}" for each in overview.service_problems]
+    notes = [f"  {problem.message}" for problem in overview.service_problems]
     for host in overview.hosts:
         if host.connected and host.status is not None and (status := host.status.service_addresses) is not None:
-            notes += (f"  {host.name}: {each}" for each in status.warnings)
-            notes += (f"  {host.name}: receives no advertisements from {each}" for each in status.silent_peers)
+            notes += (f"  {host.name}: {warning}" for warning in status.warnings)
+            notes += (f"  {host.name}: receives no advertisements from {peer}" for peer in status.silent_peers)
     if notes:
         parts.append("\n".join(("Warnings:", *notes)))
     return "\n\n".join(parts)

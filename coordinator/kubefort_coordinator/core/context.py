@@ -68,10 +68,13 @@ class Coordinator:
         enrolment_port: int = ENROLMENT_PORT,
         fleet_port: int = FLEET_PORT,
     ) -> None:
-        self.directory, self.features = directory, features
+        self.directory = directory
+        self.features = features
         self._memory: dict[type, Any] = {}
-        self.clock, self.monotonic = clock, monotonic
-        self.enrolment_port, self.fleet_port = enrolment_port, fleet_port
+        self.clock = clock
+        self.monotonic = monotonic
+        self.enrolment_port = enrolment_port
+        self.fleet_port = fleet_port
         self.changed = Notifier()
         self.store_kind: StoreKind = "sqlite" if store is None else "etcd"
         self.requests = Activity(lambda: self.monotonic())  # of operators and joining hosts

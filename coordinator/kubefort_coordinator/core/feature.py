@@ -88,7 +88,7 @@ def check(coordinator: Coordinator, request: Request) -> None:
 
 
 def phases(coordinator: Coordinator, point: Point) -> tuple[Phase, ...]:
-    return tuple(phase for each in coordinator.features for phase in each.phases(coordinator, point))
+    return tuple(phase for feature in coordinator.features for phase in feature.phases(coordinator, point))
 
 
 async def prepare(coordinator: Coordinator, step: Step) -> str:
@@ -99,7 +99,7 @@ async def prepare(coordinator: Coordinator, step: Step) -> str:
 
 
 async def blockers(coordinator: Coordinator, drain: PlannedDrain) -> tuple[str | Loss, ...]:
-    return tuple([line for each in coordinator.features for line in await each.blockers(coordinator, drain)])
+    return tuple([line for feature in coordinator.features for line in await feature.blockers(coordinator, drain)])
 
 
 def notice(coordinator: Coordinator, event: Event) -> None:

@@ -76,7 +76,8 @@ def _replace_files(cluster: C, directory: Path, change: Callable[[str, Callable[
         return tuple(one(f"{name}[{number}]", path, reader) for number, path in enumerate(paths))
 
     def addon(given: Addon) -> Addon:
-        name, chart = f"add-on {given.name}:", given.chart
+        name = f"add-on {given.name}:"
+        chart = given.chart
         inline = (change(f"{name} values", lambda: document.encode(given.values)),) if given.values else ()
         return replace(
             pinned(given),
@@ -110,7 +111,7 @@ def _values(path: Path) -> bytes:
         documents = kubectl_yaml.documents(content.decode())
     except ValueError as error:
         raise InvalidInput(f"{path} is not valid YAML: {error}", "fix the file") from error
-    if not all(each is None or isinstance(each, dict) for each in documents):
+    if not all(document is None or isinstance(document, dict) for document in documents):
         raise InvalidInput(f"{path} is not a mapping of values", "write the values as key: value")
     return content
 

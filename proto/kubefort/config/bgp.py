@@ -33,7 +33,7 @@ def problems(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[ConfigPr
             ConfigProblem("bgp.announcePodRanges", f"requires podNetwork: routed, found {cluster.pod_network}")
         )
     found = found or [problem for host in hosts for problem in host_problems(cluster, host)][:10]
-    if cluster.bgp.accept_routes and (routed := [each.address for each in cluster.bgp.peers if each.multihop]):
+    if cluster.bgp.accept_routes and (routed := [peer.address for peer in cluster.bgp.peers if peer.multihop]):
         is_every_peer = len(routed) == len(cluster.bgp.peers)
         message = f"hosts cannot use routes from a peer with multihop, such as {routed[0]!r}"
         found.append(ConfigProblem("bgp.acceptRoutes", message, "error" if is_every_peer else "warning"))

@@ -58,8 +58,11 @@ async def add_dependencies(helm: Path, directory: Path, mirrors: Mapping[str, st
     missing = {row.split()[0] for row in rows if row.split()[-1:] == ["missing"]}
     if not missing:
         return []
-    locked = {each.name: each.version for each in _dependencies(directory, "Chart.lock", "requirements.lock")}
-    wanted = {each.name: each for each in _dependencies(directory, "Chart.yaml", "requirements.yaml")}
+    locked = {
+        dependency.name: dependency.version
+        for dependency in _dependencies(directory, "Chart.lock", "requirements.lock")
+    }
+    wanted = {dependency.name: dependency for dependency in _dependencies(directory, "Chart.yaml", "requirements.yaml")}
     for name, each in wanted.items():
         if name not in missing:
             continue

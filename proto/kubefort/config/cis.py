@@ -53,7 +53,7 @@ def _field(config: object, path: str) -> tuple[str, ...]:
 
 
 def _items(values: Sequence[str]) -> set[str]:
-    return {*flags.items(tuple(values))}
+    return set(flags.items(tuple(values)))
 
 
 def _includes(item: str) -> SettingRule:
@@ -88,7 +88,9 @@ _STRONG = {
 }
 _CIPHERS = SettingRule("list only strong cipher suites", lambda v: bool(_items(v)) and _items(v) <= _STRONG)
 
-_API, _MANAGER, _SCHEDULER = "kube-apiserver", "kube-controller-manager", "kube-scheduler"
+_API = "kube-apiserver"
+_MANAGER = "kube-controller-manager"
+_SCHEDULER = "kube-scheduler"
 CHECKS = (
     BenchmarkCheck("1.2.2", _API, "token-auth-file", _UNSET),
     BenchmarkCheck("1.2.4", _API, "kubelet-client-certificate kubelet-client-key", _SET),
@@ -151,7 +153,8 @@ _CAUSES = {"1.2.5": "kubeletServingCertificates", "1.2.27": "encryptionAtRest", 
 def broken(cluster: Cluster, hosts: Sequence[HostEntry] = ()) -> Iterator[tuple[BenchmarkCheck, str]]:
     """Yield each check that valid settings break, with the cluster.yaml path of the cause."""
     for check in CHECKS:
-        name, extra = check.component, cluster.component(check.component).extra_args
+        name = check.component
+        extra = cluster.component(check.component).extra_args
         if (name == "etcd" and cluster.external_etcd) or (name == PROXY and proxy_mode(cluster) == "none"):
             continue
         failing = check.failing(*_settings(name, cluster))
@@ -192,7 +195,8 @@ def problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigPro
     for check, path in broken(cluster, hosts):
         message = f"breaks CIS check {check.id} of {check.component}: {check.requirement.replace('`', '')}"
         yield ConfigProblem(path, message, "warning")
-    extra, path = cluster.component(_API).extra_args, f"components.{_API}.extraArgs"
+    extra = cluster.component(_API).extra_args
+    path = f"components.{_API}.extraArgs"
     if "PodSecurity" in flags.items(extra.get("disable-admission-plugins")):
         yield ConfigProblem(
             f"{path}.disable-admission-plugins", "turns off the profile's Pod Security admission", "warning"

@@ -76,8 +76,8 @@ def _keep_settings(data: Object, current: Cluster, default: Cluster) -> Kept:
     if not data.get("kubernetesVersion"):  # it stays empty, so that it does not continue an upgrade either
         yield "kubernetesVersion", "an omission changes no version"
     fields = msgspec.structs.fields(Cluster)
-    reasons = {each.encode_name: "it cannot change" for each in fields if SETTINGS[each.name].change == "never"}
-    reasons |= {each.encode_name: f"{why}; {_ALL}" for each in fields if (why := SETTINGS[each.name].kept)}
+    reasons = {field.encode_name: "it cannot change" for field in fields if SETTINGS[field.name].change == "never"}
+    reasons |= {field.encode_name: f"{why}; {_ALL}" for field in fields if (why := SETTINGS[field.name].kept)}
     reasons["etcdSnapshots.recipients"] = f"{KEEPS_KEYS}; {_ALL}"
     if current.etcd_snapshots.retention > default.etcd_snapshots.retention:
         reasons["etcdSnapshots.retention"] = "the default would delete snapshots"

@@ -123,8 +123,10 @@ def address_problems(cluster: Cluster, control_planes: Sequence[str]) -> Iterato
 def _control_plane(
     name: str, cluster: Cluster, hosts: Sequence[HostEntry], reserved: Collection[int]
 ) -> Iterator[ConfigProblem]:
-    settings, path = cluster.component(name), f"components.{name}"
-    extra, defaults = settings.extra_args, flags.default_flags(name, cluster, "NAME", HOST_ADDRESS)
+    settings = cluster.component(name)
+    path = f"components.{name}"
+    extra = settings.extra_args
+    defaults = flags.default_flags(name, cluster, "NAME", HOST_ADDRESS)
     combined = flags.combine(name, defaults, extra)
     errors = [*_general(name, extra, defaults, combined), *_port(name, cluster, reserved)]
     warnings = [*_unmanaged(extra, defaults), *_dropped(name, extra, defaults)]
@@ -150,12 +152,13 @@ def _control_plane(
         patched = patched_volumes(name, settings.patch) if modes == {"static-pod"} else []
         kept = {flag: value for flag, value in defaults.items() if combined.get(flag) == value}
         kept |= {flag: value for flag, value in hardening.flags(name, cluster).items() if flag not in extra}
-        yield from file_problems(name, cluster, kept, patched, {*modes})
+        yield from file_problems(name, cluster, kept, patched, set(modes))
 
 
 def _general(name: str, extra: Flags, defaults: Mapping[str, str], combined: Flags) -> Iterator[Finding]:
     for flag, value in extra.items():
-        values, reason = flag_values(value), FIXED.get(name, {}).get(flag)
+        values = flag_values(value)
+        reason = FIXED.get(name, {}).get(flag)
         unused = name == "kube-controller-manager" and not values  # see _controller_manager
         if reason and not unused and values != flag_values(defaults.get(flag)):
             yield flag, f"cannot be changed: {reason}"
@@ -186,7 +189,7 @@ def _dropped(name: str, extra: Flags, defaults: Mapping[str, str]) -> Iterator[F
             named |= {each.removesuffix("-controller").replace("-", "") for each in named}  # each has two names
             if lost := ",".join(each for each in items(usual) if each not in named):
                 yield flag, f"replaces the default, so {effect}; add {lost} to the list"
-    signers = {f"cluster-signing-{each}-cert-file" for each in _SIGNERS}
+    signers = {f"cluster-signing-{signer}-cert-file" for signer in _SIGNERS}
     given_signers = {flag for flag in signers if any(flag_values(extra.get(flag)))}
     if given_signers and given_signers != signers and defaults.get("cluster-signing-cert-file"):
         others = ", ".join(sorted(signers - given_signers))
@@ -209,14 +212,15 @@ def _etcd(cluster: Cluster) -> Iterator[Finding]:
     settings = flags.on_host(cluster.component("etcd"), _SOME_ADDRESS)
     for flag, port in (("listen-client-urls", flags.CLIENT_PORT), ("listen-peer-urls", flags.PEER_PORT)):
         if urls := settings.flag(flag):
-            hosts = [each.host for each in flags.listeners(urls, "https") if each.port == port]
+            hosts = [listener.host for listener in flags.listeners(urls, "https") if listener.port == port]
             if not any(is_address(host) and host not in LOOPBACKS for host in hosts):
                 yield flag, f"other hosts could not connect; add https://{HOST_ADDRESS}:{port}"
-            elif len(hosts) > 1 and {*hosts} & {*ANY_ADDRESS}:
+            elif len(hosts) > 1 and set(hosts) & set(ANY_ADDRESS):
                 yield flag, f"a URL with all addresses must be the only one with port {port}"
     if (urls := settings.flag("listen-metrics-urls")) and not flags.local_metrics(urls):
         yield "listen-metrics-urls", "the health checks need a URL such as http://127.0.0.1:2381 or http://0.0.0.0:2381"
-    heartbeat, election = settings.flag("heartbeat-interval", "100"), settings.flag("election-timeout", "1000")
+    heartbeat = settings.flag("heartbeat-interval", "100")
+    election = settings.flag("election-timeout", "1000")
     if is_number(heartbeat) and is_number(election) and not 0 < 5 * int(heartbeat) <= int(election) <= 50_000:
         flag = "election-timeout" if settings.flag("election-timeout") else "heartbeat-interval"
         yield flag, f"election-timeout ({election}) must be at least 5 times heartbeat-interval, and at most 50000"
@@ -234,7 +238,7 @@ def _api_server(cluster: Cluster, combined: Flags) -> Iterator[Finding]:
         reason = "the probes, the load balancer and the virtual IP check /livez and /readyz without credentials"
         yield "anonymous-auth", f"{reason}; use authentication-config to allow anonymous requests to only these paths"
     path = settings.flag("authentication-config")
-    for content in (each.content for each in cluster.files if each.path == path and each.content is not None):
+    for content in (file.content for file in cluster.files if file.path == path and file.content is not None):
         yield from authentication_findings(cluster, path, content)
     if cluster.encryption_at_rest:
         if "encryption-provider-config" in settings.extra_args:
@@ -246,10 +250,10 @@ def _api_server(cluster: Cluster, combined: Flags) -> Iterator[Finding]:
     if (issuer := settings.flag("oidc-issuer-url")) and not issuer.startswith("https://"):
         yield "oidc-issuer-url", "must start with https://"
     issuers = flag_values(combined.get("service-account-issuer"))
-    if len(issuers) != len({*issuers}):
+    if len(issuers) != len(set(issuers)):
         yield "service-account-issuer", "lists an issuer twice"
     enabled, disabled = (items(combined.get(f"{each}-admission-plugins")) for each in ("enable", "disable"))
-    if both := sorted({*enabled} & {*disabled}):
+    if both := sorted(set(enabled) & set(disabled)):
         yield "disable-admission-plugins", f"{', '.join(both)} is also in enable-admission-plugins"
     if ports := settings.flag("service-node-port-range"):
         match = re.fullmatch(r"(\d{1,5})(?:-(\d{1,5})|\+\d{1,5})?", ports)
@@ -290,11 +294,11 @@ def _authorization(combined: Flags) -> Iterator[Finding]:
     if combined.get("authorization-config"):
         return
     modes = items(combined.get("authorization-mode"))
-    if not {*modes} <= {*_MODES} or len(modes) != len({*modes}):
+    if not set(modes) <= set(_MODES) or len(modes) != len(set(modes)):
         yield "authorization-mode", f"must list each mode at most once, out of {', '.join(_MODES)}"
     elif not modes or "AlwaysAllow" in modes:
         yield "authorization-mode", "AlwaysAllow, the default without this flag, turns off the anonymous health checks"
-    elif not {*modes} & {"RBAC", *_AUTHORIZERS}:
+    elif not set(modes) & {"RBAC", *_AUTHORIZERS}:
         yield "authorization-mode", "must include RBAC, or the other components are denied access"
     for mode, flag in _AUTHORIZERS.items():
         if mode in modes and not combined.get(flag):
@@ -304,7 +308,7 @@ def _authorization(combined: Flags) -> Iterator[Finding]:
 
 
 def _weak_authorization(combined: Flags) -> Iterator[Finding]:
-    if (modes := items(combined.get("authorization-mode"))) and not {"Node", "RBAC"} <= {*modes}:
+    if (modes := items(combined.get("authorization-mode"))) and not {"Node", "RBAC"} <= set(modes):
         yield "authorization-mode", "replaces the default, Node,RBAC; the other modes must authorize the components"
 
 

@@ -38,7 +38,7 @@ def declared(kind: type[msgspec.Struct]) -> tuple[Field, ...]:
     for base in reversed(kind.__mro__):
         if inspect.get_annotations(base):
             texts |= _docstrings(base)
-    fields = {each.name: each for each in msgspec.structs.fields(kind)}
+    fields = {field.name: field for field in msgspec.structs.fields(kind)}
     if missing := fields.keys() - texts.keys():
         raise TypeError(f"{kind.__name__} has no docstring below {', '.join(sorted(missing))}")
     parts = {name: " ".join(text.split()).partition(" Example: ") for name, text in texts.items()}

@@ -31,8 +31,8 @@ def of_scheduler(cluster: Cluster, stored: Callable[[str], bytes]) -> str:
     """
     settings = cluster.component(SCHEDULER)
     given = PurePosixPath(settings.flag("config"))
-    volumes = (each for each in settings.extra_volumes if given.is_relative_to(each.mount_path))
-    paths = (*(each.host_path / given.relative_to(each.mount_path) for each in volumes), given)
+    volumes = (volume for volume in settings.extra_volumes if given.is_relative_to(volume.mount_path))
+    paths = (*(volume.host_path / given.relative_to(volume.mount_path) for volume in volumes), given)
     file = next((each for path in paths for each in cluster.files if each.path == str(path)), None)
     if file is None or b'"image":' in encode(settings.patch):
         return ""

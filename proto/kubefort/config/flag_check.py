@@ -118,8 +118,10 @@ def doubts(cluster: Cluster) -> Iterator[Doubt]:
 
 def _judge(component: str, flag: str, item: str, minor: int | None) -> Doubt | None:
     name, owner = (item, _LISTS[flag]) if item else (flag.replace("_", "-"), component)
-    table, removed = known()[owner], REMOVED_VALUES[flag] if item else REMOVED_FLAGS.get(component, {})
-    entry, what = table.get(name), item or f"--{flag}"
+    table = known()[owner]
+    removed = REMOVED_VALUES[flag] if item else REMOVED_FLAGS.get(component, {})
+    entry = table.get(name)
+    what = item or f"--{flag}"
 
     def doubt(message: str, severity: Literal["error", "warning"] = "error", *, likely: bool = False) -> Doubt:
         return Doubt(component, flag, item, ConfigProblem(_path(component, flag), message, severity), likely)
@@ -131,7 +133,7 @@ def _judge(component: str, flag: str, item: str, minor: int | None) -> Doubt | N
     if name in HIDDEN.get(owner, "").split() or (entry is None and name in removed):
         return doubt(f"{what} is not available in this version", likely=True)
     if entry is None:
-        near = "".join(f"; did you mean {each}?" for each in difflib.get_close_matches(name, table, 1, 0.8))
+        near = "".join(f"; did you mean {match}?" for match in difflib.get_close_matches(name, table, 1, 0.8))
         return doubt(f"{component} does not list {what} in any version from 1.{OLDEST} to 1.{NEWEST}{near}")
     if minor is not None and minor < entry.first:
         return doubt(f"{what} needs Kubernetes 1.{entry.first} or newer")
@@ -176,7 +178,11 @@ async def _accepts(binary: Path, doubt: Doubt, settings: ComponentSettings) -> b
         name = re.compile(rf"\b{re.escape(doubt.item)}\b")
         if doubt.flag != "feature-gates":
             return bool(name.search(listing.stdout + listing.stderr))
-        related = (each for each in arguments(settings.extra_args) if each[0] in ("feature-gates", "emulated-version"))
+        related = (
+            argument
+            for argument in arguments(settings.extra_args)
+            if argument[0] in ("feature-gates", "emulated-version")
+        )
         result = await run(str(binary), *(f"--{k}={v}" for k, v in related), "--version", timeout=20, check=False)
         return result.code == 0 or not name.search(result.stdout + result.stderr)
     except (CommandFailed, OSError):

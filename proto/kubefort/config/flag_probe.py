@@ -63,7 +63,11 @@ def _every_probe(
             continue
         given = on_host(cluster.component(name), LOOPBACKS[0]).extra_args
         # The kubelet replaces $(NAME) in a static pod. etcd's gates are its own, and are never omitted.
-        pairs = (each for each in arguments(given) if "$(" not in each[1] and (each[0] != _GATES or name == "etcd"))
+        pairs = (
+            argument
+            for argument in arguments(given)
+            if "$(" not in argument[1] and (argument[0] != _GATES or name == "etcd")
+        )
         flags = tuple(f"--{flag}={value}" for flag, value in pairs)
         gates = () if name == "etcd" else tuple(items(given.get(_GATES)))
         if name in CONTROL_PLANE_COMPONENTS:
@@ -112,8 +116,8 @@ async def _rejected_file(path: Path, probe: FlagProbe, removed: set[str]) -> lis
     """Try the configuration file. Of the flags, pass only those that decide which fields and plugins exist."""
     if not probe.config:
         return []
-    flags = [each for each in probe.flags if each.startswith("--emulated-version=")]
-    flags += (f"--{_GATES}={each}" for each in probe.gates if each.partition("=")[0].strip() not in removed)
+    flags = [flag for flag in probe.flags if flag.startswith("--emulated-version=")]
+    flags += (f"--{_GATES}={gate}" for gate in probe.gates if gate.partition("=")[0].strip() not in removed)
     why = await file_probe.file_blocker(path, probe.component, probe.config, flags, removed)
     return [why] if why else []
 
@@ -128,13 +132,13 @@ async def _rejected(path: Path, probe: FlagProbe, removed: set[str]) -> list[str
     if await accepts(probe.flags, *probe.gates) or not await accepts(()):
         return []
     if not await accepts(probe.flags):
-        alone = [each for each in probe.flags if not await accepts((each,))]
+        alone = [flag for flag in probe.flags if not await accepts((flag,))]
         return [each.partition("=")[0] for each in alone or probe.flags]
-    for name in (each.partition("=")[0].strip() for each in probe.gates):
+    for name in (gate.partition("=")[0].strip() for gate in probe.gates):
         # A gate that exists accepts at least its default.
         if not await accepts(probe.flags, f"{name}=true") and not await accepts(probe.flags, f"{name}=false"):
             removed.add(name)
-    rest = [each for each in probe.gates if each.partition("=")[0].strip() not in removed]
+    rest = [gate for gate in probe.gates if gate.partition("=")[0].strip() not in removed]
     if await accepts(probe.flags, *rest):
         return []
     alone = [each for each in rest if not await accepts(probe.flags, each)]

@@ -119,7 +119,7 @@ def warnings(cluster: Cluster) -> Iterator[tuple[str, str]]:
 
 def _file(file: HostFile, paths: Counter[str], cluster: Cluster) -> Iterator[tuple[str, str]]:
     path = PurePosixPath(file.path)
-    managed = [*_MANAGED]
+    managed = list(_MANAGED)
     for name, each in cluster.registries.items():
         managed += ["/var/lib/kubelet/config.json"] if each.username else []
         if each != Registry(username=each.username, password_file=each.password_file):
@@ -142,7 +142,7 @@ def _file(file: HostFile, paths: Counter[str], cluster: Cluster) -> Iterator[tup
     if not re.fullmatch(r"0?[4-7][0-7]{2}", file.mode):
         yield ".mode", f'expected octal permissions that let the owner read, such as "0644", found {file.mode!r}'
     known = (*CONTROL_PLANE_COMPONENTS, "kubelet")
-    for name in (each for each in file.components if each not in known):
+    for name in (component for component in file.components if component not in known):
         yield ".components", f"expected any of {', '.join(known)}, found {name!r}"
 
 
@@ -202,7 +202,7 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
     for name in (each.ca_file for each in cluster.registries.values() if each.ca_file in found):
         require_certificates(directory / name, found[name])
     logins: tuple[Registry | Proxy, ...] = (*cluster.registries.values(), *([cluster.proxy] if cluster.proxy else []))
-    for name in (each.password_file for each in logins if each.password_file in found):
+    for name in (login.password_file for login in logins if login.password_file in found):
         if not found[name].strip():
             raise InvalidInput(f"{directory / name} is empty", "write the password to this file")
     for name in (each.password_file for each in (cluster.bgp.peers if cluster.bgp else ())):
@@ -211,7 +211,7 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
     flagged = cluster if cluster.component("kube-apiserver").extra_args else current or cluster
     flagged = replace(flagged, kubernetes_version=cluster.kubernetes_version or (current or cluster).kubernetes_version)
     path = flagged.component("kube-apiserver").flag("authentication-config")
-    for name in (each.source for each in cluster.files if each.path == path and each.source in found):
+    for name in (file.source for file in cluster.files if file.path == path and file.source in found):
         if findings := [f"--{flag} {text}" for flag, text in authentication_findings(flagged, path, found[name])]:
             raise InvalidInput(f"{directory / name}: {'; '.join(findings)}", "edit this file")
     return found

@@ -15,11 +15,12 @@ def normalize(source: ParsedYaml) -> list[ConfigProblem]:
     """Rewrite these fields of a parsed cluster.yaml as maps of strings. Return the list items that are malformed."""
     found: list[ConfigProblem] = []
     if isinstance(source.data, dict) and isinstance(addons := source.data.get("addons"), list):
-        addons[:] = ({"name": each} if isinstance(each, str) else each for each in addons)
+        addons[:] = ({"name": addon} if isinstance(addon, str) else addon for addon in addons)
     components = source.data.get("components") if isinstance(source.data, dict) else None
     for name, settings in components.items() if isinstance(components, dict) else ():
         for field in ("extraArgs", "extraEnvs") if isinstance(settings, dict) else ():
-            path, given = child(child("components", name), field), settings.get(field)
+            path = child(child("components", name), field)
+            given = settings.get(field)
             if isinstance(given, dict):
                 settings[field] = {key: _text(source, child(path, key), value) for key, value in given.items()}
             elif isinstance(given, list):
@@ -43,7 +44,7 @@ def _from_list(source: ParsedYaml, path: str, given: list[Any], found: list[Conf
     values: dict[str, list[Any]] = {}
     for number, item in enumerate(given):
         here = child(path, number)
-        if not (isinstance(item, dict) and isinstance(item.get("name"), str) and {*item} <= {"name", "value"}):
+        if not (isinstance(item, dict) and isinstance(item.get("name"), str) and set(item) <= {"name", "value"}):
             found.append(ConfigProblem(here, "expected a mapping with only the keys name and value"))
             continue
         values.setdefault(item["name"], []).append(_text(source, child(here, "value"), item.get("value", "")))

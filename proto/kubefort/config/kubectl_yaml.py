@@ -80,7 +80,8 @@ class _KubectlYamlReader:
                 yield self._value(next(self._events))
 
     def _value(self, event: Any) -> Any:
-        before, line = self._count, event.start_mark.line + 1
+        before = self._count
+        line = event.start_mark.line + 1
         value: Any
         if isinstance(event, yaml.AliasEvent):
             if event.anchor not in self._anchors:
@@ -92,7 +93,7 @@ class _KubectlYamlReader:
             return value
         self._count += 1
         if isinstance(event, yaml.SequenceStartEvent):
-            value = [self._value(each) for each in self._children()]
+            value = [self._value(child) for child in self._children()]
         elif isinstance(event, yaml.MappingStartEvent):
             value = self._mapping()
         else:
@@ -109,7 +110,9 @@ class _KubectlYamlReader:
         """Read a mapping. The last entry wins, even if it comes from a merge key."""
         found: dict[str, Any] = {}
         for event in self._children():
-            key, value, line = self._value(event), self._value(next(self._events)), event.start_mark.line + 1
+            key = self._value(event)
+            value = self._value(next(self._events))
+            line = event.start_mark.line + 1
             if key == "<<" and isinstance(event, yaml.ScalarEvent) and event.implicit[0]:
                 for each in reversed(value) if isinstance(value, list) else (value,):
                     if not isinstance(each, dict):

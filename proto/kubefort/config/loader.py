@@ -13,7 +13,8 @@ from typing import Any, Literal
 import msgspec
 
 from kubefort.config import bgp, complete, fields, kubeadm_forms, schema_check, strict_yaml
-from kubefort.config.validation import ConfigProblem, validate
+from kubefort.config.problem import ConfigProblem
+from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
@@ -89,7 +90,7 @@ def problems(
         found = validate(overlay(current, checked, data) if current else checked.cluster("v1.36.0"), file.hosts)
         found = [each for each in found if current is None or each.path != "hosts"]
         if current is None:
-            found += (each for each in bgp.problems(checked, file.hosts) if each not in found)
+            found += (problem for problem in bgp.problems(checked, file.hosts) if problem not in found)
         # A reference stands for a value that only the coordinator knows, and checks.
         found = [each for each in found if not is_stored(source.texts.get(each.path, ""))]
     errors = [with_position(source, p, name) for p in found if p.severity == "error"]
@@ -123,13 +124,15 @@ def overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
     """Return the running cluster with the settings that the file sets. A complete file sets all."""
     explicit = complete.everything(explicit, current) if file.complete else explicit
     given = {
-        each.name: getattr(file, each.name) for each in msgspec.structs.fields(Cluster) if each.encode_name in explicit
+        field.name: getattr(file, field.name)
+        for field in msgspec.structs.fields(Cluster)
+        if field.encode_name in explicit
     }
     values = {name: value for name, value in given.items() if value or SETTINGS[name].change != "never"}
     values["kubernetes_version"] = file.kubernetes_version or current.kubernetes_version
     components = dict(current.components)
     for name, keys in (explicit.get("components") or {}).items():
-        own = (each.name for each in msgspec.structs.fields(ComponentSettings) if each.encode_name in keys)
+        own = (field.name for field in msgspec.structs.fields(ComponentSettings) if field.encode_name in keys)
         changed = {field: getattr(file.component(name), field) for field in own}
         components[name] = msgspec.structs.replace(current.component(name), **changed)
     return msgspec.structs.replace(current, **values | {"components": components})
@@ -170,7 +173,7 @@ def schema() -> bytes:
     described: dict[str, Any] = msgspec.json.schema(ClusterFile, schema_hook=lambda _: {"description": "any value"})
     described["$defs"]["ComponentSettings"]["properties"] |= kubeadm_forms.schemas()
     addons = described["$defs"]["ClusterFile"]["properties"]["addons"]
-    addons["items"] = {"anyOf": [addons["items"], {"enum": [*KNOWN]}]}
+    addons["items"] = {"anyOf": [addons["items"], {"enum": list(KNOWN)}]}
     for _, kind in fields.objects(msgspec.inspect.type_info(ClusterFile)):
         for field in fields.declared(kind.cls):
             described["$defs"][kind.cls.__name__]["properties"][field.key]["description"] = field.plain_description

@@ -83,7 +83,9 @@ _PROXY_FLAGS = {
         for flag in flags
     },
 }
-NFTABLES_BETA, IPVS_DEPRECATED, UNLIMITED_SWAP_REMOVED = 31, 35, 30
+NFTABLES_BETA = 31
+IPVS_DEPRECATED = 35
+UNLIMITED_SWAP_REMOVED = 30
 
 
 def findings(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[FieldProblem]:
@@ -91,16 +93,16 @@ def findings(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[FieldProb
     for name, instead in (("kubelet", "kubelet"), (PROXY, "kubeProxy")):
         if cluster.component(name).patch:
             yield FieldProblem(f"components.{name}.patch", f"move these fields to the top-level setting {instead}")
-    common = [*_kubelet(cluster, on_worker=False)]
+    common = list(_kubelet(cluster, on_worker=False))
     yield from (each.below("kubelet") for each in common)
     flags = cluster.component("kubelet").extra_args
-    yield from (each.below("components.kubelet.extraArgs") for each in _kubelet_flags(flags))
+    yield from (flag.below("components.kubelet.extraArgs") for flag in _kubelet_flags(flags))
     if flag_values(flags.get("hostname-override")):
         yield FieldProblem("components.kubelet.extraArgs.hostname-override", _NODE_NAME)
     yield from _addon_flags(cluster, hosts)
     for number, host in enumerate(hosts):
         path = f"hosts[{number}].kubeletExtraArgs"
-        yield from (each.below(path) for each in _kubelet_flags(host.kubelet_extra_args))
+        yield from (flag.below(path) for flag in _kubelet_flags(host.kubelet_extra_args))
         if flag_values(host.kubelet_extra_args.get("hostname-override")) not in ((), (host.name,)):
             yield FieldProblem(f"{path}.hostname-override", _NODE_NAME)
         if host.own_kubelet != HostKubelet():
@@ -122,7 +124,8 @@ def host_errors(cluster: Cluster, role: str, own: HostKubelet) -> list[str]:
 
 def change_errors(old: Cluster, new: Cluster, address: str) -> Iterator[str]:
     """Yield why the running host at `address` cannot go from the settings `old` to `new`."""
-    before, after = kubelet.chosen(old), kubelet.chosen(new)
+    before = kubelet.chosen(old)
+    after = kubelet.chosen(new)
     if before.get("cgroupDriver") != after.get("cgroupDriver"):
         yield "kubelet.cgroupDriver cannot change, because running pods do not survive it"
     if len({each.component("kube-apiserver").flag("etcd-prefix", "/registry").strip("/") for each in (old, new)}) > 1:
@@ -158,7 +161,7 @@ def _addon_flags(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Field
 
 def _kubelet(cluster: Cluster, *, on_worker: bool) -> Iterator[FieldProblem]:
     minor = parse(cluster.kubernetes_version).minor
-    shape = [*config_fields.check(kubelet.chosen(cluster), config_fields.KUBELET, minor)]
+    shape = list(config_fields.check(kubelet.chosen(cluster), config_fields.KUBELET, minor))
     yield from shape
     if not any(each.severity == "error" for each in shape):
         flags = kubelet.fields_of(cluster.component("kubelet").extra_args)
@@ -225,7 +228,8 @@ def _combinations(found: Mapping[str, Any]) -> Iterator[FieldProblem]:
         yield FieldProblem("shutdownGracePeriod", message)
     if found.get("shutdownGracePeriodByPodPriority") and total:
         yield FieldProblem("shutdownGracePeriod", "cannot be set together with shutdownGracePeriodByPodPriority")
-    low, high = found.get("imageGCLowThresholdPercent", 80), found.get("imageGCHighThresholdPercent", 85)
+    low = found.get("imageGCLowThresholdPercent", 80)
+    high = found.get("imageGCHighThresholdPercent", 85)
     if low >= high:
         yield FieldProblem(
             "imageGCLowThresholdPercent", f"{low} must be less than imageGCHighThresholdPercent ({high})"
@@ -255,14 +259,14 @@ def _dropped(cluster: Cluster, found: Mapping[str, Any], minor: int) -> Iterator
     flags = cluster.component("kubelet").extra_args
     signals = [each.partition("<")[0].strip() for each in items(flags.get("eviction-hard"))]
     if not signals and not (minor >= MERGES_EVICTION and found.get("mergeDefaultEvictionSettings")):
-        signals = [*found.get("evictionHard", ())]
+        signals = list(found.get("evictionHard", ()))
     if any(map(_SIGNALS.fullmatch, signals)) and (
         lost := [f"{name}: {value}" for name, value in _DEFAULT_EVICTION.items() if name not in signals]
     ):
         message = f"replaces all of the kubelet's default thresholds; add {', '.join(lost)} (0% turns one off)"
         yield FieldProblem("evictionHard", message, "warning")
     enforced = items(flags.get("enforce-node-allocatable")) or found.get("enforceNodeAllocatable")
-    if enforced and not {"pods", "none"} & {*enforced}:
+    if enforced and not {"pods", "none"} & set(enforced):
         message = "replaces the default, so pods can use the reserved resources; add pods to the list"
         yield FieldProblem("enforceNodeAllocatable", message, "warning")
 
@@ -304,8 +308,9 @@ def _required(cluster: Cluster, found: Mapping[str, Any], *, on_worker: bool) ->
 
 
 def _proxy(cluster: Cluster) -> Iterator[FieldProblem]:
-    minor, mode = parse(cluster.kubernetes_version).minor, proxy_mode(cluster)
-    shape = [*config_fields.check(cluster.kube_proxy, config_fields.KUBE_PROXY, minor)]
+    minor = parse(cluster.kubernetes_version).minor
+    mode = proxy_mode(cluster)
+    shape = list(config_fields.check(cluster.kube_proxy, config_fields.KUBE_PROXY, minor))
     yield from shape
     if any(each.severity == "error" for each in shape):
         return

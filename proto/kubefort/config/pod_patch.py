@@ -50,7 +50,8 @@ def patch_problems(component: str, patch: Mapping[str, Any], volumes: Collection
     path = f"components.{component}.patch"
     if found := list(_structure(path, patch)):
         return found
-    metadata, spec = patch.get("metadata") or {}, patch.get("spec") or {}
+    metadata = patch.get("metadata") or {}
+    spec = patch.get("spec") or {}
     fixed = (
         (path, patch, {"apiVersion": "v1", "kind": "Pod"}),
         (f"{path}.metadata", metadata, {"name": component, "namespace": "kube-system"}),
@@ -92,7 +93,8 @@ def _structure(path: str, patch: Mapping[str, Any]) -> Iterator[ConfigProblem]:
     for key, fields in (("metadata", _METADATA), ("spec", _SPEC)):
         if isinstance(patch.get(key), dict):
             yield from _fields(child(path, key), patch[key], fields)
-    path, spec = child(path, "spec"), patch.get("spec")
+    path = child(path, "spec")
+    spec = patch.get("spec")
     yield from _named(path, spec, "volumes", _VOLUME)
     for key in ("containers", "initContainers"):
         yield from _named(path, spec, key, _CONTAINER)
@@ -154,12 +156,14 @@ def _container(
 def _resources(path: str, resources: Mapping[str, Any], component: str) -> Iterator[ConfigProblem]:
     defaults = REQUESTS.get(component, {})
     given = resources.get("requests", {})
-    requests, limits = {} if given is None else defaults | given, resources.get("limits") or {}
+    requests = {} if given is None else defaults | given
+    limits = resources.get("limits") or {}
     for key, values in (("requests", requests), ("limits", limits)):
         for name, value in values.items():
             if value is not None and quantity(value) is None:
                 yield ConfigProblem(child(child(path, key), name), f'"{value}" is not a quantity such as 500m or 2Gi')
     for name, value in limits.items():
-        limit, request = quantity(value), quantity(requests.get(name))
+        limit = quantity(value)
+        request = quantity(requests.get(name))
         if limit is not None and request is not None and limit < request:
             yield ConfigProblem(child(f"{path}.limits", name), f"{value} is less than the request, {requests[name]}")

@@ -72,7 +72,8 @@ def read(hosts: Iterable[HostEntry], directory: Path) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
     for bmc in (host.bmc for host in hosts if host.bmc):
         if not is_stored(name := bmc.password_file):
-            found[name], limit = read_file(directory / name), _MAX_PASSWORD_BYTES[bmc.address.partition(":")[0]]
+            found[name] = read_file(directory / name)
+            limit = _MAX_PASSWORD_BYTES[bmc.address.partition(":")[0]]
             if not re.fullmatch(rb"[^\0\r\n]{1,%d}[\r\n]*" % limit, found[name]):
                 hint = f"write one line of 1 to {limit} bytes to this file"
                 raise InvalidInput(f"{directory / name} is not a valid password for {bmc.address}", hint)

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
+from kubefort.config.problem import ConfigProblem
 from kubefort.config.strict_yaml import child
-from kubefort.config.validation import ConfigProblem
 
 _TYPE_NAMES: dict[type, str] = {
     str: "a string",

@@ -93,7 +93,9 @@ def _at(name: str, mark: Any) -> str:
 class _Rejected(Exception):
     def __init__(self, mark: Any, text: str, hint: str = "") -> None:
         super().__init__(text)
-        self.mark, self.text, self.hint = mark, text, hint
+        self.mark = mark
+        self.text = text
+        self.hint = hint
 
 
 class _Loader(yaml.SafeLoader):
@@ -119,7 +121,8 @@ class _Loader(yaml.SafeLoader):
 
 class _StrictYamlReader:
     def __init__(self, name: str, loader: _Loader) -> None:
-        self.name, self.loader = name, loader
+        self.name = name
+        self.loader = loader
         self.values: dict[str, Position] = {}
         self.keys: dict[str, Position] = {}
         self.texts: dict[str, str] = {}

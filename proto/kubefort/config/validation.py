@@ -128,10 +128,10 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     found += _pool(cluster, hosts)
     found += _snapshots(cluster.etcd_snapshots)
     found += _reboot_schedule(cluster.reboot_schedule)
-    found += (ConfigProblem(*each) for each in power.fencing_errors(cluster.fencing))
+    found += (ConfigProblem(*error) for error in power.fencing_errors(cluster.fencing))
     found += _external(cluster)
     found += pod_problems + service_problems
-    found += [*_mask_sizes(cluster)] or _pod_sizes(cluster, pods, len(hosts), layout)
+    found += list(_mask_sizes(cluster)) or _pod_sizes(cluster, pods, len(hosts), layout)
     found += _service_sizes(pods, services, layout)
     found += _overlaps(pods, services, layout)
     found += _outside(cluster, hosts, {**pods, **services}, layout)
@@ -156,7 +156,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     found += component_problems(cluster if versioned else replace(cluster, profile="none"), hosts, RESERVED_PORTS)
     found += _hosts(hosts)
     if not any(each.severity == "error" and each.path.startswith((*_BASICS, "nodeCidrMaskSize")) for each in found):
-        found += (ConfigProblem(*each) for each in node_settings.findings(cluster, hosts))
+        found += (ConfigProblem(*finding) for finding in node_settings.findings(cluster, hosts))
     if not any(each.severity == "error" for each in found):
         found += cis.problems(cluster, hosts)
     return found
@@ -236,11 +236,13 @@ def _snapshots(settings: EtcdSnapshots) -> Iterator[ConfigProblem]:
 
 def _is_age_recipient(key: str) -> bool:
     """Check the form and the Bech32 checksum (BIP 173). A key with a typo would make every snapshot fail."""
-    alphabet, checksum = "qpzry9x8gf2tvdw0s3jn54khce6mua7l", 1
+    alphabet = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
+    checksum = 1
     if not re.fullmatch(f"age1[{alphabet}]{{58}}", key):
         return False
     for value in (3, 3, 3, 0, 1, 7, 5, *map(alphabet.index, key[4:])):  # starts with "age", expanded
-        top, checksum = checksum >> 25, (checksum & 0x1FFFFFF) << 5 ^ value
+        top = checksum >> 25
+        checksum = (checksum & 0x1FFFFFF) << 5 ^ value
         for bit, term in enumerate((0x3B6A57B2, 0x26508E6D, 0x1EA119FA, 0x3D4233DD, 0x2A1462B3)):
             checksum ^= term if top >> bit & 1 else 0
     return checksum == 1
@@ -349,7 +351,8 @@ def _pool(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigProble
         "addresses": pool.addresses,
         **{f"pools[{n}].addresses": each.addresses for n, each in enumerate(pool.pools)},
     }
-    taken, size = dict(_taken(cluster, hosts)), 0
+    taken = dict(_taken(cluster, hosts))
+    size = 0
     for entry, text in ((f"{key}[{n}]", text) for key, texts in lists.items() for n, text in enumerate(texts)):
         path = f"{_POOL}.{entry}"
         try:
@@ -374,7 +377,7 @@ def _named_pools(cluster: Cluster, settings: ServiceLoadBalancer) -> Iterator[Co
             f"{_POOL}.interface", f"applies only to {_POOL}.addresses; set it in the pool that needs it"
         )
     names = {DEFAULT_POOL: f"{_POOL}.addresses"} if settings.addresses else {}
-    peers = {":" in each.address for each in cluster.bgp.peers} if cluster.bgp else set()
+    peers = {":" in peer.address for peer in cluster.bgp.peers} if cluster.bgp else set()
     for number, pool in enumerate(settings.pools):
         path = f"{_POOL}.pools[{number}]"
         if not re.fullmatch(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", pool.name):
@@ -388,7 +391,7 @@ def _named_pools(cluster: Cluster, settings: ServiceLoadBalancer) -> Iterator[Co
         elif pool.interface and not re.fullmatch(r"[^\s/:]{1,15}", pool.interface):
             yield ConfigProblem(f"{path}.interface", f'"{pool.interface}" is not a valid interface name')
         # Not an error, because `kfctl apply` changes the pools and `bgp` in separate steps.
-        for ipv6 in sorted({":" in each for each in pool.addresses} - peers) if pool.mode == "bgp" else ():
+        for ipv6 in sorted({":" in address for address in pool.addresses} - peers) if pool.mode == "bgp" else ():
             message = f"no node announces the pool until bgp.peers has an IPv{6 if ipv6 else 4} peer"
             yield ConfigProblem(f"{path}.mode", message, "warning")
 
@@ -411,10 +414,10 @@ def _taken(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[tuple[str, 
     named = [
         ("the virtual IP", cluster.vip.address if cluster.vip else ""),
         ("the endpoint", cluster.endpoint.rpartition(":")[0].strip("[]")),
-        *((f"the address of host {each.name}", each.address) for each in hosts),
+        *((f"the address of host {host.name}", host.address) for host in hosts),
         *((f"the BGP peer {each.address}", each.address) for each in (cluster.bgp.peers if cluster.bgp else ())),
-        *(("the pod subnet", each) for each in cluster.pod_subnets),
-        *(("the Service subnet", each) for each in cluster.service_subnets),
+        *(("the pod subnet", subnet) for subnet in cluster.pod_subnets),
+        *(("the Service subnet", subnet) for subnet in cluster.service_subnets),
     ]
     for what, text in named:
         with contextlib.suppress(ValueError):  # a DNS name, or an error that is reported for that setting
@@ -422,7 +425,8 @@ def _taken(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[tuple[str, 
 
 
 def _failover(failover: Failover) -> Iterator[ConfigProblem]:
-    move, reset = failover.move_after_seconds, failover.reset_after_seconds
+    move = failover.move_after_seconds
+    reset = failover.reset_after_seconds
     if not 2 <= move <= 60:
         yield ConfigProblem("failover.moveAfterSeconds", f"{move} must be between 2 and 60")
     elif not move < reset <= 300:
@@ -469,7 +473,8 @@ def node_prefixes(cluster: Cluster) -> dict[int, int]:
 def _mask_sizes(cluster: Cluster) -> Iterator[ConfigProblem]:
     allocates = cluster.pod_network == "routed" or allocates_pod_cidrs(cluster.component("kube-controller-manager"))
     for version, (low, high) in NODE_PREFIX_LIMITS.items():
-        path, size = f"nodeCidrMaskSize.ipv{version}", cluster.node_cidr_mask_size.of(version)
+        path = f"nodeCidrMaskSize.ipv{version}"
+        size = cluster.node_cidr_mask_size.of(version)
         if size and not low <= size <= high:
             yield ConfigProblem(path, f"expected a prefix length from {low} to {high}, found {size}")
         elif size and not allocates:
@@ -479,7 +484,8 @@ def _mask_sizes(cluster: Cluster) -> Iterator[ConfigProblem]:
 
 
 def _pod_sizes(cluster: Cluster, pods: dict[str, Network], hosts: int, severity: Severity) -> Iterator[ConfigProblem]:
-    prefixes, manager = node_prefixes(cluster), cluster.component("kube-controller-manager")
+    prefixes = node_prefixes(cluster)
+    manager = cluster.component("kube-controller-manager")
     if cluster.pod_network != "routed" and not allocates_pod_cidrs(manager):
         return  # the network plugin divides the subnet in its own way
     for path, network in pods.items():
@@ -487,7 +493,8 @@ def _pod_sizes(cluster: Cluster, pods: dict[str, Network], hosts: int, severity:
         if prefixes[network.version] > network.max_prefixlen:
             yield ConfigProblem(path, f"{network} cannot be divided into subnets of size /{prefixes[network.version]}")
         elif bits < 0 or 2**bits < max(hosts, 1):
-            part, needed = prefixes[network.version], max(hosts, 1)
+            part = prefixes[network.version]
+            needed = max(hosts, 1)
             found = f"it has a /{part} for {2**bits if bits >= 0 else 0} of {needed} hosts"
             advice = f"use a /{part - (needed - 1).bit_length()}, or a larger subnet if more hosts will join"
             advice += ", or raise nodeCidrMaskSize" if cluster.node_cidr_mask_size.of(network.version) else ""
@@ -551,7 +558,7 @@ def _pod_network(cluster: Cluster) -> Iterator[ConfigProblem]:
         yield ConfigProblem("podMtu", f"is {cluster.pod_mtu}, expected 1280 to 65535, or 0 to derive it from each host")
     if cluster.pod_mtu and cluster.pod_network != "routed":
         yield ConfigProblem("podMtu", "requires podNetwork: routed; set the MTU in your network plugin instead")
-    if cluster.pod_network == "manifest" and all(isinstance(each, Named) for each in cluster.all_addons):
+    if cluster.pod_network == "manifest" and all(isinstance(addon, Named) for addon in cluster.all_addons):
         yield ConfigProblem("podNetwork", "manifest requires podNetworkManifests or addons; list the network plugin")
     if cluster.pod_network != "manifest" and cluster.pod_network_manifests:
         yield ConfigProblem("podNetworkManifests", f"ignored because podNetwork is {cluster.pod_network}", "warning")
@@ -598,7 +605,7 @@ def _hosts(hosts: Sequence[HostEntry]) -> Iterator[ConfigProblem]:
                 message = f"not configurable on a {host.role} host (expected {', '.join(components_of(host.role))})"
                 yield ConfigProblem(f"{path}.runModes.{component}", message, at_key=True)
     bmcs = {f"hosts[{number}]": host.bmc for number, host in enumerate(hosts)}
-    yield from (ConfigProblem(*each) for each in power.bmc_errors(bmcs))
+    yield from (ConfigProblem(*error) for error in power.bmc_errors(bmcs))
     yield from _across_hosts(hosts)
 
 

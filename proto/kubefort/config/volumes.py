@@ -57,7 +57,8 @@ def volume_problems(path: str, volumes: Sequence[Volume]) -> Iterator[ConfigProb
                 )
         if PurePosixPath(volume.mount_path) == PurePosixPath("/"):
             yield ConfigProblem(f"{path}[{number}].mountPath", "a volume at / would hide the component's own files")
-    names, targets = [each.name for each in volumes], [str(PurePosixPath(each.mount_path)) for each in volumes]
+    names = [each.name for each in volumes]
+    targets = [str(PurePosixPath(each.mount_path)) for each in volumes]
     for what, values in (("volume name", names), ("mount path", targets)):
         yield from (
             ConfigProblem(path, f"duplicate {what} {each}") for each, count in Counter(values).items() if count > 1
@@ -84,7 +85,8 @@ def file_problems(
         patched: The volumes that its patch adds.
         modes: Its run modes on all hosts. A unit can read the host's files without a volume.
     """
-    settings, path = cluster.component(component), f"components.{component}"
+    settings = cluster.component(component)
+    path = f"components.{component}"
     own = (*settings.extra_volumes, *patched)
     usual = (*default_volumes(component), *hardening.volumes(component, cluster))
     volumes = [*(each for each in usual if each.name not in {v.name for v in own}), *own]
@@ -95,7 +97,8 @@ def file_problems(
         message = f"{component} would lose access to the host's {hidden[0]}; use another volume name or mount path"
         yield ConfigProblem(f"{path}.extraVolumes", message)
     for flag, file in named_files(settings.extra_args):
-        here, volume = child(f"{path}.extraArgs", flag), _holder(file, volumes)
+        here = child(f"{path}.extraArgs", flag)
+        volume = _holder(file, volumes)
         add = f"add {PurePosixPath(file).parent} to extraVolumes"
         if not file.startswith("/"):
             yield ConfigProblem(here, f'"{file}" must be an absolute path')
@@ -119,7 +122,7 @@ def file_problems(
 
 def _holder(file: str, volumes: Sequence[Volume]) -> Volume | None:
     """Return the volume through which the component sees the file. Of two at the same path, the last one counts."""
-    holders = [each for each in reversed(volumes) if PurePosixPath(file).is_relative_to(each.mount_path)]
+    holders = [volume for volume in reversed(volumes) if PurePosixPath(file).is_relative_to(volume.mount_path)]
     return max(holders, key=lambda each: len(PurePosixPath(each.mount_path).parts), default=None)
 
 

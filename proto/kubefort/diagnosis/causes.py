@@ -16,7 +16,7 @@ Kind = tuple[Reason, str]
 
 
 def _any(*reasons: Reason) -> tuple[Kind, ...]:
-    return tuple((each, "") for each in reasons)
+    return tuple((reason, "") for reason in reasons)
 
 
 def _addon(name: str) -> tuple[Kind, ...]:
@@ -76,7 +76,7 @@ def without_symptoms(found: Sequence[Problem]) -> tuple[Problem, ...]:
         causes = [
             at for reason, subject in kinds for at in errors.get(reason, ()) if subject in ("", found[at].subject)
         ]
-        causes = [at for at in causes if not found[at].hosts or not {*each.hosts}.isdisjoint(found[at].hosts)]
+        causes = [at for at in causes if not found[at].hosts or not set(each.hosts).isdisjoint(found[at].hosts)]
         covered = {host for at in causes for host in found[at].hosts or each.hosts}
         if causes and covered.issuperset(each.hosts):
             del kept[index]

@@ -36,15 +36,15 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
     `advice` adds the lasting risks of a cluster that works.
     """
     checked = overview.health.problems if overview.health else ()
-    of_hosts = [*hosts.problems(overview)]
+    of_hosts = list(hosts.problems(overview))
     if any(each.reason == Reason.KEY_ROTATION_UNFINISHED for each in checked):  # it knows which CAs to rotate
-        of_hosts = [each for each in of_hosts if each.reason != Reason.CA_ROTATION_UNFINISHED]
+        of_hosts = [host for host in of_hosts if host.reason != Reason.CA_ROTATION_UNFINISHED]
     found = (
-        *(each for each in of_hosts if each.reason in _AWAY),
+        *(host for host in of_hosts if host.reason in _AWAY),
         *_coordinator(overview),
         *_etcd_data(overview),
         *_removed_endpoint(overview),
-        *(each for each in of_hosts if each.reason not in _AWAY),
+        *(host for host in of_hosts if host.reason not in _AWAY),
         *_quorum(overview),
         *checked,
         *operations.problems(overview),  # after what may have stopped them
@@ -61,7 +61,7 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
         *(_single_coordinator(overview) if advice else ()),
         *(releases.problems(overview) if advice else ()),
     )
-    return tuple(power.without_unsafe_power_on(each, overview) for each in without_symptoms(found))
+    return tuple(power.without_unsafe_power_on(symptom, overview) for symptom in without_symptoms(found))
 
 
 def healthy(found: Iterable[Problem]) -> bool:
@@ -76,7 +76,7 @@ def _coordinator(overview: Overview) -> Iterator[Problem]:
         )
     if not overview.unconfirmed and not overview.operators_unconfirmed:
         return
-    own = next((each.name for each in overview.hosts if each.address == overview.address), overview.address)
+    own = next((host.name for host in overview.hosts if host.address == overview.address), overview.address)
     todo = (fixes.kfctl("restore", host=own),)
     if overview.unconfirmed:
         what = "the restored coordinator state has not been confirmed"
@@ -92,7 +92,7 @@ def _etcd_data(overview: Overview) -> Iterator[Problem]:
     if overview.data_problem:
         why = "no finished restore explains this; until you decide, no snapshot is saved or expired, and nothing starts"
         todo = [fixes.by_hand("if the right disks still exist, power off the control-plane hosts and reattach them")]
-        if (newer := overview.newer_snapshot) and all(each.name != newer for each in overview.snapshots):
+        if (newer := overview.newer_snapshot) and all(snapshot.name != newer for snapshot in overview.snapshots):
             how = "to return to the newer snapshot, import it from S3 or a control-plane host, and run doctor again"
             todo.append(fixes.by_hand(how, "kfctl", "etcd", "snapshot", "add", "--from-s3", newer))
         elif newest := newest_snapshot(overview):
@@ -118,12 +118,15 @@ def _even_members(overview: Overview) -> Iterator[Problem]:
 
 
 def _fleet_ca(overview: Overview) -> Iterator[Problem]:
-    cas, todo = overview.fleet_cas, (fixes.kfctl("certs", "rotate", "fleet-ca"),)
+    cas = overview.fleet_cas
+    todo = (fixes.kfctl("certs", "rotate", "fleet-ca"),)
     if len(cas) > 1 and not any(each.kind == "rotate-fleet-ca" for each in overview.running):
-        what, why = "the rotation of the fleet CA is not finished", "the old CA is still trusted"
+        what = "the rotation of the fleet CA is not finished"
+        why = "the old CA is still trusted"
         yield Problem(Reason.FLEET_CA_ROTATION_UNFINISHED, what, why, todo, severity="warning")
     if cas and (left := cas[0].not_after - overview.time) < FLEET_CA_WARNING_S:
-        what, why = f"the fleet CA expires in {duration(left)}", "agents and kfctl cannot connect after that"
+        what = f"the fleet CA expires in {duration(left)}"
+        why = "agents and kfctl cannot connect after that"
         yield Problem(Reason.FLEET_CA_EXPIRING, what, why, todo, severity="warning")
 
 
@@ -156,14 +159,15 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
     away = [host.name for host in planes if host.unreachable]
     stopped = [name for name, status in statuses.items() if name not in reports and _has_no_member(status)]
     members = len(planes) - len(stopped)
-    running, needed = members - len(ended) - len(away), members // 2 + 1
+    running = members - len(ended) - len(away)
+    needed = members // 2 + 1
     is_reported = any(host.connected and host.status for host in overview.control_planes)  # if only by a learner
     if not is_reported or running >= needed or (not members and overview.running):
         return
     # A healthy member proves that a quorum exists, even if the coordinator cannot reach the other hosts.
     if members - len(ended) >= needed and not all(each.failed for each in reports.values()):
         return
-    todo = [*power_on([*away, *(host.name for host in joining if host.unreachable)])]  # a joining host may have data
+    todo = list(power_on([*away, *(host.name for host in joining if host.unreachable)]))  # a joining host may have data
     # Also if too many are lost: one of those may be a learner, which the quorum does not need.
     if first := ", ".join(name for name in ended if name not in lost):
         then = "; the other members are then rebuilt automatically" if members - len(lost) >= needed else ""
@@ -188,8 +192,8 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
 
 def _learners(overview: Overview) -> set[str]:
     """Return the hosts that an operation has only begun to add to etcd. They have no vote, and may lack data."""
-    phases = (phase for each in overview.operations for phase in each.phases if phase.started)
-    last = {each.host: each for each in phases if each.name == JOIN_PHASE}
+    phases = (phase for operation in overview.operations for phase in operation.phases if phase.started)
+    last = {phase.host: phase for phase in phases if phase.name == JOIN_PHASE}
     voters = {host.name for host in overview.known_hosts if host.connected and host.status and _serves(host.status)}
     return {name for name, each in last.items() if each.status != "done"} - voters
 
@@ -205,8 +209,12 @@ def _has_no_member(status: NodeStatus) -> bool:
 def _restore(overview: Overview, survivors: list[str], stopped: list[str]) -> Iterator[Fix]:
     """A `stopped` member still has its data. After an unfinished restore, only the operator can choose among them."""
     away = [each.name for each in overview.known_hosts if each.role == CONTROL_PLANE and each.unreachable]  # or joining
-    restores = (each for each in overview.operations if each.kind == "etcd-restore" and not each.superseded_by)
-    is_unfinished = any(each.status != "succeeded" for each in restores)
+    restores = (
+        operation
+        for operation in overview.operations
+        if operation.kind == "etcd-restore" and not operation.superseded_by
+    )
+    is_unfinished = any(restore.status != "succeeded" for restore in restores)
     command = ("restore", *(("--lost", ",".join(away)) if away else ()))
     only_if = f"only if {', '.join(away)} can never start again; " if away else ""
     for host in overview.control_planes:
@@ -233,20 +241,21 @@ def newest_snapshot(overview: Overview) -> SnapshotOverview | None:
 
     After a rollback, `newer_snapshot` has the newest data, although others may have been saved later.
     """
-    verified = [each for each in overview.snapshots if each.verified]
+    verified = [snapshot for snapshot in overview.snapshots if snapshot.verified]
     past = [each for each in verified if each.created <= overview.time + MAX_CLOCK_SKEW_S]
     return max(past or verified, key=lambda each: (each.name == overview.newer_snapshot, each.created), default=None)
 
 
 def _is_established(overview: Overview) -> bool:
     """Return whether the cluster is old enough to have a snapshot. The journal may no longer have its bootstrap."""
-    ended = [each for each in overview.operations if each.status == "succeeded" and each.ended]
+    ended = [operation for operation in overview.operations if operation.status == "succeeded" and operation.ended]
     created = [each for each in ended if each.kind == "bootstrap"][-1:] or ended[:1]
     return overview.cluster is not None and any(overview.time - each.ended > FIRST_SNAPSHOT_S for each in created)
 
 
 def _snapshots(overview: Overview) -> Iterator[Problem]:
-    newest, todo = newest_snapshot(overview), (fixes.kfctl("etcd", "snapshot", "save"),)
+    newest = newest_snapshot(overview)
+    todo = (fixes.kfctl("etcd", "snapshot", "save"),)
     if overview.cluster is None or any(each.kind == "etcd-snapshot" for each in overview.running):
         return
     interval = overview.cluster.etcd_snapshots.interval_hours * 3600.0
@@ -266,7 +275,8 @@ def _snapshots(overview: Overview) -> Iterator[Problem]:
 
 def _backup(overview: Overview) -> Iterator[Problem]:
     """Report a missing backup once there are snapshots, or should be, and an outdated one at any time."""
-    backup, where = overview.backup, overview.address or "the coordinator's host"
+    backup = overview.backup
+    where = overview.address or "the coordinator's host"
     todo = (fixes.by_hand(f"on {where}; keep FILE on another machine", "kfctl", "backup", "FILE"),)
     if backup is None:
         if overview.snapshots or _is_established(overview):
@@ -281,7 +291,8 @@ def _backup(overview: Overview) -> Iterator[Problem]:
 
 def _removed_endpoint(overview: Overview) -> Iterator[Problem]:
     """Report an API endpoint at the address of a removed host, unless something else serves that address now."""
-    cluster, address = overview.cluster, overview.removed_endpoint
+    cluster = overview.cluster
+    address = overview.removed_endpoint
     if not address or cluster is None or cluster.load_balancer == "external":
         return
     served = [*(host.address for host in overview.control_planes), *([cluster.vip.address] if cluster.vip else [])]

@@ -48,7 +48,8 @@ def unhealthy(
     """
     component = condition.name
     if condition.unknown:
-        what, why = f"the health of {component} is unknown", f"the host is busy; {condition.message}"
+        what = f"the health of {component} is unknown"
+        why = f"the host is busy; {condition.message}"
         return Problem(Reason.UNKNOWN, what, why, findings.TIMED_OUT.fixes_for(host), (host,), "warning", component)
     logs = {
         "static-pod": f"crictl logs --tail 50 $(crictl ps --all --latest --quiet --name {component})",
@@ -57,7 +58,8 @@ def unhealthy(
     since = f" for {duration(now - condition.since)}" if condition.since else ""
     on_host = fixes.shell(logs[run_mode], host=host) if run_mode in logs else fixes.journal(unit_name(component), host)
     todo: Fixes = (fixes.logs(component, host) if connected and component != "docker" else on_host,)
-    why, cause = condition.message, explain(component, condition.log)
+    why = condition.message
+    cause = explain(component, condition.log)
     if cause is not None:
         why = f"{cause.summary}; {why}"
         todo = (
@@ -103,15 +105,16 @@ def problems(overview: Overview) -> Iterator[Problem]:
                 by_cause.setdefault(key, {}).setdefault(concerns.cause(concern, evidence, host), problem)
     for concern, group in by_concern.items():
         described = {each.host for each in single.get(concern, ())}
-        if group.reason not in ignored and (len(group.hosts) > fleet.EXAMPLES or not described >= {*group.hosts}):
-            yield _of_group(group, single.pop(concern, []), [*by_cause.get(concern, {}).values()])
+        if group.reason not in ignored and (len(group.hosts) > fleet.EXAMPLES or not described >= set(group.hosts)):
+            yield _of_group(group, single.pop(concern, []), list(by_cause.get(concern, {}).values()))
     order = {host.name: position for position, host in enumerate(overview.known_hosts)}
     yield from sorted((each for found in single.values() for each in found), key=lambda each: order[each.host])
 
 
 def _of_group(group: HostGroup, examples: list[Problem], differing: list[Problem]) -> Problem:
     """Join the findings of the `examples`. `differing` has the first of them for each cause."""
-    names, more = group.hosts[: fleet.EXAMPLES], len(group.hosts) - fleet.EXAMPLES
+    names = group.hosts[: fleet.EXAMPLES]
+    more = len(group.hosts) - fleet.EXAMPLES
     where = f"{len(group.hosts)} host(s) ({', '.join(names)}{f' and {more} more' if more > 0 else ''})"
     if examples:
         first = examples[0]
@@ -120,11 +123,12 @@ def _of_group(group: HostGroup, examples: list[Problem], differing: list[Problem
         reported = [(each.host, "; ".join(filter(None, (each.message, each.detail)))) for each in differing]
         why = "\n".join(filter(None, (why, *_other_messages(reported))))
     else:
-        what, why = f"{group.reason} {group.subject}".strip(), ""
-    described = {each.host for each in examples}
+        what = f"{group.reason} {group.subject}".strip()
+        why = ""
+    described = {example.host for example in examples}
     others = (_by_name(group.reason, name) for name in group.hosts[: fixes.MAX_HOSTS] if name not in described)
-    todo = fixes.merged([*(each.fixes for each in examples), *others]) or _details(names[0])
-    is_unknown = examples and all(each.reason == Reason.UNKNOWN_FINDING for each in examples)
+    todo = fixes.merged([*(example.fixes for example in examples), *others]) or _details(names[0])
+    is_unknown = examples and all(example.reason == Reason.UNKNOWN_FINDING for example in examples)
     reason = Reason.UNKNOWN_FINDING if is_unknown else group.reason
     return Problem(reason, f"{where}: {what}", why, todo, group.hosts, group.severity, group.subject)
 
@@ -148,9 +152,11 @@ def _details(name: str) -> Fixes:
 
 
 def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview: Overview) -> Problem:
-    name, now = host.name, overview.time
+    name = host.name
+    now = overview.time
     if isinstance(evidence, Condition):
-        mode, has_quorum = host.run_modes.get(evidence.name, ""), _works(overview, "etcd")
+        mode = host.run_modes.get(evidence.name, "")
+        has_quorum = _works(overview, "etcd")
         return unhealthy(name, evidence, mode, now, connected=host.connected, has_quorum=has_quorum)
     if isinstance(evidence, MissingData):
         return missing_data(name, evidence)
@@ -176,17 +182,19 @@ def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview:
 
 def _works(overview: Overview, component: str) -> bool:
     """Return whether a component of the control plane is healthy on any host."""
-    statuses = (each.status for each in overview.control_planes if each.connected and each.status)
-    return any((found := each.condition(component)) is not None and found.ok for each in statuses)
+    statuses = (plane.status for plane in overview.control_planes if plane.connected and plane.status)
+    return any((found := status.condition(component)) is not None and found.ok for status in statuses)
 
 
 def _check(reason: Reason, check: Check, host: str) -> Problem:
-    finding, what = findings.of(check), check.message
+    finding = findings.of(check)
+    what = check.message
     if reason == Reason.PREFLIGHT_FAILED:
         what = f"preflight {check.name}: {what}"
         finding = findings.PREFLIGHT_FAILED if check.hint or finding is findings.UNDECLARED else finding
     elif finding is findings.UNDECLARED:
-        reason, what = finding.reason, f"unknown finding {check.name}: {what}"
+        reason = finding.reason
+        what = f"unknown finding {check.name}: {what}"
     why = f'the host suggests: "{check.hint}"' if check.hint else ""
     return Problem(reason, what, why, finding.fixes_for(host, check.parameter), (host,), check.severity, check.name)
 
@@ -214,7 +222,8 @@ def _certificate(reason: Reason, each: CertificateState, name: str, now: float) 
 
 
 def _connection(reason: Reason, host: HostOverview, overview: Overview) -> _Words | None:
-    name, now = host.name, overview.time
+    name = host.name
+    now = overview.time
     if reason == Reason.IDENTITY_CONTESTED:
         why = f"{host.contested}; the key was stolen or the host was cloned, so its reports are ignored"
         when = "readmit the host afterwards only if it is not compromised itself"
@@ -252,7 +261,7 @@ def _connection(reason: Reason, host: HostOverview, overview: Overview) -> _Word
 
 def _address_lost(host: HostOverview, facts: Facts, cluster: Cluster | None) -> _Words:
     subnet = network_of(host.address, facts.networks)
-    own = [each for each in facts.addresses if cluster is None or is_host_address(cluster, each)]
+    own = [address for address in facts.addresses if cluster is None or is_host_address(cluster, address)]
     likely = [
         each for each in own if (":" in each) == (":" in host.address) and (not subnet or network_of(each, [subnet]))
     ]
@@ -268,7 +277,8 @@ def _address_lost(host: HostOverview, facts: Facts, cluster: Cluster | None) -> 
 
 
 def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
-    name, status = host.name, host.status
+    name = host.name
+    status = host.status
     assert status is not None
     pending = "; ".join(each.message for each in status.pending[:3])
     plan = fixes.inspect("kfctl", "plan")
@@ -293,7 +303,8 @@ def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
             what = f"the host is paused for another {duration(host.paused_until - overview.time)}"
             return what, f"pending changes: {pending}" if pending else "", _by_name(reason, name)
         case Reason.HOST_DIVERGED:
-            what, kept = "the host has diverged from the restored coordinator state", ", ".join(host.diverged)
+            what = "the host has diverged from the restored coordinator state"
+            kept = ", ".join(host.diverged)
             why = f"the host changed after the backup was made, and keeps its own {kept}"
             return what, why, _by_name(reason, name)
         case Reason.CONVERGING:
@@ -310,6 +321,7 @@ def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
             return "the agent runs a different Kubefort version", why, (install,)
         case Reason.REBOOT_UNRESOLVED:
             why = "check the boot loader's default entry; the schedule does not reboot for this again"
-            what, look = "a reboot is still required after the last one", fixes.shell("uname -r; ls /boot", host=name)
+            what = "a reboot is still required after the last one"
+            look = fixes.shell("uname -r; ls /boot", host=name)
             return what, f"{', '.join(status.reboot_required or ())}; {why}", (look,)
     return reason, "", _details(name)

@@ -34,10 +34,8 @@ def problems(overview: Overview) -> Iterator[Problem]:
 def _failed(overview: Overview) -> Iterator[Problem]:
     failed = overview.failed
     if len(failed) > MAX_FAILED:
-        what, listed = (
-            f"{len(failed) - MAX_FAILED} earlier operations failed",
-            fixes.inspect("kfctl", "operation", "list"),
-        )
+        what = f"{len(failed) - MAX_FAILED} earlier operations failed"
+        listed = fixes.inspect("kfctl", "operation", "list")
         yield Problem(Reason.OPERATION_FAILED, what, fixes=(listed,))
     for each in sorted(failed, key=lambda o: o.created)[-MAX_FAILED:]:
         todo = _ways_on(each, overview)
@@ -48,7 +46,8 @@ def _paused(overview: Overview) -> Iterator[Problem]:
     for each in overview.operations:
         if each.status == "paused" and not each.superseded_by:
             what = f"{each.title} ({each.id}) has been paused for {duration(max(0.0, overview.time - each.ended))}"
-            why, todo = _why(each) or "an operator paused it", _ways_on(each, overview)
+            why = _why(each) or "an operator paused it"
+            todo = _ways_on(each, overview)
             yield Problem(Reason.OPERATION_PAUSED, what, why, severity="warning", fixes=todo)
 
 
@@ -72,7 +71,7 @@ def _ways_on(stopped: OperationState, overview: Overview) -> tuple[Fix, ...]:
 
 def _without_pods(stopped: OperationState, finish: Fix) -> tuple[Fix, ...]:
     """Return how to pass a gate that waits for pods which cannot return, for example because their hosts are gone."""
-    if not any((each.name, each.status) == (GATE, "failed") for each in stopped.phases):
+    if not any((phase.name, phase.status) == (GATE, "failed") for phase in stopped.phases):
         return ()
     return (fixes.run(*finish.arguments, "--ignore-gates=pods", when="if it waits for pods that cannot run any more"),)
 
@@ -109,7 +108,11 @@ def _waiting(overview: Overview) -> Iterator[Problem]:
 
 def _blocked(overview: Overview) -> Iterator[Problem]:
     """Report queued operations that wait for one that has stopped."""
-    stopped = {each.id: each for each in overview.operations if each.status in ("failed", "paused", "aborted")}
+    stopped = {
+        operation.id: operation
+        for operation in overview.operations
+        if operation.status in ("failed", "paused", "aborted")
+    }
     for each in overview.operations:
         if each.status == "queued" and (before := stopped.get(each.after)):
             yield Problem(
@@ -128,15 +131,19 @@ def _is_open(operation: OperationState) -> bool:
 
 def unfinished(overview: Overview) -> Iterator[Problem]:
     """Report an upgrade that no operation is going to finish: one that was aborted, or that skipped hosts."""
-    if overview.cluster is None or any(each.kind == "upgrade" and _is_open(each) for each in overview.operations):
+    if overview.cluster is None or any(
+        operation.kind == "upgrade" and _is_open(operation) for operation in overview.operations
+    ):
         return
-    version, counts = overview.cluster.kubernetes_version, overview.summary.kubernetes_versions
+    version = overview.cluster.kubernetes_version
+    counts = overview.summary.kubernetes_versions
     if overview.upgrading_to:
         what = f"the {'rollback of the ' * overview.rolling_back}upgrade to {overview.upgrading_to} is not finished"
         why = "until it is, hosts are not rebooted, keys are not rotated, and no other upgrade can start"
         yield Problem(Reason.UPGRADE_UNFINISHED, what, why, severity="warning", fixes=_end_upgrade(overview))
     elif behind := sum(count for each, count in counts.items() if each not in ("", version)):
-        what, why = f"{behind} host(s) were not upgraded to {version}", "an upgrade has skipped them"
+        what = f"{behind} host(s) were not upgraded to {version}"
+        why = "an upgrade has skipped them"
         finish = fixes.kfctl("upgrade", "apply", version, when="when they are reachable")
         yield Problem(Reason.UPGRADE_UNFINISHED, what, why, severity="warning", fixes=(finish,))
 
@@ -144,12 +151,13 @@ def unfinished(overview: Overview) -> Iterator[Problem]:
 def reboots(overview: Overview) -> Iterator[Problem]:
     """Report a suspended schedule, and the hosts that require a reboot which no schedule is going to give them."""
     scheduled = overview.cluster is not None and bool(overview.cluster.reboot_schedule.windows)
-    last, again = suspends_schedule(overview.operations), fixes.kfctl(*_REBOOT)
+    last = suspends_schedule(overview.operations)
+    again = fixes.kfctl(*_REBOOT)
     if last and scheduled:
         why = f"{last.title} ({last.id}) has the status {last.status}" + (f": {last.error}" if last.error else "")
         todo = (*_resume(last), again) if _is_open(last) else (again,)
         yield Problem(Reason.REBOOT_STOPPED, "the reboot schedule is suspended", why, severity="warning", fixes=todo)
-    names = next((each.hosts for each in hosts.groups(overview) if each.reason == Reason.REBOOT_REQUIRED), ())
+    names = next((group.hosts for group in hosts.groups(overview) if group.reason == Reason.REBOOT_REQUIRED), ())
     if names and not scheduled and not overview.running:
         causes = {host.name: host.status.reboot_required for host in overview.known_hosts if host.status}
         why = "; ".join(f"{name}: {', '.join(causes[name] or ())}" for name in names[:3] if name in causes)

@@ -15,7 +15,8 @@ def words(reason: Reason, host: HostOverview, now: float) -> tuple[str, str, Fix
     """Describe a concern about power, or return None for any other."""
     if (power := host.power) is None:
         return None
-    name, why = host.name, "; ".join(evidence(power, now))
+    name = host.name
+    why = "; ".join(evidence(power, now))
     match reason:
         case Reason.HOST_OFF:
             fence = fence_fix(name, power, "to move its pods and volumes while it stays off")
@@ -74,7 +75,9 @@ def fence_fix(name: str, power: HostPower, when: str) -> Fix:
 
 def evidence(power: HostPower, now: float) -> list[str]:
     """Return what the BMC, the host and the coordinator state say about the host's power."""
-    record, reading, found = power.record, power.reading, []
+    record = power.record
+    reading = power.reading
+    found = []
     if reading.host_state != "unknown":
         found.append(f"its BMC reported power {reading.host_state} {duration(now - reading.time)} ago")
     elif reading.message:

@@ -43,7 +43,8 @@ class VipCandidate:
 
 def members(overview: Overview) -> tuple[VipCandidate, ...]:
     """Return the control-plane hosts of the cluster, sorted by name."""
-    planes, found = overview.control_planes, overview.health.problems if overview.health else ()
+    planes = overview.control_planes
+    found = overview.health.problems if overview.health else ()
     late = {name for each in found if each.reason in (Reason.AGENT_TIMEOUT, Reason.PENDING) for name in each.hosts}
     vip = overview.cluster.vip if overview.cluster else None
     announced = vip.address if vip and vip.mode == "bgp" else ""
@@ -102,17 +103,19 @@ def why_not_announced(member: VipCandidate) -> str:
 
 def conflicting_routers(status: VipStatus) -> tuple[str, ...]:
     """Describe the foreign routers that use this cluster's VRID. Other VRRP groups on the network are harmless."""
-    return tuple(f"{each.address}: {each.message}" for each in status.foreign_routers if each.cause != "vrid")
+    return tuple(f"{router.address}: {router.message}" for router in status.foreign_routers if router.cause != "vrid")
 
 
 def problems(overview: Overview) -> Iterator[Problem]:
     """Yield the problems. An operation may move the address or restart kubefort-vip, so none is an error meanwhile."""
-    cluster, seen = overview.cluster, members(overview)
+    cluster = overview.cluster
+    seen = members(overview)
     if cluster is None or cluster.vip is None or not seen:
         return
     changing = any(each.kind != "etcd-snapshot" for each in overview.running)
     severity: Severity = "warning" if changing else "error"
-    address, held = cluster.vip.address, [member.name for member in seen if member.holds and member.known]
+    address = cluster.vip.address
+    held = [member.name for member in seen if member.holds and member.known]
     for member in () if changing else seen:
         if member.known and not member.answers:
             todo = (fixes.shell(_UNIT, host=member.name),)
@@ -121,7 +124,8 @@ def problems(overview: Overview) -> Iterator[Problem]:
             what = "foreign VRRP routers conflict with the virtual IP"
             yield Problem(Reason.VIP_ROUTER_CONFLICT, what, why, _STATUS, (member.name,), "warning")
         elif member.known and member.anycast and member.bgp is None and held:
-            what, why = f"the host cannot announce the virtual IP {address}", why_not_announced(member)
+            what = f"the host cannot announce the virtual IP {address}"
+            why = why_not_announced(member)
             todo = (fixes.by_hand("add a peer for the host to bgp.peers in cluster.yaml, and run `kfctl apply`"),)
             yield Problem(Reason.VIP_NOT_ANNOUNCED, what, why, todo, (member.name,), "warning")
     fault = holder_fault(seen)

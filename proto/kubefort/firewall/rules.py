@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from kubefort.kubeadm import ports
 from kubefort.model.hosts.spec import NodeSpec
 
-HOST, COORDINATOR = "kubefort", "kubefort-coord"
+HOST = "kubefort"
+COORDINATOR = "kubefort-coord"
 """The names of the rule sets. firewalld allows 18 characters in a policy's name."""
 
 
@@ -34,10 +35,10 @@ class RuleSet:
 
 def for_host(spec: NodeSpec) -> RuleSet:
     """Return the rules of a cluster member."""
-    vips = sorted({each.address.partition("/")[0] for each in spec.vips})
+    vips = sorted({vip.address.partition("/")[0] for vip in spec.vips})
     addresses = tuple(each for each in (spec.node.address, spec.node.second_address, *vips) if each)
     routers = tuple(node.address for node in spec.control_planes() if vips and node.name != spec.node.name)
-    sharing = {node for each in spec.service_addresses for node in (*each.candidates, *each.draining)}
+    sharing = {node for address in spec.service_addresses for node in (*address.candidates, *address.draining)}
     routers += tuple(sorted(sharing - {spec.node.address, *routers}))
     return RuleSet(HOST, addresses, ports.reachable(spec), spec.cluster.pod_subnets, routers)
 

@@ -82,12 +82,14 @@ def wanted(rules: RuleSet, *, knows_vrrp: bool) -> Iterator[UfwRule]:
         ranges = sorted({(port.number, port.last or port.number) for port in rules.ports if port.protocol == protocol})
         numbers = ",".join(str(first) if first == last else f"{first}:{last}" for first, last in ranges)
         yield from (
-            UfwRule(False, protocol, numbers, _normal(each), _anywhere(each)) for each in rules.addresses if ranges
+            UfwRule(False, protocol, numbers, _normal(address), _anywhere(address))
+            for address in rules.addresses
+            if ranges
         )
     if rules.vrrp and knows_vrrp:
         yield _vrrp(rules)
     elif rules.vrrp:
-        yield from (UfwRule(False, "any", "any", _anywhere(each), _normal(each)) for each in rules.routers)
+        yield from (UfwRule(False, "any", "any", _anywhere(router), _normal(router)) for router in rules.routers)
     for subnet in map(_normal, rules.pods):
         yield UfwRule(False, "any", "any", _anywhere(subnet), subnet)
         yield UfwRule(True, "any", "any", _anywhere(subnet), subnet)
@@ -96,7 +98,8 @@ def wanted(rules: RuleSet, *, knows_vrrp: bool) -> Iterator[UfwRule]:
 
 def _changes(rules: RuleSet, root: Path) -> tuple[list[UfwRule], list[UfwRule]]:
     """Return the rules to add and to delete. ufw would overwrite an owner's rule with the same match, so that stays."""
-    found, comment = stored(root), rules.name.encode().hex()
+    found = stored(root)
+    comment = rules.name.encode().hex()
     needed = list(wanted(rules, knows_vrrp=rules.vrrp and _vrrp(rules) in found))
     missing = [rule for rule in needed if rule not in found] if enabled(root) else []
     surplus = [rule for rule in found if found[rule] == comment and rule not in needed]

@@ -59,7 +59,7 @@ def pod_addresses(cluster: Cluster) -> int:
     The network, gateway and broadcast addresses are not for pods.
     """
     subnets = map(ipaddress.ip_network, cluster.pod_subnets if cluster.pod_network == "routed" else ())
-    return min(((1 << each.max_prefixlen - node_prefix(cluster, each)) - 3 for each in subnets), default=2**31)
+    return min(((1 << subnet.max_prefixlen - node_prefix(cluster, subnet)) - 3 for subnet in subnets), default=2**31)
 
 
 def host_port(address: str, port: int = API_PORT) -> str:
@@ -126,7 +126,7 @@ def is_host_address(cluster: Cluster, address: str) -> bool:
 def network_of(address: str, networks: Iterable[str]) -> str:
     """Return the first of the CIDRs that contains the address, or ""."""
     parsed = ipaddress.ip_address(address)
-    return next((each for each in networks if parsed in ipaddress.ip_network(each, strict=False)), "")
+    return next((network for network in networks if parsed in ipaddress.ip_network(network, strict=False)), "")
 
 
 def canonical(name: str) -> str:

@@ -99,10 +99,12 @@ def _kubelet_serving(cluster: Cluster, node: Node, peers: tuple[Node, ...]) -> C
     A host chooses both itself, so a worker does not get those with which it could pose as the API or as a Service.
     """
     names = (node.name, node.address)
-    own = [each for each in names if node.role == CONTROL_PLANE or not _is_taken(cluster, peers, canonical(each))]
+    own = [name for name in names if node.role == CONTROL_PLANE or not _is_taken(cluster, peers, canonical(name))]
     # Separately, because a host name can read as the address of another host.
-    dns, addresses = _split({node.name} & {*own})[0], _split({node.address} & {*own})[1]
-    subject, groups = f"system:node:{node.name}", ("system:nodes",)
+    dns = _split({node.name} & set(own))[0]
+    addresses = _split({node.address} & set(own))[1]
+    subject = f"system:node:{node.name}"
+    groups = ("system:nodes",)
     return Certificate(KUBELET_SERVING, "kubernetes", subject, groups, ("server",), dns, addresses, KUBELET_SERVING_CRT)
 
 

@@ -94,7 +94,7 @@ def fixed_addresses(cluster: Cluster) -> list[tuple[str, str, str]]:
         for flag in LISTEN_FLAGS:
             value = settings.flag(flag)
             urls = (*listeners(value, "http"), *listeners(value, "https"))
-            hosts = [value] if flag == "bind-address" else [each.host for each in urls]
+            hosts = [value] if flag == "bind-address" else [url.host for url in urls]
             found += [(name, flag, host) for host in hosts if host not in ("", *ANY_ADDRESS, *LOOPBACKS)]
     return found
 
@@ -171,7 +171,7 @@ def local_metrics(urls: FlagValue) -> HealthEndpoint | None:
 def local_etcd(cluster: Cluster, address: str) -> tuple[str, int]:
     """Return the address at which the API server reaches its host's etcd member: on loopback, if etcd listens there."""
     urls = on_host(cluster.component("etcd"), address).flag("listen-client-urls")
-    hosts = {each.host for each in listeners(urls, "https") if each.port == CLIENT_PORT}
+    hosts = {listener.host for listener in listeners(urls, "https") if listener.port == CLIENT_PORT}
     local = loopback(address) if not hosts or hosts & {*ANY_ADDRESS, loopback(address), "localhost"} else address
     return local, CLIENT_PORT
 
@@ -184,7 +184,8 @@ def health_listener(component: str, cluster: Cluster, address: str) -> HealthEnd
         return local_metrics(last) or HealthEndpoint(loopback(address), METRICS_PORT)
     if component == "kube-apiserver":
         return HealthEndpoint(address, API_PORT)
-    port, host = settings.flag("secure-port"), settings.flag("bind-address") or "127.0.0.1"
+    port = settings.flag("secure-port")
+    host = settings.flag("bind-address") or "127.0.0.1"
     return HealthEndpoint("" if host in ANY_ADDRESS else host, int(port) if is_number(port) else PORTS[component][0])
 
 
@@ -195,7 +196,8 @@ def ports(component: str, cluster: Cluster) -> tuple[int, ...]:
 
 
 def _etcd(name: str, address: str) -> dict[str, str]:
-    pki, local = PKI / "etcd", loopback(address)
+    pki = PKI / "etcd"
+    local = loopback(address)
     client_url, peer_url = (f"https://{host_port(address, port)}" for port in (CLIENT_PORT, PEER_PORT))
     return {
         "advertise-client-urls": client_url,
@@ -253,7 +255,7 @@ def mask_flags(cluster: Cluster) -> dict[str, str]:
 
     Dual-stack requires a flag for each IP family.
     """
-    versions = [6 if ":" in each else 4 for each in cluster.pod_subnets] if cluster.pod_network != "routed" else []
+    versions = [6 if ":" in subnet else 4 for subnet in cluster.pod_subnets] if cluster.pod_network != "routed" else []
     return {
         f"node-cidr-mask-size-ipv{version}" if len(versions) > 1 else "node-cidr-mask-size": str(size)
         for version in versions

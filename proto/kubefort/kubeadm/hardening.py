@@ -15,7 +15,8 @@ ENCRYPTION_CONFIG = KUBERNETES / "encryption/config.yaml"
 """Has its own directory, so that the mount shows the new file after an atomic replacement."""
 
 POLICIES = KUBERNETES / "cis"
-AUDIT_POLICY, ADMISSION_CONFIG = POLICIES / "audit-policy.yaml", POLICIES / "admission.yaml"
+AUDIT_POLICY = POLICIES / "audit-policy.yaml"
+ADMISSION_CONFIG = POLICIES / "admission.yaml"
 AUDIT_LOG = Path("/var/log/kubernetes/audit/audit.log")
 
 CIPHER_SUITES = tuple(
@@ -75,7 +76,7 @@ def documents(component: str, cluster: Cluster) -> dict[Path, Object]:
 
 def kubelet_fields(cluster: Cluster) -> Object:
     """Return the KubeletConfiguration fields to add to the defaults."""
-    return {"tlsCipherSuites": [*CIPHER_SUITES], "tlsMinVersion": "VersionTLS12"} if cluster.profile == "cis" else {}
+    return {"tlsCipherSuites": list(CIPHER_SUITES), "tlsMinVersion": "VersionTLS12"} if cluster.profile == "cis" else {}
 
 
 def file_mode(cluster: Cluster) -> int:

@@ -19,13 +19,15 @@ from kubefort.model.settings.cluster import Cluster, FlagValue, HostKubelet, Nod
 from kubefort.model.text import is_number
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 
-PORT, HEALTHZ_PORT = 10250, 10248
+PORT = 10250
+HEALTHZ_PORT = 10248
 DEFAULT_MAX_PODS = 110
 POD_PIDS = 8192
 """Processes and threads of one pod: a quarter of the kernel's default pid_max, which some distributions keep."""
 RUNTIME_ENDPOINT = "unix:///run/containerd/containerd.sock"
 
-SHUTDOWN_S, CRITICAL_SHUTDOWN_S = 30, 10
+SHUTDOWN_S = 30
+CRITICAL_SHUTDOWN_S = 10
 RESERVATIONS = ("systemReserved", "kubeReserved", "reservedSystemCPUs", "reservedMemory")
 """If the operator sets any of these, Kubefort reserves nothing: the memory manager requires them to add up."""
 
@@ -145,7 +147,8 @@ def configuration(cluster: Cluster, own: Mapping[str, object]) -> dict[str, Any]
 
 def _shutdown(cluster: Cluster) -> dict[str, str]:
     """Return the default grace periods, unless the kubelet would reject them next to the operator's settings."""
-    given, gates = cluster.kubelet, cluster.kubelet.get("featureGates")
+    given = cluster.kubelet
+    gates = cluster.kubelet.get("featureGates")
     flag = _pairs(",".join(flag_values(cluster.component("kubelet").extra_args.get("feature-gates"))))
     disabled = isinstance(gates, Mapping) and gates.get("GracefulNodeShutdown") is False
     if disabled or not _boolean(flag.get("GracefulNodeShutdown", "true")):

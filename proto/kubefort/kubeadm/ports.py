@@ -101,7 +101,9 @@ def of_host(spec: NodeSpec) -> tuple[Port, ...]:
 
     Every control-plane host has the coordinator's ports, because the coordinator can be restored on any of them.
     """
-    cluster, control_plane, balancer = spec.cluster, spec.is_control_plane, spec.balancer
+    cluster = spec.cluster
+    control_plane = spec.is_control_plane
+    balancer = spec.balancer
     peers = bgp.peers_of(cluster.bgp, spec.node)
     used: dict[Owner, bool] = {
         "coordinator": control_plane,
@@ -142,7 +144,8 @@ def node_ports(cluster: Cluster) -> tuple[int, int]:
     found = re.fullmatch(r"(\d{1,5})(?:([-+])(\d{1,5}))?", flag.strip())
     if found is None:
         return NODE_PORTS
-    first, second = int(found[1]), int(found[3] or 0)
+    first = int(found[1])
+    second = int(found[3] or 0)
     last = second if found[2] == "-" else first + second
     return (max(first, 1), last) if max(first, 1) <= last <= 65535 else NODE_PORTS
 

@@ -17,7 +17,7 @@ VIP = "kubefort-vip"
 
 def run_modes(spec: NodeSpec) -> dict[str, RunMode]:
     """Return the run mode of each component on the host, by name. Ordinary pods are not included."""
-    chosen = [*(control_plane_of(spec.cluster) if spec.is_control_plane else ())]
+    chosen = list(control_plane_of(spec.cluster) if spec.is_control_plane else ())
     chosen += [PROXY] if runs_proxy(spec) else []
     chosen += [spec.balancer.kind] if spec.balancer else []
     runs_vip = spec.vips or holds_service_addresses(spec)

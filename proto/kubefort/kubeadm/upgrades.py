@@ -53,7 +53,8 @@ def max_unavailable_count(text: str, hosts: int) -> int:
     """
     if not text:
         return max(1, hosts // 10)
-    number, per_cent = text.strip().removesuffix("%"), text.strip().endswith("%")
+    number = text.strip().removesuffix("%")
+    per_cent = text.strip().endswith("%")
     if not re.fullmatch("[0-9]{1,9}", number) or int(number) < 1 or (per_cent and int(number) > 100):
         raise InvalidInput(f"{text!r} is not a number or percentage of hosts", "use a value such as 1, 3 or 25%")
     hosts = max(hosts, 1)
@@ -62,7 +63,8 @@ def max_unavailable_count(text: str, hosts: int) -> int:
 
 def batches(groups: Iterable[Sequence[str]], first: int, most: int) -> list[tuple[str, ...]]:
     """Split each group of hosts into batches, in order. Their size is `first`, and doubles after each full one."""
-    found, size = [], first
+    found = []
+    size = first
     for group in groups:
         start = 0
         while batch := tuple(group[start : start + size]):

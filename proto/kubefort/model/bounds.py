@@ -40,7 +40,8 @@ MAX_INTEGER = 1 << 53
 _MAX_DEPTH = 8
 _SHRINK = (1, 2, 4, 20)
 """The divisors for text lengths and item counts that are tried until a document is small enough."""
-_FEWEST_CHARACTERS, _FEWEST_ITEMS = 100, 32
+_FEWEST_CHARACTERS = 100
+_FEWEST_ITEMS = 32
 
 
 @dataclass(frozen=True)

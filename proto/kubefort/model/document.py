@@ -61,7 +61,8 @@ def _tolerant(value: Any, kind: Any) -> Any:
     try:
         return msgspec.convert(value, kind, str_keys=True)
     except msgspec.ValidationError:
-        origin, parts = get_origin(kind) or kind, get_args(kind)
+        origin = get_origin(kind) or kind
+        parts = get_args(kind)
         if origin in (Union, UnionType, Annotated):
             for each in parts[:1] if origin is Annotated else parts:
                 with contextlib.suppress(msgspec.ValidationError):
@@ -69,7 +70,7 @@ def _tolerant(value: Any, kind: Any) -> Any:
         elif isinstance(value, str) and (origin is Literal or isinstance(kind, enum.EnumType)):
             return value
         elif isinstance(value, dict) and hasattr(kind, "__struct_fields__"):
-            given = (each for each in _fields(kind) if each.encode_name in value)
+            given = (field for field in _fields(kind) if field.encode_name in value)
             return kind(**{each.name: _tolerant(value[each.encode_name], each.type) for each in given})
         elif isinstance(value, dict) and origin is dict:
             return {_tolerant(key, parts[0]): _tolerant(each, parts[1]) for key, each in value.items()}

@@ -74,4 +74,4 @@ def format_names(names: Sequence[str], most: int = 5) -> str:
 
 def first_lines(lines: Sequence[str], most: int = 20) -> list[str]:
     """Return at most `most` of the lines, followed by "and N more" if there are more."""
-    return [*lines[:most], f"and {len(lines) - most} more"] if len(lines) > most else [*lines]
+    return [*lines[:most], f"and {len(lines) - most} more"] if len(lines) > most else list(lines)

@@ -47,7 +47,8 @@ class CertificateAuthority:
     def from_key(cls, key: str, common_name: str, *, from_epoch: bool = False) -> CertificateAuthority:
         """Return a CA for `key` with a new self-signed certificate that is valid for ten years."""
         private: Any = serialization.load_pem_private_key(key.encode(), None)
-        name, public = subject(common_name), private.public_key()
+        name = subject(common_name)
+        public = private.public_key()
         now = datetime.datetime.now(datetime.UTC)
         builder = (
             _builder(name, name, public, EPOCH if from_epoch else now - CA_BACKDATED, now + CA_LIFETIME, signs=True)
@@ -129,11 +130,11 @@ def csr_matches(request: str, wanted: Certificate) -> bool:
     found = load_csr(request)
     purposes = _purposes(wanted.usages, wanted.dns_names, wanted.ip_addresses)
     named = found.subject == subject(wanted.common_name, wanted.organizations)
-    return named and [each.value for each in found.extensions] == purposes
+    return named and [extension.value for extension in found.extensions] == purposes
 
 
 def subject(common_name: str, organizations: Iterable[str] = ()) -> x509.Name:
-    attributes = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, each) for each in organizations]
+    attributes = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, organization) for organization in organizations]
     # Kubernetes' names may be longer than RFC 5280's 64 characters ("system:node:" and a host name), and Go reads them.
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
@@ -160,9 +161,11 @@ def _require_strong(key: object) -> None:
         strong = 2048 <= key.key_size <= 8192 and 65537 <= exponent < 1 << 31
         found = f"RSA-{key.key_size}" + ("" if exponent == 65537 else " with an unusual exponent")
     elif isinstance(key, ec.EllipticCurvePublicKey):
-        strong, found = isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1), f"ECDSA on {key.curve.name}"
+        strong = isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
+        found = f"ECDSA on {key.curve.name}"
     else:
-        strong, found = isinstance(key, ed25519.Ed25519PublicKey), type(key).__name__.removesuffix("PublicKey")
+        strong = isinstance(key, ed25519.Ed25519PublicKey)
+        found = type(key).__name__.removesuffix("PublicKey")
     if not strong:
         raise InvalidInput(
             f"invalid CSR: its key is {found}, expected RSA-2048 to RSA-8192, ECDSA P-256, P-384 or P-521, or Ed25519",
@@ -211,5 +214,6 @@ def issued_names(pem: bytes, ca: bytes) -> tuple[str, ...] | None:
         return ()
     except (ValueError, TypeError, InvalidSignature):
         return None
-    dns, addresses = names.get_values_for_type(x509.DNSName), names.get_values_for_type(x509.IPAddress)
+    dns = names.get_values_for_type(x509.DNSName)
+    addresses = names.get_values_for_type(x509.IPAddress)
     return tuple(str(each).lower() for each in (*dns, *addresses))

@@ -32,7 +32,8 @@ NO_RETRY_OPTIONS = ("grpc.enable_retries", 0)
 """Disables gRPC's transparent retries. On a connection that the server is closing, gRPC retries a call endlessly and
 without delay, using gigabytes within seconds. Callers have their own retries with backoff."""
 
-PING_S, FAILOVER_PING_S = 10.0, 3.0
+PING_S = 10.0
+FAILOVER_PING_S = 3.0
 """Seconds of silence after which a client pings a single coordinator, and replicated coordinators."""
 
 _OPTIONS: tuple[tuple[str, int], ...] = (
@@ -190,7 +191,8 @@ def _check_time(chain: list[Certificate]) -> None:
     """Raise Refused if the local clock is outside a certificate's validity period. TLS would not give the reason."""
     now = datetime.datetime.now(datetime.timezone.utc)
     for certificate in chain:
-        begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+        begin = certificate.not_valid_before_utc
+        end = certificate.not_valid_after_utc
         if not begin <= now <= end:
             raise Refused(
                 f"the clock of this host is at {now:%Y-%m-%d %H:%M} UTC, but the coordinator's certificate is valid "
@@ -269,10 +271,10 @@ def _channel(address: str, credentials: Any, ping_s: float = 0.0) -> grpc.aio.Ch
     options += (("grpc.keepalive_time_ms", round(1000 * (ping_s or ping_interval(address)))),)
     if "," in address:  # gRPC uses the first address that responds
         address = f"{'ipv6' if '[' in address else 'ipv4'}:{address}"
-        options += (*_FAILOVER_OPTIONS.items(),)
+        options += tuple(_FAILOVER_OPTIONS.items())
     if ping_s > PING_S:
-        options += (*_LARGE_FLEET_OPTIONS.items(),)
-    return grpc.aio.secure_channel(address, credentials, options=(*dict(options).items(),))
+        options += tuple(_LARGE_FLEET_OPTIONS.items())
+    return grpc.aio.secure_channel(address, credentials, options=tuple(dict(options).items()))
 
 
 def channel(address: str, identity: Identity, ping_s: float = 0.0) -> grpc.aio.Channel:

@@ -46,7 +46,7 @@ def encodings(secret: bytes) -> set[str]:
         encoded = base64.b64encode(bytes(offset) + secret).decode()
         certain = encoded[(0, 2, 3)[offset] : (offset + len(secret)) * 4 // 3]
         forms |= {certain, certain.replace("+", "-").replace("/", "_"), quote(certain, safe="")}
-    forms = {each for each in forms if len(each) >= 7}
+    forms = {form for form in forms if len(form) >= 7}
     with contextlib.suppress(UnicodeDecodeError):
         text = secret.decode()
         escaped = {json.dumps(text)[1:-1], json.dumps(text, ensure_ascii=False)[1:-1]}
@@ -97,7 +97,7 @@ class KnownValues:
         if isinstance(data, dict):
             return {key: value if _is_enumeration(key, value) else self.data(value) for key, value in data.items()}
         if isinstance(data, (list, tuple)):
-            return self.lines(data) if all(isinstance(each, str) for each in data) else [*map(self.data, data)]
+            return self.lines(data) if all(isinstance(each, str) for each in data) else list(map(self.data, data))
         return self.text(data) if isinstance(data, str) and len(data) >= SHORTEST else data
 
     def _spans(self, text: str) -> Iterator[Span]:
@@ -121,11 +121,14 @@ def _hide(lines: Sequence[str], spans: Iterable[Span], gap: int) -> list[str]:
     mask = bytearray(sum(map(len, lines)) + gap * len(lines))
     for start, end in spans:
         mask[start:end] = b"\1" * (end - start)
-    result, offset = [], 0
+    result = []
+    offset = 0
     for line in lines:
-        parts, done = list[str](), 0
+        parts = list[str]()
+        done = 0
         for found in re.finditer(b"\1+", mask[offset : offset + len(line)]):
-            start, end = max(found.start(), done), found.end()
+            start = max(found.start(), done)
+            end = found.end()
             if end <= done:
                 continue
             while not gap and start > done and line[start - 1] in _ENCODED:

@@ -59,14 +59,14 @@ def outline(cluster: Cluster) -> dict[str, object]:
     """Return the public settings and, under "hidden", the names of other settings that are in use."""
     hidden = {
         "components": {
-            name: {"extraArgs": [*each.extra_args], "extraEnvs": [*each.extra_envs], "patch": bool(each.patch)}
+            name: {"extraArgs": list(each.extra_args), "extraEnvs": list(each.extra_envs), "patch": bool(each.patch)}
             for name, each in cluster.components.items()
         },
-        "files": [each.path for each in cluster.files],
-        "registries": [*cluster.registries],
+        "files": [file.path for file in cluster.files],
+        "registries": list(cluster.registries),
         "proxy": cluster.proxy is not None,
-        "kubelet": [*cluster.kubelet],
-        "kubeProxy": [*cluster.kube_proxy],
-        "addons": {each.name: each.source for each in cluster.all_addons},
+        "kubelet": list(cluster.kubelet),
+        "kubeProxy": list(cluster.kube_proxy),
+        "addons": {addon.name: addon.source for addon in cluster.all_addons},
     }
     return {"public": public_settings(cluster), "hidden": hidden}

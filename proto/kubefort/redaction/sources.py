@@ -53,7 +53,7 @@ _HOST_FILES = (
 
 def of_host(root: Path) -> Iterator[bytes]:
     """Yield the secrets that a host has. Raises PermissionError, because what cannot be read cannot be hidden."""
-    yield from _in_files(root, (each.lstrip("/") for each in _HOST_FILES))
+    yield from _in_files(root, (file.lstrip("/") for file in _HOST_FILES))
     yield from of_coordinator(_below(root, paths.COORDINATOR))
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         spec = _below(root, paths.SPEC).read_bytes()
@@ -117,7 +117,7 @@ def in_settings(data: Any, keys: tuple[str, ...] = ()) -> Iterator[bytes]:
 
 
 def _in_files(directory: Path, globs: Iterable[str]) -> Iterator[bytes]:
-    for path in (path for each in globs for path in directory.glob(each) if path.suffix not in (".crt", ".pub")):
+    for path in (path for glob in globs for path in directory.glob(glob) if path.suffix not in (".crt", ".pub")):
         try:
             if not path.is_file():
                 continue

@@ -139,7 +139,8 @@ def repair_from_copy(path: Path) -> bool:
     if not path.exists():
         remove(copy)
         return False
-    content, spare = path.read_bytes(), copy.read_bytes() if copy.exists() else b""
+    content = path.read_bytes()
+    spare = copy.read_bytes() if copy.exists() else b""
     if not is_torn(content):
         if spare != content:
             write(copy, content, 0o600)

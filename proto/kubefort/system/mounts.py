@@ -39,9 +39,11 @@ class Mounts:
         for fields in table(root / "proc/self/mountinfo", 5, skip=b"/volume-subpaths/"):
             self._mounted[fields[4]] = (fields[2], fields[3])
         entries = table(root / "etc/fstab", 4)
-        listed = [each[1] for each in entries if each[1].startswith("/") and each[2] != "swap" and _is_auto(each[3])]
+        listed = [
+            entry[1] for entry in entries if entry[1].startswith("/") and entry[2] != "swap" and _is_auto(entry[3])
+        ]
         units = (each.stem for each in root.glob("etc/systemd/system/*.*s/*.mount"))  # NAME.wants and NAME.requires
-        enabled = (_HEXADECIMAL.sub(lambda m: chr(int(m[1], 16)), f"/{each}".replace("-", "/")) for each in units)
+        enabled = (_HEXADECIMAL.sub(lambda m: chr(int(m[1], 16)), f"/{unit}".replace("-", "/")) for unit in units)
         self._configured = (*listed, *enabled)
 
     def resolve(self, path: str) -> str:
@@ -54,7 +56,7 @@ class Mounts:
 
         A directory that is mounted on itself, as the kubelet may do with its own, is not a disk.
         """
-        points = [each for each in _upwards(real) if each in self._mounted and each != "/"]
+        points = [upward for upward in _upwards(real) if upward in self._mounted and upward != "/"]
         for point, above in zip(points, (*points[1:], "/"), strict=False):
             device, source = self._mounted.get(above, ("", "/"))
             if self._mounted[point] != (device, os.path.join(source, os.path.relpath(point, above))):
@@ -66,7 +68,7 @@ class Mounts:
         # Do not resolve the path of a disk that is mounted: it may be an NFS share that hangs.
         absent = {os.path.normpath(each) for each in self._configured} - self._mounted.keys()
         points = {self.resolve(each) for each in absent} - self._mounted.keys() - {"/"}
-        return next((each for each in reversed(_upwards(real)) if each in points), "")
+        return next((upward for upward in reversed(_upwards(real)) if upward in points), "")
 
 
 def _is_auto(options: str) -> bool:

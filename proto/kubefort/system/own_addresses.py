@@ -57,7 +57,8 @@ async def assigned() -> list[Assigned]:
 
 
 def _of_link(link: dict[str, Any]) -> Iterator[Assigned]:
-    subnets, added = [], []
+    subnets = []
+    added = []
     for info in (each for each in link.get("addr_info", ()) if "local" in each):
         interface = ipaddress.ip_interface(f"{info['local']}/{info['prefixlen']}")
         found = Assigned(interface, link.get("ifname", ""), _state(info), bool(info.get("dynamic")))
@@ -66,7 +67,7 @@ def _of_link(link: dict[str, Any]) -> Iterator[Assigned]:
         if found.state == AddressSuitability.LASTING and not is_single:
             subnets.append(interface.network)
     for found, is_single in added:
-        is_additional = is_single and any(found.interface.ip in each for each in subnets)
+        is_additional = is_single and any(found.interface.ip in subnet for subnet in subnets)
         yield found._replace(state=max(found.state, AddressSuitability.ADDITIONAL)) if is_additional else found
 
 

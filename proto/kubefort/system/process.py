@@ -30,7 +30,10 @@ class CommandFailed(KubefortError):
     """A process exited with a non-zero code, or timed out. After a timeout, `code` is None."""
 
     def __init__(self, argv: Sequence[str], code: int | None, stdout: str, stderr: str) -> None:
-        self.argv, self.code, self.stdout, self.stderr = tuple(argv), code, stdout, stderr
+        self.argv = tuple(argv)
+        self.code = code
+        self.stdout = stdout
+        self.stderr = stderr
         how = "timed out" if code is None else f"failed with exit code {code}"
         detail = (stderr.strip() or stdout.strip())[-2000:]
         super().__init__(f"`{' '.join(argv)}` {how}" + (f": {detail}" if detail else ""))
@@ -130,7 +133,8 @@ class LineProtocolProcess:
         return answer
 
     def close(self) -> None:
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is not None and process.stdin is not None:
             process.stdin.close()
 

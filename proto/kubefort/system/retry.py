@@ -31,7 +31,8 @@ async def within(seconds: float, work: Awaitable[T]) -> T:
 
 async def unless(event: asyncio.Event, work: Awaitable[object]) -> bool:
     """Await `work`, but cancel it once `event` is set. Return whether it finished, after it has ended in either way."""
-    task, happened = asyncio.ensure_future(work), asyncio.ensure_future(event.wait())
+    task = asyncio.ensure_future(work)
+    happened = asyncio.ensure_future(event.wait())
     try:
         done, _ = await asyncio.wait({task, happened}, return_when=asyncio.FIRST_COMPLETED)
     finally:

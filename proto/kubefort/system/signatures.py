@@ -48,7 +48,8 @@ class SignedFile:
     @classmethod
     def read(cls, path: Path, limit: int) -> SignedFile:
         """Read a file of at most `limit` bytes. Raises OSError like kubefort.system.untrusted_files.read."""
-        content, signature = untrusted_files.read(path.parent, path.name, limit), b""
+        content = untrusted_files.read(path.parent, path.name, limit)
+        signature = b""
         with contextlib.suppress(FileNotFoundError):
             signature = untrusted_files.read(path.parent, path.name + SUFFIX, MAX_SIGNATURE_BYTES)
         return cls(path, content, signature)
@@ -67,7 +68,7 @@ class SignedFile:
         if not keys:
             return ""
         for key in keys:
-            if any(_is_valid(public_key(key), each, self.content) for each in _decodings(self.signature)):
+            if any(_is_valid(public_key(key), decoding, self.content) for decoding in _decodings(self.signature)):
                 return fingerprint(key)
         found = (
             "was changed after it was signed, or was signed with another key"

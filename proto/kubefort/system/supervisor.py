@@ -13,7 +13,8 @@ from kubefort.errors import KubefortError, TimedOut, describe, describe_bug
 from kubefort.system import log
 from kubefort.system.retry import backoff
 
-FIRST_RETRY_S, MAX_RETRY_S = 1.0, 30.0
+FIRST_RETRY_S = 1.0
+MAX_RETRY_S = 30.0
 REPORT_AFTER = 5
 """Errors in a row after which a watcher keeps failing, which takes about 10 s. A missed deadline counts at once."""
 

@@ -25,7 +25,8 @@ def served_certificate(address: str, port: int, client: Path | None = None, time
     `client` is a client certificate, with its .key file next to it.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     try:
         if client:
             context.load_cert_chain(client, client.with_suffix(".key"))

@@ -21,7 +21,7 @@ def open_regular(directory: Path, name: str) -> BinaryIO:
     Raises OSError if the path leaves `directory` or has a symbolic link, or if it names a FIFO, device or directory.
     """
     *parents, last = parts = name.split("/")
-    if "\0" in f"{directory}{name}" or {"", ".", ".."} & {*parts}:
+    if "\0" in f"{directory}{name}" or {"", ".", ".."} & set(parts):
         raise OSError(errno.EINVAL, "invalid path", str(directory / name))
     current = os.open(directory, os.O_PATH | os.O_DIRECTORY)
     try:
@@ -54,7 +54,8 @@ def verify(directory: Path, name: str, sha256: str, size: int, copy: Path | None
     The bytes that are hashed are also written durably to `copy`. The caller removes that file after an error.
     """
     with open_regular(directory, name) as reader, files.open_large(copy) if copy else open(os.devnull, "wb") as writer:
-        digest, found = hashlib.sha256(), os.fstat(reader.fileno()).st_size
+        digest = hashlib.sha256()
+        found = os.fstat(reader.fileno()).st_size
         if found != size:
             raise InvalidInput(f"{name}: {found} bytes, expected {size}")
         while size and (chunk := reader.read(min(CHUNK, size))):

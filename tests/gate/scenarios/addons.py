@@ -48,7 +48,8 @@ def a_policy_denies_a_connection(operator: Operator) -> None:
     """Add the enforcer, and compare two clients on one node. A failed `kubectl exec` never counts as a denial."""
     operator.change({"addons": ADDONS}, timeout=900)
     near, far = (host.name for host in operator.workers)
-    address, clients = checks.echo_pods(operator)[far][1], ("friend", "other")
+    address = checks.echo_pods(operator)[far][1]
+    clients = ("friend", "other")
 
     def answers() -> list[str]:
         return [_shell(operator, client, checks.get(address, 8080)) for client in clients]
@@ -70,10 +71,8 @@ def a_policy_denies_a_connection(operator: Operator) -> None:
 
 def a_claim_is_bound_and_outlives_its_pod(operator: Operator) -> None:
     """The claim names no class, so it also needs local-path to be the default."""
-    claim, word = (
-        {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}},
-        secrets.token_hex(),
-    )
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}}
+    word = secrets.token_hex()
     services.apply(operator, _object("v1", "PersistentVolumeClaim", NAME, claim))
     _start(operator, "writer", claim=NAME)
     assert operator.get("persistentvolumeclaim", NAME)["status"]["phase"] == "Bound"

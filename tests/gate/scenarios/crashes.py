@@ -32,7 +32,8 @@ def a_conversion_survives_crashes_at_every_step(operator: Operator) -> None:
         run_until_success(operator.first, operator.change_command(setting(["etcd"], mode, host.name)), tries=30)
         assert active_modes(host, "etcd") == [mode]
 
-    host, since = operator.control_planes[-1], time.time()
+    host = operator.control_planes[-1]
+    since = time.time()
     with Load(operator, writes=5, reads=1, watches=0, timeout=5.0, name="conversion") as load:
         with crash_injection.crashing(operator.first, COORDINATOR):
             convert("systemd")

@@ -23,7 +23,8 @@ def doctor_tries_pods_on_all_nodes(operator: Operator) -> None:
 
 
 def frozen_processes_are_reported_at_once(operator: Operator) -> None:
-    worker, control_plane = operator.workers[0], operator.control_planes[-1]
+    worker = operator.workers[0]
+    control_plane = operator.control_planes[-1]
     processes = (rf"^\S*{name}( |$)" for name in ("containerd", "kubelet", "kube-scheduler", "kube-proxy"))
     with frozen(operator, control_plane, *processes):
         found = errors(operator)
@@ -31,11 +32,12 @@ def frozen_processes_are_reported_at_once(operator: Operator) -> None:
     assert unhealthy == {"containerd", "kubelet", "kube-scheduler"}
     assert "KubeProxyUnhealthy" in {each["reason"] for each in found}
     with frozen(operator, worker, "sbin/kubefort-agent run"):
-        assert {each["reason"] for each in errors(operator, "status")} & {"AgentNotResponding", "AgentDisconnected"}
+        assert {error["reason"] for error in errors(operator, "status")} & {"AgentNotResponding", "AgentDisconnected"}
 
 
 def a_support_bundle_has_no_keys(operator: Operator) -> None:
-    host, token = operator.first, operator.token()[4]
+    host = operator.first
+    token = operator.token()[4]
     keys = "/etc/kubernetes/pki/*.key /var/lib/kubefort/identity/tls.key /var/lib/kubefort/coordinator/pki/*.key"
     script = (
         f"grep -hv -e ^- -e '^#' {keys} | awk 'length > 40';"
@@ -69,5 +71,5 @@ def a_support_bundle_has_no_keys(operator: Operator) -> None:
         assert "RUNNING" in files["hosts/cp1/facts/runtime.txt"]
         assert "/var/lib/etcd" in files["hosts/cp1/logs/etcd.log"]
         assert "HostEnrolled" in files["cluster/events.json"]
-        assert "bootstrap" in {each["kind"] for each in json.loads(files["cluster/operations.json"])}
+        assert "bootstrap" in {load["kind"] for load in json.loads(files["cluster/operations.json"])}
     host.run("systemctl", "start", "kubefort-agent", "kubefort-coordinator")

@@ -34,7 +34,8 @@ def a_snapshot_brings_back_a_lost_quorum(operator: Operator) -> None:
         assert code == 1, output
         return output
 
-    restore, lost = ("restore", f"--snapshot={SNAPSHOT}", "--yes"), operator.control_planes[1:]
+    restore = ("restore", f"--snapshot={SNAPSHOT}", "--yes")
+    lost = operator.control_planes[1:]
     _add_secret(operator, "in-the-snapshot")
     saved = _secrets(operator)
     operator.kfctl("etcd", "snapshot", "save", SNAPSHOT, timeout=300)
@@ -63,7 +64,8 @@ def a_snapshot_brings_back_a_lost_quorum(operator: Operator) -> None:
 
 def a_backup_brings_back_the_cluster_on_a_new_host(operator: Operator) -> None:
     _add_secret(operator, "in-the-backup")
-    saved, lost = _secrets(operator), operator.hosts
+    saved = _secrets(operator)
+    lost = operator.hosts
     with tempfile.TemporaryDirectory() as directory:
         new = operator.lab.create("new1", operator.suite)
         backup, flags = restores.back_up_to_a_key(operator.first, Path(directory), new)

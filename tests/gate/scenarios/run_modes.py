@@ -84,7 +84,7 @@ def _modes(operator: Operator) -> dict[Host, str]:
     found = {}
     for host in operator.control_planes:
         (found[host],) = active_modes(host, "etcd")
-        assert [active_modes(host, each) for each in COMPONENTS] == [[found[host]]] * len(COMPONENTS)
+        assert [active_modes(host, component) for component in COMPONENTS] == [[found[host]]] * len(COMPONENTS)
     return found
 
 

@@ -46,16 +46,16 @@ def watches_leave_a_frozen_holder(operator: Operator) -> None:
 def _freeze_on_the_holder(operator: Operator, process: str) -> None:
     checks.api_servers_ready(operator)
     previous = checks.one_holder(operator)
-    host = next(each for each in operator.control_planes if each.name == previous)
+    host = next(plane for plane in operator.control_planes if plane.name == previous)
     with Load(operator, writes=4, reads=2, watches=3, name=f"frozen-{process}") as load:
         until("the watches see writes", lambda: all(load.seen), 30)
         with HolderMonitor(operator) as monitor:
             host.run("pkill", "-STOP", "-x", process)
             try:
-                until("another host holds the address", lambda: {*monitor.holders()} - {previous}, 30)
+                until("another host holds the address", lambda: set(monitor.holders()) - {previous}, 30)
                 old = len(load.created)
                 # They are reset after failover.resetAfterSeconds, or would see nothing until the process continues.
-                until("every watch sees a new write", lambda: all(s & {*load.created[old:]} for s in load.seen), 20)
+                until("every watch sees a new write", lambda: all(s & set(load.created[old:]) for s in load.seen), 20)
                 assert load.reconnects >= load.watches
             finally:
                 host.run("pkill", "-CONT", "-x", process)
@@ -66,7 +66,7 @@ def _freeze_on_the_holder(operator: Operator, process: str) -> None:
 
 
 def a_former_holder_leaves_its_stopped_api_server(operator: Operator) -> None:
-    host = next(each for each in operator.control_planes if active_modes(each, "kube-apiserver") == ["static-pod"])
+    host = next(plane for plane in operator.control_planes if active_modes(plane, "kube-apiserver") == ["static-pod"])
     if _holder(operator) != host.name:
         operator.first.run("kfctl", "vip", "move", host.name, timeout=180)
 

@@ -20,7 +20,8 @@ def balancer(
     name: BalancerKind, context: Context, settings: LiveFile, subcommand: tuple[str, ...], stop_signal: str
 ) -> Component:
     """Build the component. Run mode systemd uses the host package's binary; the others use the bundle's image."""
-    directory, ca = str(settings.path.parent), str(PKI / "ca.crt")
+    directory = str(settings.path.parent)
+    ca = str(PKI / "ca.crt")
     packaged = context.spec.cluster.component(name).run_mode == "systemd"
     return Component(
         name=name,
@@ -50,7 +51,7 @@ def balancer_spec(context: Context) -> Balancer:
 
 def servers(balancer: Balancer) -> tuple[str, ...]:
     """Return the addresses of the API servers. Raises InvalidInput for other text, which could add directives."""
-    return tuple(require_address(each, "the address of an API server") for each in balancer.servers)
+    return tuple(require_address(server, "the address of an API server") for server in balancer.servers)
 
 
 def address(balancer: Balancer) -> str:
@@ -60,7 +61,7 @@ def address(balancer: Balancer) -> str:
 
 
 def _image(name: BalancerKind, context: Context) -> str:
-    if not any(each.kind == "image" and each.name == name for each in context.spec.artifacts):
+    if not any(artifact.kind == "image" and artifact.name == name for artifact in context.spec.artifacts):
         version = context.spec.cluster.kubernetes_version
         raise InvalidInput(
             f"the bundle of {version} has no image {name}",

@@ -60,7 +60,7 @@ def from_bundle(spec: NodeSpec, installed: InstalledParts) -> frozenset[Part]:
     With the source "auto", a part that the agent has installed stays, even if the host gets its own copy later. The
     source "host" removes installed CNI plugins only if the host has others, because some distributions package none.
     """
-    missing = {*PARTS} - installed.own
+    missing = set(PARTS) - installed.own
     wanted: dict[str, Iterable[Part]] = {
         "auto": missing | installed.bundled,
         "bundle": PARTS,
@@ -92,7 +92,8 @@ def with_bundled_runtime(
     `versions` has a context for each Kubernetes version whose artifacts the host keeps. Raises InvalidInput if the
     spec would remove a part that the host has no replacement for, or drop settings of the host's containerd.service.
     """
-    spec, installed = context.spec, context.facts.runtime
+    spec = context.spec
+    installed = context.facts.runtime
     if lost := sorted(installed.bundled & lacking(spec, installed)):
         raise InvalidInput(
             f"cannot remove the bundle's {' and '.join(TITLES[part] for part in lost)}: the host has no replacement",
@@ -103,10 +104,10 @@ def with_bundled_runtime(
         raise InvalidInput(installed.blocker, BLOCKER_HINT)
     if "containerd" in parts:
         yield ContainerdData()
-    yield from (binary for each in versions for binary in _binaries(each.spec, installed))
+    yield from (binary for version in versions for binary in _binaries(version.spec, installed))
     yield from (binary.link for binary in _binaries(spec, installed))
     yield from map(CniPlugin, artifacts_of("cni", spec.artifacts) if "cni" in parts else ())
-    for other in (each.spec for each in versions if each.spec.artifacts != spec.artifacts):
+    for other in (version.spec for version in versions if version.spec.artifacts != spec.artifacts):
         yield from map(
             CachedArtifact, artifacts_of("cni", other.artifacts) if "cni" in from_bundle(other, installed) else ()
         )

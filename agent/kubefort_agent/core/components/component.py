@@ -138,8 +138,9 @@ def customise(component: Component, settings: ComponentSettings) -> Component:
         Mount(volume.name, volume.host_path, volume.mount_path, volume.read_only, volume.path_type)
         for volume in settings.extra_volumes
     ]
-    names, targets = {each.name for each in volumes}, {Path(each.mount_path) for each in volumes}
-    kept = [each for each in component.mounts if each.name not in names and Path(each.mount_path) not in targets]
+    names = {volume.name for volume in volumes}
+    targets = {Path(volume.mount_path) for volume in volumes}
+    kept = [mount for mount in component.mounts if mount.name not in names and Path(mount.mount_path) not in targets]
     return replace(
         component,
         args=arguments(combine(component.name, dict(component.args), settings.extra_args)),

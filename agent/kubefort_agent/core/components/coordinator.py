@@ -17,7 +17,8 @@ from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
 
 def coordinator(spec: NodeSpec) -> tuple[Resource, ...]:
     """Return the replica's resources. Bundles come first, because it may become the leader as soon as it runs."""
-    key, addresses = f"store-key-{spec.store_epoch}", tuple(node.address for node in spec.control_planes())
+    key = f"store-key-{spec.store_epoch}"
+    addresses = tuple(node.address for node in spec.control_planes())
     own_first = sorted(addresses, key=lambda address: address != spec.node.address)
     config = Coordinators(
         epoch=spec.store_epoch,

@@ -27,8 +27,10 @@ def peer_url(node: Node) -> str:
 
 def component(context: Context) -> Component:
     """Build the host's etcd member."""
-    spec, table = context.spec, etcd_rules(context.rules, context.image("etcd"))
-    node, pki = spec.node, PKI / "etcd"
+    spec = context.spec
+    table = etcd_rules(context.rules, context.image("etcd"))
+    node = spec.node
+    pki = PKI / "etcd"
     host, port = health_listener("etcd", spec.cluster, node.address)
     client_url = f"https://{host_port(node.address, CLIENT_PORT)}"
     flags = {

@@ -117,9 +117,9 @@ def settings(spec: Balancer, failover: Failover = _DEFAULTS) -> LiveFile:
     text = _CONFIG.format(
         listen=f"{address(spec)}:{spec.port}" + (" v4v6" if address(spec) == "::" else ""),
         ca=PKI / "ca.crt",
-        servers="\n".join(f"    server {each} {host_port(each)}" for each in servers(spec)),
-        ready="\n\n".join(_READY.format(name=each, address=host_port(each)) for each in servers(spec)),
-        rules="\n".join(_RULES.format(name=each) for each in servers(spec)),
+        servers="\n".join(f"    server {server} {host_port(server)}" for server in servers(spec)),
+        ready="\n\n".join(_READY.format(name=server, address=host_port(server)) for server in servers(spec)),
+        rules="\n".join(_RULES.format(name=server) for server in servers(spec)),
         timeouts=failover.move_after_seconds // 2,
         verdicts=2 * (failover.reset_after_seconds - failover.move_after_seconds) + 1,
         status=STATUS_PORT,

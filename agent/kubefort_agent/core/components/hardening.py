@@ -23,9 +23,10 @@ def hardened(component: Component, cluster: Cluster) -> Component:
     name = component.name
     if not (flags := hardening.flags(name, cluster)):
         return component
-    volumes, documents = hardening.volumes(name, cluster), hardening.documents(name, cluster)
-    mounts = (Mount(each.name, each.host_path, each.mount_path, each.read_only) for each in volumes)
-    written = (Directory(Path(each.host_path), 0o700) for each in volumes if not each.read_only)
+    volumes = hardening.volumes(name, cluster)
+    documents = hardening.documents(name, cluster)
+    mounts = (Mount(volume.name, volume.host_path, volume.mount_path, volume.read_only) for volume in volumes)
+    written = (Directory(Path(volume.host_path), 0o700) for volume in volumes if not volume.read_only)
     files = (File(path, yaml.safe_dump(content).encode(), 0o600) for path, content in documents.items())
     return replace(
         component,

@@ -33,7 +33,8 @@ _DOCKER_HUB = "docker.io"
 
 def resources(context: Context) -> Iterator[Resource]:
     """Yield the operator's files, and the registry and proxy configuration of containerd and kubelet."""
-    spec, cluster = context.spec, context.spec.cluster
+    spec = context.spec
+    cluster = context.spec.cluster
     yield from (
         Secret(CACHE_DIRECTORY / name, name) for name in map(host_files.secret_name, host_files.sources(cluster))
     )

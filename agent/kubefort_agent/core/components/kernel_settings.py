@@ -19,8 +19,8 @@ LIMITS = (
     KernelLimit("fs.aio-max-nr", 1048576),
     KernelLimit("vm.max_map_count", 262144),
     # The host and all of its pods share 1024 ARP or NDP entries.
-    *(KernelLimit(f"{each}.gc_thresh3", 16384) for each in _NEIGHBORS),
-    *(KernelLimit(f"{each}.gc_thresh2", 8192, below=f"{each}.gc_thresh3") for each in _NEIGHBORS),
+    *(KernelLimit(f"{neighbor}.gc_thresh3", 16384) for neighbor in _NEIGHBORS),
+    *(KernelLimit(f"{neighbor}.gc_thresh2", 8192, below=f"{neighbor}.gc_thresh3") for neighbor in _NEIGHBORS),
 )
 """The limits whose defaults ordinary workloads exhaust."""
 

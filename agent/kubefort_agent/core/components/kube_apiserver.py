@@ -14,7 +14,8 @@ from kubefort_agent.core.components.component import Component, Context, HttpChe
 
 def component(context: Context) -> Component:
     """Build the host's API server."""
-    cluster, node = context.spec.cluster, context.spec.node
+    cluster = context.spec.cluster
+    node = context.spec.node
     flags = default_flags("kube-apiserver", cluster, node.name, node.address) | API_SERVER_SHUTDOWN
     mounts = (Mount("k8s-certs", str(PKI), str(PKI)), *ca_mounts(context))
     if cluster.kubelet_serving_certificates == "verified":

@@ -19,7 +19,8 @@ _FLEXVOLUMES = "/usr/libexec/kubernetes/kubelet-plugins/volume/exec"
 
 def component(context: Context) -> Component:
     """Build the host's controller manager. With a routed pod network, the coordinator allocates pod CIDRs instead."""
-    cluster, table = context.spec.cluster, context.rules
+    cluster = context.spec.cluster
+    table = context.rules
     node = context.spec.node
     flags = default_flags("kube-controller-manager", cluster, node.name, node.address)
     if "kubernetes" in context.spec.rotating_keys and flags["cluster-signing-cert-file"]:

@@ -25,7 +25,8 @@ _CONNTRACK_UNCHANGED = {"maxPerCore": 0, "min": 0, "tcpCloseWaitTimeout": "0s", 
 
 def component(context: Context) -> Component:
     """Build the host's kube-proxy. Its sysctls are set beforehand, because a container cannot write to /proc/sys."""
-    cluster, directory = context.spec.cluster, str(CONFIG.parent)
+    cluster = context.spec.cluster
+    directory = str(CONFIG.parent)
     config, (address, port) = (
         proxy_configuration(cluster, str(KUBECONFIG)),
         proxy_address(cluster, "healthzBindAddress"),

@@ -15,7 +15,9 @@ KUBECONFIG = KUBECONFIGS["kube-scheduler"]
 
 def component(context: Context) -> Component:
     """Build the host's scheduler."""
-    cluster, node, table = context.spec.cluster, context.spec.node, context.rules
+    cluster = context.spec.cluster
+    node = context.spec.node
+    table = context.rules
     flags = default_flags("kube-scheduler", cluster, node.name, node.address)
     host, port = health_listener("kube-scheduler", cluster, node.address)
     return Component(

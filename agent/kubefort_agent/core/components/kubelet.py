@@ -77,7 +77,9 @@ def runtime_endpoint(context: Context) -> str:
 
 def configuration(context: Context) -> dict[str, object]:
     """Return the KubeletConfiguration, without the zero values that kubeadm's marshaller writes."""
-    cluster, facts, table = context.spec.cluster, context.facts, context.rules
+    cluster = context.spec.cluster
+    facts = context.facts
+    table = context.rules
     config: dict[str, object] = {
         "cgroupDriver": facts.cgroup_driver,
         "resolvConf": str(resolv_conf.PATH),
@@ -96,7 +98,8 @@ def configuration(context: Context) -> dict[str, object]:
 
 def flags(context: Context) -> dict[str, FlagValue]:
     """Return kubelet's flags: the settings that this version's configuration file cannot hold."""
-    node, table = context.spec.node, context.rules
+    node = context.spec.node
+    table = context.rules
     result = {"hostname-override": node.name, "node-ip": ",".join(filter(None, (node.address, node.second_address)))}
     if not table.runtime_endpoint_in_config:
         result["container-runtime-endpoint"] = runtime_endpoint(context)
@@ -134,14 +137,16 @@ def kubelet(context: Context) -> tuple[Resource, ...]:
     client_cert = certificate("kubelet", spec.cluster, spec.node, spec.peers)
     if client_cert is None:
         raise AssertionError("every host has a certificate for kubelet")
-    algorithm, server = spec.cluster.key_algorithm, api_server(context)
+    algorithm = spec.cluster.key_algorithm
+    server = api_server(context)
     config = document(configuration(context))
     line = " ".join(f"--{flag}={value}" for flag, value in arguments(flags(context)))
     environment = f"KUBELET_KUBEADM_ARGS={json.dumps(line, ensure_ascii=False)}\n".encode()
     instance = document({"containerRuntimeEndpoint": runtime_endpoint(context)})
     started_with = digest(config, environment, server.encode())
     serving = certificate(KUBELET_SERVING, spec.cluster, spec.node, spec.peers)
-    chosen, mode = settings.chosen(spec.cluster), hardening.file_mode(spec.cluster)
+    chosen = settings.chosen(spec.cluster)
+    mode = hardening.file_mode(spec.cluster)
     binary_digest = next((a.sha256 for a in spec.artifacts if a.kind == "binary" and a.name == "kubelet"), "")
     # kubelet creates mirror pods as soon as an API server responds. The cluster's first API server rejects them until
     # its priority classes exist, and kubelet would retry only a minute later, so restart kubelet once more.
@@ -194,7 +199,7 @@ def _host_settings(context: Context) -> Iterator[Resource]:
 
 def pod_resolv_conf(spec: NodeSpec) -> resolv_conf.PodResolvConf:
     cluster_dns = tuple(filter(None, settings.dns_servers(spec.cluster)))
-    families = tuple(6 if ":" in each else 4 for each in spec.cluster.pod_subnets)
+    families = tuple(6 if ":" in subnet else 4 for subnet in spec.cluster.pod_subnets)
     return resolv_conf.PodResolvConf(spec.node.address, cluster_dns, families)
 
 

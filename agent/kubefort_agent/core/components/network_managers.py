@@ -14,7 +14,8 @@ from kubefort_agent.core.resources.undo import ReloadUnit, Undo
 from kubefort_agent.system import Host
 from kubefort_agent.system.systemd import RUNNING
 
-NETWORK_MANAGER, NETWORKD = "NetworkManager.service", "systemd-networkd.service"
+NETWORK_MANAGER = "NetworkManager.service"
+NETWORKD = "systemd-networkd.service"
 
 DEVICES = (
     *("cni0", "veth????????", tunnel.DEVICE),

@@ -75,8 +75,10 @@ def settings(spec: Balancer) -> LiveFile:
     """Return nginx.conf."""
     text = _CONFIG.format(
         listen=host_port(address(spec), spec.port),
-        servers="\n".join(f"        server {host_port(each)} max_fails=2 fail_timeout=3s;" for each in servers(spec)),
-        backups="\n".join(f"        server {host_port(each)} max_fails=0 backup;" for each in servers(spec)),
+        servers="\n".join(
+            f"        server {host_port(server)} max_fails=2 fail_timeout=3s;" for server in servers(spec)
+        ),
+        backups="\n".join(f"        server {host_port(server)} max_fails=0 backup;" for server in servers(spec)),
         status=STATUS_PORT,
     )
     return LiveFile(CONFIG, text.encode(), "nginx", signal.SIGHUP)

@@ -23,7 +23,8 @@ def cgroup_driver(context: Context) -> str:
 
 def containerd_needs(context: Context, sandbox_image: str = "") -> ContainerdRequirements:
     """Return what the host needs from containerd. The default sandbox image is the bundle's pause image."""
-    facts, network = context.facts, context.spec.cluster.pod_network
+    facts = context.facts
+    network = context.spec.cluster.pod_network
     return ContainerdRequirements(
         sandbox_image=sandbox_image or context.image("pause"),
         systemd_cgroup=cgroup_driver(context) == "systemd",
@@ -37,7 +38,8 @@ def containerd_needs(context: Context, sandbox_image: str = "") -> ContainerdReq
 
 def runtime(context: Context) -> tuple[Resource, ...]:
     """Return the resources that configure containerd for kubelet and run it."""
-    facts, routed = context.facts, context.spec.cluster.pod_network == "routed"
+    facts = context.facts
+    routed = context.spec.cluster.pod_network == "routed"
     proxied = ("proxy",) if context.spec.cluster.proxy else ()  # without any value, a new drop-in causes no restart
     return (
         *(() if routed else (PluginLinks(facts.cni_bin_dir),)),
@@ -49,7 +51,8 @@ def runtime(context: Context) -> tuple[Resource, ...]:
 
 def pod_network(context: Context) -> tuple[Resource, ...]:
     """Return the CNI configuration for a routed pod network."""
-    cluster, node = context.spec.cluster, context.spec.node
+    cluster = context.spec.cluster
+    node = context.spec.node
     if cluster.pod_network != "routed" or not node.pod_cidrs:
         return ()
     return (CniConfig(node.pod_cidrs, node.address, cluster.pod_mtu),)

@@ -74,15 +74,20 @@ WantedBy=multi-user.target
 
 def self_upgrade_resources(self_upgrade: SelfUpgradeSpec, os_family: str) -> tuple[Resource, ...]:
     """Return the self-upgrade's resources. The rollback packages are on disk before anything is installed."""
-    directory, kind = paths.self_upgrade(self_upgrade.id), "deb" if os_family == "debian" else "rpm"
+    directory = paths.self_upgrade(self_upgrade.id)
+    kind = "deb" if os_family == "debian" else "rpm"
     unit = _UNIT.format(
         version=self_upgrade.version, directory=directory, kind=kind, timeout=self_upgrade.rollback_timeout_s
     )
     packages = (
         StagedPackages(
-            directory, "former", tuple(each for each in self_upgrade.rollback_packages if each.name.endswith(kind))
+            directory,
+            "former",
+            tuple(package for package in self_upgrade.rollback_packages if package.name.endswith(kind)),
         ),
-        StagedPackages(directory, "new", tuple(each for each in self_upgrade.packages if each.name.endswith(kind))),
+        StagedPackages(
+            directory, "new", tuple(package for package in self_upgrade.packages if package.name.endswith(kind))
+        ),
     )
     if self_upgrade.staged:
         return packages

@@ -46,8 +46,8 @@ def smoke_tests(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
     smoke_test = spec.smoke_test
     if smoke_test is None:
         return ()
-    in_use = {each.ref or each.sha256 for each in spec.artifacts}
-    new = [each for each in smoke_test.artifacts if (each.ref or each.sha256) not in in_use]
+    in_use = {artifact.ref or artifact.sha256 for artifact in spec.artifacts}
+    new = [artifact for artifact in smoke_test.artifacts if (artifact.ref or artifact.sha256) not in in_use]
     parts = from_bundle(msgspec.structs.replace(spec, artifacts=smoke_test.artifacts), facts.runtime)
     used = {name for part in parts for name in BINARIES.get(part, ())}
     new = [each for each in new if each.kind != "runtime" or each.name in used]
@@ -71,8 +71,10 @@ def _flags(context: Context, name: str) -> tuple[str, ...]:
 
 
 def _resources(spec: NodeSpec, smoke_test: SmokeTestSpec, artifact: Artifact, future: Context) -> Iterator[Resource]:
-    name, words = artifact.name, ARGUMENTS.get(artifact.name, ("--version",))
-    flags, unit = _flags(future, name), kubelet.unit(future) if name == "kubelet" else ""
+    name = artifact.name
+    words = ARGUMENTS.get(artifact.name, ("--version",))
+    flags = _flags(future, name)
+    unit = kubelet.unit(future) if name == "kubelet" else ""
     # An upgrade has already installed the artifact, and owns its resource.
     installed = spec.upgrade is not None and any(each.sha256 == artifact.sha256 for each in spec.upgrade.artifacts)
     if artifact.kind != "image":

@@ -87,7 +87,8 @@ def follow(host: Host, held: NodeSpec | None, new: NodeSpec) -> bool:
     }
     if not moved:
         return False
-    pattern, changed = re.compile(rf"(?<![\w.])(?:{'|'.join(map(re.escape, moved))})\b"), False
+    pattern = re.compile(rf"(?<![\w.])(?:{'|'.join(map(re.escape, moved))})\b")
+    changed = False
     for path in (paths.AGENT_CONFIG, paths.OPERATOR_CONFIG):
         try:
             text = host.path(path).read_text()

@@ -52,8 +52,11 @@ class CoordinatorClient(CoordinatorSource):
         is_reconnecting: Callable[[], bool] = lambda: False,
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
-        self._stub, self._directory = stub, directory
-        self._loop, self._is_reconnecting, self._on_progress = loop, is_reconnecting, on_progress
+        self._stub = stub
+        self._directory = directory
+        self._loop = loop
+        self._is_reconnecting = is_reconnecting
+        self._on_progress = on_progress
         self._fetching: dict[str, asyncio.Lock] = {}
 
     @property

@@ -59,24 +59,29 @@ def validity_error(certificate: Path) -> str:
             return ""
     except InvalidInput as error:
         return str(error)
-    not_after, hint = _decode(certificate)["notAfter"], readmission_hint(common_name(certificate))
+    not_after = _decode(certificate)["notAfter"]
+    hint = readmission_hint(common_name(certificate))
     return f"this host's client certificate expired at {not_after}: {unless_clock_is_wrong(hint)}"
 
 
 def lifetime_remaining(certificate: Path) -> float:
     """Return the fraction of the certificate's lifetime that remains: 1 when new, 0 or less when expired."""
     fields = _decode(certificate)
-    not_before, not_after = ssl.cert_time_to_seconds(fields["notBefore"]), ssl.cert_time_to_seconds(fields["notAfter"])
+    not_before = ssl.cert_time_to_seconds(fields["notBefore"])
+    not_after = ssl.cert_time_to_seconds(fields["notAfter"])
     return min(1.0, (not_after - time.time()) / min(max(not_after - not_before, 1.0), LIFETIME_S))
 
 
 class IdentityWatcher(HostWatcher):
     """Renews the client certificate. It writes on the link's event loop, so never at the same time as `follow`."""
 
-    name, interval_s, repairs = "client-certificate", 3600.0, True
+    name = "client-certificate"
+    interval_s = 3600.0
+    repairs = True
 
     async def check(self) -> None:
-        directory, source = self._host.path(paths.IDENTITY), self._host.source
+        directory = self._host.path(paths.IDENTITY)
+        source = self._host.source
         assert isinstance(source, CoordinatorClient)
         if (directory / PENDING).exists():
             await source.on_stream_loop(_finish_interrupted_change(directory))
@@ -101,7 +106,8 @@ async def renew(directory: Path, source: CoordinatorClient) -> None:
 
 async def follow(directory: Path, source: CoordinatorClient, trust: Trust) -> None:
     """Save the CAs that the coordinator sent, with a certificate for a new key if it asks. Retries until cancelled."""
-    key, pauses = new_key() if trust.new_key else "", backoff(1.0, 60.0)
+    key = new_key() if trust.new_key else ""
+    pauses = backoff(1.0, 60.0)
     while True:
         try:
             if key:

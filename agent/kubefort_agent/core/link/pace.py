@@ -12,7 +12,9 @@ from kubefort.model.hosts.status import NodeStatus
 from kubefort.system import files
 from kubefort.v1 import fleet_pb2
 
-MAX_PING_S, MAX_REPORT_S, MAX_SPREAD_S = 60.0, 300.0, 120.0
+MAX_PING_S = 60.0
+MAX_REPORT_S = 300.0
+MAX_SPREAD_S = 120.0
 CLOCK_STEP_S = 1.0
 """A step of the host's clock of this size is reported at once, because the coordinator checks for clock skew."""
 
@@ -43,7 +45,8 @@ class StatusPace:
     """
 
     def __init__(self, path: Path | None = None) -> None:
-        self._path, self._saved = path, _load(path)
+        self._path = path
+        self._saved = _load(path)
         self.ping_s, self.spread_s = _clamp(self._saved.ping_s, MAX_PING_S), _clamp(self._saved.spread_s, MAX_SPREAD_S)
         self.report_s = 0.0
         self._sent: NodeStatus | None = None
@@ -66,7 +69,9 @@ class StatusPace:
 
     def begin_stream(self) -> None:
         """Report at the default interval until this coordinator says otherwise."""
-        self._sent, self._followed, self.report_s = None, False, 0.0
+        self._sent = None
+        self._followed = False
+        self.report_s = 0.0
 
     def needs_new_channel(self, ping_s: float, default_s: float) -> bool:
         """Return whether a channel that pings at `ping_s` is far off the pace. gRPC cannot change an open one."""
@@ -80,7 +85,9 @@ class StatusPace:
         known = timeless == self._sent and abs(offset - self._clock_offset) < CLOCK_STEP_S
         if known and now - self._sent_at < self.report_s:
             return False
-        self._sent, self._sent_at, self._clock_offset = timeless, now, offset
+        self._sent = timeless
+        self._sent_at = now
+        self._clock_offset = offset
         return True
 
     def pause(self, least: float) -> float:

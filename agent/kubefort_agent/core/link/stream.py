@@ -129,16 +129,24 @@ class CoordinatorLink:
         routes: RouteReceiver | None = None,
         pace: StatusPace | None = None,
     ) -> None:
-        self._coordinators, self._identity, self._report = coordinators, identity, report
-        self._held, self._accept, self._answers = held, accept, answers
-        self._refused, self._routes = refused, routes
+        self._coordinators = coordinators
+        self._identity = identity
+        self._report = report
+        self._held = held
+        self._accept = accept
+        self._answers = answers
+        self._refused = refused
+        self._routes = routes
         self._found: tuple[str, ...] = ()
         self._next_lookup = 0.0
         self._routes_applied: int | None = None
         self._stub: FleetServiceAsyncStub | None = None
-        self._last, self._last_contact = "", time.monotonic()
+        self._last = ""
+        self._last_contact = time.monotonic()
         self._has_spec = False
-        self._pace, self._left, self._outdated = pace or StatusPace(), False, False
+        self._pace = pace or StatusPace()
+        self._left = False
+        self._outdated = False
 
     def stub(self) -> FleetServiceAsyncStub | None:
         return self._stub
@@ -153,7 +161,8 @@ class CoordinatorLink:
 
     def reconnect(self) -> None:
         """Leave the stream and forget its address, which the coordinator's host is about to lose."""
-        self._last, self._outdated = "", True
+        self._last = ""
+        self._outdated = True
         self._report.changed.set()
 
     async def run(self) -> None:
@@ -192,7 +201,9 @@ class CoordinatorLink:
             _log.error("cannot determine the coordinator's address", error=str(error))
             return
         for address in known:
-            presented, contact, self._left = fingerprint(self._identity / "tls.crt"), self._last_contact, False
+            presented = fingerprint(self._identity / "tls.crt")
+            contact = self._last_contact
+            self._left = False
             try:
                 await self._stream(address)
                 _log.info("disconnected from the coordinator", address=address)
@@ -231,12 +242,14 @@ class CoordinatorLink:
                             self._pace.follow(answer.pace)
                             self._report.changed.set()
                             if self._stub is None and self._pace.needs_new_channel(ping_s, ping_interval(address)):
-                                self._left, self._last = True, address
+                                self._left = True
+                                self._last = address
                                 return
                             continue
                         if self._stub is None:
                             _log.info("connected", address=address)
-                            self._stub, self._last = stub, address
+                            self._stub = stub
+                            self._last = address
                         if answer.HasField("spec"):
                             self._receive_spec(answer.spec)
                         elif answer.HasField("routes"):
@@ -249,7 +262,8 @@ class CoordinatorLink:
                 finally:
                     if self._stub is not None:
                         self._last_contact = time.monotonic()
-                    self._stub, self._has_spec = None, False
+                    self._stub = None
+                    self._has_spec = False
                     call.cancel()
                     for task in tasks:
                         task.cancel()
@@ -288,7 +302,9 @@ class CoordinatorLink:
 
     async def _requests(self, identity: object, trusts: str = "", ping_s: float = 0.0) -> AsyncIterator[Request]:
         """Yield the hello, then the status on every change and at the pace, and the events."""
-        report, held, self._routes_applied = self._report, self._held(), None
+        report = self._report
+        held = self._held()
+        self._routes_applied = None
         yield Request(
             hello=fleet_pb2.Hello(
                 version=__version__,
@@ -311,7 +327,8 @@ class CoordinatorLink:
             if self._pace.take_turn(status := report.status()):
                 yield Request(status=bounds.encode(status, bounds.MAX_STATUS_BYTES))
             if self._routes_applied is not None:
-                applied, self._routes_applied = self._routes_applied, None
+                applied = self._routes_applied
+                self._routes_applied = None
                 yield Request(routes_applied=applied)
             while report.events:
                 event = report.events[0]

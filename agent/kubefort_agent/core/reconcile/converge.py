@@ -203,7 +203,8 @@ async def remove_all(host: Host, ledger: Ledger, *, adopted: bool) -> list[str]:
     etcd's data is renamed after etcd has stopped, and only if Kubefort ran etcd here in a directory that was unused or
     adopted. The two ledger entries that prove this are dropped last, so an interrupted reset decides the same again.
     """
-    member, cluster = EtcdData().key, ledger.get(CLUSTER)
+    member = EtcdData().key
+    cluster = ledger.get(CLUSTER)
     removed = await remove_unwanted(host, {CLUSTER, member}, ledger, late=True)
     wipes = [undo for undo in (cluster.undo if cluster else ()) if isinstance(undo, WipeCluster)]
     if member in ledger and any(str(ETCD_DATA) in wipe.directories for wipe in wipes):

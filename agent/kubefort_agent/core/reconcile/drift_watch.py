@@ -32,7 +32,8 @@ class DriftWatcher:
     """
 
     def __init__(self, root: Path, wake: Callable[[], None]) -> None:
-        self._root, self._wake = root, wake
+        self._root = root
+        self._wake = wake
         self.since: dict[str, float] = {}
         self._resources: Sequence[Resource] = ()
         self._keys: dict[Path, list[str]] = {}
@@ -53,7 +54,8 @@ class DriftWatcher:
     def begin(self, resources: Sequence[Resource]) -> None:
         """Mark the start of a pass. Watches are set up before the resources are checked, so no change is missed."""
         if resources is not self._resources:
-            self._resources, self._keys = resources, defaultdict(list)
+            self._resources = resources
+            self._keys = defaultdict(list)
             for resource in resources:
                 for path in resource.watched:
                     self._keys[path].append(resource.key)
@@ -85,7 +87,7 @@ class DriftWatcher:
     def _poll_rules(self, before: int | None) -> None:
         generation = netfilter.generation()
         if generation != before:
-            self._touch([each.key for each in self._resources if isinstance(each, (Masquerade, HostPorts))])
+            self._touch([resource.key for resource in self._resources if isinstance(resource, (Masquerade, HostPorts))])
             if tunnel.index() and not tunnel_filter.has_rules():
                 self._routes_changed()
         self._rules = asyncio.get_running_loop().call_later(RULES_POLL, self._poll_rules, generation)

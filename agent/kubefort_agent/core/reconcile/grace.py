@@ -27,7 +27,8 @@ class GracePeriods:
     """Remembers what has not answered since when. A subject is the name of a component or of a check."""
 
     def __init__(self, root: Path = Path("/"), clock: Callable[[], float] = time.monotonic) -> None:
-        self._root, self._clock = root, clock
+        self._root = root
+        self._clock = clock
         self._excused_until: dict[str, float] = {}
 
     def is_busy(self) -> bool:

@@ -38,7 +38,8 @@ class DataGate:
     """Checks and records the host's directories. It uses a thread, because an automatic mount can take long."""
 
     def __init__(self, host: Host, report: StatusReporter) -> None:
-        self._host, self._report = host, report
+        self._host = host
+        self._report = report
         self._missing: dict[str, MissingData] = {}
         self._working: asyncio.Future[Any] | None = None
         self.lacks_own_state = False
@@ -46,7 +47,7 @@ class DataGate:
 
     def _wanted(self, spec: NodeSpec) -> list[DataDirectory]:
         roots = Path(locations(self._host.root).root), docker.home(self._host)
-        return [*directories(spec, *roots)] if spec.reaches("prepared") else []
+        return list(directories(spec, *roots)) if spec.reaches("prepared") else []
 
     async def blocker(self, spec: NodeSpec) -> Pending | None:
         """Return why the host must wait: a disk is missing, or the check for that has failed."""
@@ -98,7 +99,8 @@ class DataGate:
         await self._in_thread(self._remember, spec)
 
     def _remember(self, spec: NodeSpec) -> None:
-        disks, wanted = Disks(self._host.root), self._wanted(spec)
+        disks = Disks(self._host.root)
+        wanted = self._wanted(spec)
         for directory in wanted:
             try:
                 disks.remember(spec.node.name, directory)
@@ -124,7 +126,7 @@ class DataGate:
 
 def _sparing(undo: Undo, kept: set[str]) -> Undo:
     if isinstance(undo, WipeCluster):
-        return WipeCluster(tuple(each for each in undo.directories if each not in kept))
+        return WipeCluster(tuple(directory for directory in undo.directories if directory not in kept))
     if isinstance(undo, RemoveContainerdData):
         return RemoveContainerdData(tuple(each for each in undo.emptied if each not in kept), undo.created)
     return undo

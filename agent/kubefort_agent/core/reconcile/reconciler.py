@@ -101,8 +101,12 @@ class Reconciler:
         report: StatusReporter,
         after_pass: Callable[[NodeSpec, Outcome], Awaitable[None]],
     ) -> None:
-        self._host, self._specs, self._ledger = host, specs, ledger
-        self._desired, self._preflight, self.report = desired, preflight, report
+        self._host = host
+        self._specs = specs
+        self._ledger = ledger
+        self._desired = desired
+        self._preflight = preflight
+        self.report = report
         self._after_pass = after_pass
         self._wake = asyncio.Event()
         self._drift = DriftWatcher(host.root, self._wake.set)
@@ -111,7 +115,8 @@ class Reconciler:
         self._unreported: dict[str, tuple[tuple[str, ...], str, float]] = {}  # the arguments of Report.applied
         self._checked: tuple[int, tuple[Check, ...]] | None = None
         self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
-        self._busy, self._routes_due = True, False
+        self._busy = True
+        self._routes_due = False
         self._data = DataGate(host, report)
         self.routes = RouteFollower(host, specs, ledger, self._recheck_routes)
 
@@ -133,11 +138,13 @@ class Reconciler:
 
         Return if the disk with the agent's own state goes away, so that the agent waits in its unit and writes nothing.
         """
-        pauses, seen = backoff(0.5, RETRY), self._specs.spec
+        pauses = backoff(0.5, RETRY)
+        seen = self._specs.spec
         self._drift.listen()
         try:
             while True:
-                before, seen = seen, self._specs.spec
+                before = seen
+                seen = self._specs.spec
                 self._wake.clear()
                 ok = await self.cycle()
                 if self._data.lacks_own_state:
@@ -209,15 +216,16 @@ class Reconciler:
         replaced = {key for resource in resources for key in resource.replaces}
         removed, stuck = await self._remove(wanted | replaced, late=False)
 
-        repair, intact = self._specs.was_reached(spec), self._intact(resources)
-        background = {each.key for each in resources if each.background}
+        repair = self._specs.was_reached(spec)
+        intact = self._intact(resources)
+        background = {resource.key for resource in resources if resource.background}
         postponed = set() if repair else background - self._synced.keys()
 
         def progress(key: str) -> contextlib.AbstractAsyncContextManager[None]:
             return contextlib.nullcontext() if key in background else self.report.in_progress(key)
 
         async with self._desired.follower(self._host, self._specs, self._ledger, spec) as follower:
-            current = follower.current(each for each in resources if each.key not in postponed)
+            current = follower.current(resource for resource in resources if resource.key not in postponed)
             outcome = await converge(
                 self._host, current, self._ledger, progress, is_due=self._is_due, repair=repair, vip=vip
             )
@@ -258,7 +266,8 @@ class Reconciler:
         """Apply only the routes and the virtual IP. Nothing is removed, because the other resources are unknown."""
         if CLUSTER not in self._ledger:  # the host has not been set up yet
             return
-        vip, repair = self._virtual_ip(spec), self._specs.was_reached(spec)
+        vip = self._virtual_ip(spec)
+        repair = self._specs.was_reached(spec)
         resources = (*routes(Context(spec.running, HostFacts())), *vip.values())
         await own(self._host, resources, self._ledger)
         progress = self.report.in_progress
@@ -299,10 +308,12 @@ class Reconciler:
         Nothing has changed the files of the `intact` resources, so they were due for renewal. A resource that still
         differs is reported once it is in sync, which may need no second change.
         """
-        after_plan, applied = False, dict(outcome.applied)
+        after_plan = False
+        applied = dict(outcome.applied)
         changed = applied | outcome.unfinished
         for resource in (each for each in outcome.checked if each.key in changed):
-            key, known = resource.key, self._synced.get(resource.key)
+            key = resource.key
+            known = self._synced.get(resource.key)
             touched = self._drift.since.get(key, 0.0)
             if repair and not self._synced:
                 reason = RESTORED_AT_START
@@ -351,7 +362,7 @@ class Reconciler:
 
 def _artifacts(resources: Sequence[Resource]) -> set[str]:
     """Return the SHA-256 of each artifact that the resources use."""
-    return {artifact.sha256 for each in resources if (artifact := getattr(each, "artifact", None))}
+    return {artifact.sha256 for resource in resources if (artifact := getattr(resource, "artifact", None))}
 
 
 def _add_removals(outcome: Outcome, removed: Sequence[str], stuck: Pending | None) -> None:

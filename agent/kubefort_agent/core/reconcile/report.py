@@ -102,7 +102,8 @@ class StatusReporter:
         """Start a pass. For a new generation, discard the results of the previous one."""
         if self._spec is not None and self._spec.generation == spec.generation:
             return
-        self._spec, self._checks = spec, None
+        self._spec = spec
+        self._checks = None
         comparing = Pending("", reasons.COMPARING, f"comparing the host with generation {spec.generation}")
         self._outcome = self._comparing = Outcome(pending=[comparing])
         self.changed.set()
@@ -132,7 +133,9 @@ class StatusReporter:
     def record_outcome(self, spec: NodeSpec, outcome: Outcome, checks: tuple[Check, ...] | None) -> None:
         """Record the outcome of a pass, and emit an event for a new error."""
         old = self._summary()
-        self._spec, self._outcome, self._checks = spec, outcome, checks
+        self._spec = spec
+        self._outcome = outcome
+        self._checks = checks
         if self._summary() != old:
             self.changed.set()
         if outcome.error and outcome.error != self._reported_error and outcome.error.reason != reasons.DATA_MISSING:
@@ -157,7 +160,8 @@ class StatusReporter:
 
         If the cause is unknown, wait SLOW_S first: the component may just be slow to start.
         """
-        cause, now = explain(condition.name, condition.log), time.monotonic()
+        cause = explain(condition.name, condition.log)
+        now = time.monotonic()
         if not condition.log or (cause is None and time.time() - condition.since < SLOW_S):
             return
         known = cause.summary if cause else ""
@@ -180,8 +184,9 @@ class StatusReporter:
 
     def warn(self, topic: str, warnings: tuple[Check, ...]) -> None:
         """Replace the warnings on one topic. The status is sent at once only if their names change."""
-        before, self._warnings[topic] = self._warnings.get(topic, ()), warnings
-        if [each.name for each in warnings] != [each.name for each in before]:
+        before = self._warnings.get(topic, ())
+        self._warnings[topic] = warnings
+        if [warning.name for warning in warnings] != [each.name for each in before]:
             self.changed.set()
 
     def applied(self, key: str, diff: tuple[str, ...], reason: str, touched: float = 0.0) -> None:
@@ -208,7 +213,8 @@ class StatusReporter:
 
     def status(self) -> NodeStatus:
         """Return the current status."""
-        spec, outcome = self._spec, self._outcome
+        spec = self._spec
+        outcome = self._outcome
         remaining = () if self._applying and outcome is self._comparing else outcome.pending
         # The error comes first: a waiting operator sees only the first few lines, and the cause matters most.
         pending = (*((outcome.error,) if outcome.error else ()), *self._applying.values(), *remaining)
@@ -224,7 +230,7 @@ class StatusReporter:
             pending=pending,
             preflight=self._checks,
             version=__version__,
-            warnings=tuple(each for warnings in self._warnings.copy().values() for each in warnings),
+            warnings=tuple(warning for warnings in self._warnings.copy().values() for warning in warnings),
             kubelet=self.running_kubelet(self._root, spec) if spec and waits else None,
             boot_id=self._boot_id,
             booted=self.reboot.booted,

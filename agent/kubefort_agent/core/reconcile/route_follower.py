@@ -24,7 +24,10 @@ class RouteFollower:
     """
 
     def __init__(self, host: Host, specs: SpecFile, ledger: Ledger, recheck: Callable[[], None]) -> None:
-        self._host, self._specs, self._ledger, self._recheck = host, specs, ledger, recheck
+        self._host = host
+        self._specs = specs
+        self._ledger = ledger
+        self._recheck = recheck
 
     @property
     def table(self) -> RouteTable | None:
@@ -33,9 +36,11 @@ class RouteFollower:
 
     async def accept(self, data: bytes) -> bool:
         """Apply an encoded RouteUpdate, and return whether that succeeded. Raises InvalidInput and changes nothing."""
-        file, spec = self._host.route_file, self._specs.spec
+        file = self._host.route_file
+        spec = self._specs.spec
         table = updated(file.table, decode_update(data))
-        changed, is_first = difference(file.routes, table.routes), file.table is None
+        changed = difference(file.routes, table.routes)
+        is_first = file.table is None
         file.replace(table)
         _log.info("pod routes received", version=table.version, routes=len(table.routes), changed=len(changed))
         routes = pod_routes(spec) if spec is not None else None

@@ -25,7 +25,8 @@ class SpecFile:
     """
 
     def __init__(self, path: Path) -> None:
-        self._path, self._mark = path, path.with_name("reached")
+        self._path = path
+        self._mark = path.with_name("reached")
         self.spec: NodeSpec | None = None
         self._reached: tuple[NodeSpec, bool] | None = None
         try:
@@ -108,7 +109,7 @@ def _refuse_paths(spec: NodeSpec) -> None:
         *((*spec.self_upgrade.packages, *spec.self_upgrade.rollback_packages) if spec.self_upgrade else ()),
         *spec.restored_snapshots,
     ]
-    names += [("artifact", each.name) for each in artifacts]  # whatever their kind, these have no directory
+    names += [("artifact", artifact.name) for artifact in artifacts]  # whatever their kind, these have no directory
     parts = [part for bundle in spec.bundles.values() for part in bundle]
     problems = (*(name_problem(what, name) for what, name in names), *map(problem, (*artifacts, *parts)))
     if found := next(filter(None, problems), ""):

@@ -53,7 +53,8 @@ class ContainerdUnit(Unit):
         return f"bundled unit {self.name}"
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        state, local = await host.systemd.show(self.name), host.path(self.path)
+        state = await host.systemd.show(self.name)
+        local = host.path(self.path)
         original = RestoreLink(str(self.path), os.readlink(local)) if local.is_symlink() else before(host, self.path)
         # If the host gets a containerd package later, its unit stays enabled and running, as its installation intended.
         return (RemoveContainerdUnit(original, state.enabled or not state.exists, state.running or not state.exists),)

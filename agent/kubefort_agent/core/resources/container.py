@@ -56,7 +56,8 @@ class DockerContainer(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         """Query Docker only after a container has started or exited, and once a minute."""
-        digest, changes = self.digest(host), docker.change_token(host.root)
+        digest = self.digest(host)
+        changes = docker.change_token(host.root)
         token = changes and (changes, digest, time.monotonic() // 60)
         return await host.cached_check(self.key, token, lambda: docker.difference(self.name, digest))
 

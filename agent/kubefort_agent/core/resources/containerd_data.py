@@ -38,7 +38,7 @@ def absent(host: Host) -> tuple[str, ...]:
 async def mark_namespaces(host: Host) -> None:
     """Make namespaces that hold only images visible to `remove`, which runs after containerd has stopped."""
     with contextlib.suppress(KubefortError):
-        for name in {*await host.containerd.namespaces()} - {NAMESPACE}:
+        for name in set(await host.containerd.namespaces()) - {NAMESPACE}:
             files.make_directory(host.path(DATA[0]) / TASKS / name, 0o711)
 
 

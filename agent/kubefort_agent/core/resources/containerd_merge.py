@@ -128,7 +128,7 @@ def _choose_version(config: LoadedContainerdConfig, present: int) -> None:
         return
     if config.release < (2, 0):
         names = ("plugins", "disabled_plugins", "required_plugins")
-        if not any(each.data.get(name) for each in config.documents if each.version < 2 for name in names):
+        if not any(document.data.get(name) for document in config.documents if document.version < 2 for name in names):
             main.data["version"] = 2
         return
     convert_version_1(main.data)
@@ -137,7 +137,7 @@ def _choose_version(config: LoadedContainerdConfig, present: int) -> None:
         main.data["version"] = 2 if sections == [CRI] else 3
     else:  # follow the drop-ins, or keep the version from before an upgrade, so that no second restart is needed
         candidates = (max((each.version for each in imported), default=0), present, 3)
-        main.data["version"] = next(each for each in candidates if each >= 2)
+        main.data["version"] = next(candidate for candidate in candidates if candidate >= 2)
 
 
 def _runtimes(config: LoadedContainerdConfig, systemd: bool) -> None:
@@ -186,7 +186,7 @@ def _is_chosen(config: LoadedContainerdConfig, setting: Key) -> bool:
 
     That output lists every key, including STATS_PERIOD, which hardly anyone sets by hand.
     """
-    return any(each not in config.sources(STATS_PERIOD) for each in config.sources(setting)[-1:])
+    return any(source not in config.sources(STATS_PERIOD) for source in config.sources(setting)[-1:])
 
 
 def plugin_directories(config: LoadedContainerdConfig) -> list[str]:
@@ -201,7 +201,11 @@ def _cni(config: LoadedContainerdConfig, needs: ContainerdRequirements, distribu
         _set(config, ("cni", "conf_dir"), CNI_CONFIGURATIONS)
     listed = plugin_directories(config)
     wanted = [*([] if needs.cni_bin_dir in listed else [needs.cni_bin_dir]), *listed]
-    wanted += [each for each in distributions if each not in wanted and needs.cni_bin_dir == CNI_PLUGINS]
+    wanted += [
+        distribution
+        for distribution in distributions
+        if distribution not in wanted and needs.cni_bin_dir == CNI_PLUGINS
+    ]
     if wanted == listed:
         return
     if config.release < (2, 1):  # only one directory is searched; PluginLinks adds the plugins of the others to it

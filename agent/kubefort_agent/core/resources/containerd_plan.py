@@ -31,7 +31,8 @@ from kubefort_agent.system.runtimes.containerd_config import (
 
 PLUGIN_DIRECTORIES = ("/usr/lib/cni", "/usr/libexec/cni")
 """Where distributions install CNI plugins."""
-VERIFIER, VERIFIER_BINARIES = "io.containerd.image-verifier.v1.bindir", "/opt/containerd/image-verifier/bin"
+VERIFIER = "io.containerd.image-verifier.v1.bindir"
+VERIFIER_BINARIES = "/opt/containerd/image-verifier/bin"
 
 
 @dataclass(frozen=True)
@@ -56,25 +57,26 @@ class ContainerdPlan:
 
 def distribution_plugins(root: Path) -> list[str]:
     """Return the PLUGIN_DIRECTORIES that exist on the host."""
-    return [each for each in PLUGIN_DIRECTORIES if local(root, each).is_dir()]
+    return [directory for directory in PLUGIN_DIRECTORIES if local(root, directory).is_dir()]
 
 
 def owners_config(root: Path, documents: Sequence[ContainerdConfigFile], release: Release) -> LoadedContainerdConfig:
     """Return these files without Kubefort's keys. Raises InvalidInput if a file is invalid."""
     edits = Edits(root, "containerd", TOML)
     return LoadedContainerdConfig(
-        [ContainerdConfigFile(each.path, edits.original_content(each.path)) for each in documents], release
+        [ContainerdConfigFile(document.path, edits.original_content(document.path)) for document in documents], release
     )
 
 
 def _verifies_images(root: Path, documents: Sequence[ContainerdConfigFile]) -> bool:
-    chosen = (get(each.data, ("plugins", VERIFIER, "bin_dir")) for each in reversed(documents))
+    chosen = (get(document.data, ("plugins", VERIFIER, "bin_dir")) for document in reversed(documents))
     return any(local(root, str(next(filter(None, chosen), VERIFIER_BINARIES))).glob("*"))
 
 
 def plan(root: Path, needs: ContainerdRequirements, version: str) -> ContainerdPlan:
     """Return the changes that the host needs. Raises InvalidInput if a file is invalid."""
-    command, edits = reading.command(root), Edits(root, "containerd", TOML)
+    command = reading.command(root)
+    edits = Edits(root, "containerd", TOML)
 
     def text_of(path: str) -> bytes | None:
         text = read(root, path)
@@ -83,7 +85,8 @@ def plan(root: Path, needs: ContainerdRequirements, version: str) -> ContainerdP
         return edits.records[path].written if text is None and path in edits.records else text
 
     documents = reading.load(root, command.config, text_of)
-    main, owners = documents[0], owners_config(root, documents, reading.release_of(version))
+    main = documents[0]
+    owners = owners_config(root, documents, reading.release_of(version))
     untouched = main.path not in edits.records and not any(local(root, DROP_INS).glob("*.toml"))
     fetched = ((file, read(root, file)) for _, _, file in needs.mirror_logins)
     passwords = {file: text.rstrip(b"\r\n").decode(errors="replace") for file, text in fetched if text is not None}

@@ -24,7 +24,8 @@ def keep_replica(host: Host, term: int) -> Path | None:
 
     A coordinator that starts a new term replaces them with its own, which may be older: it may be from a backup.
     """
-    source, target = host.path(COORDINATOR), REPLACED / f"coordinator-{term}"
+    source = host.path(COORDINATOR)
+    target = REPLACED / f"coordinator-{term}"
     if not host.path(REPLICA).exists():
         return None
     files.make_directory(host.path(target), 0o700)

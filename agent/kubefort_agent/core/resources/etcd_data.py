@@ -48,7 +48,7 @@ class EtcdData(Resource):
 
     async def apply(self, host: Host) -> None:
         """Suspend etcd, check the WAL again, rename the data and kill etcd. Its supervisor restarts it."""
-        if len([*host.path(ETCD_DATA).glob(f"{old_etcd_data.TORN}*")]) >= LIMIT:
+        if len(list(host.path(ETCD_DATA).glob(f"{old_etcd_data.TORN}*"))) >= LIMIT:
             raise KubefortError(
                 f"etcd's WAL is truncated before its first entry again, and {LIMIT} such copies already exist",
                 f"check the disk with `journalctl -k`, then run `rm -r {ETCD_DATA / old_etcd_data.TORN}*`",

@@ -84,7 +84,8 @@ class EtcdOrigin(Resource):
                 f"cannot replace the etcd data: etcd (process {running[0]}) is still using it",
                 "wait for the agent to stop etcd; if etcd keeps running, stop the service that starts it",
             )
-        member, aside = host.path(MEMBER), host.path(self.aside)
+        member = host.path(MEMBER)
+        aside = host.path(self.aside)
         restored = await self._restored(host, aside if aside.exists() else member)
         old_etcd_data.set_aside(host.path(ETCD_DATA), aside.name)
         if restored is not None:
@@ -96,8 +97,10 @@ class EtcdOrigin(Resource):
             return None
         fresh = host.path(ETCD_DATA / old_etcd_data.SCRATCH)
         await asyncio.to_thread(shutil.rmtree, fresh, ignore_errors=True)
-        source, copied = await self._source(host, own), self.restore.snapshot is None
-        tool, bump = host.path(self.tool), BUMP + self.restore.behind
+        source = await self._source(host, own)
+        copied = self.restore.snapshot is None
+        tool = host.path(self.tool)
+        bump = BUMP + self.restore.behind
         await restore(tool, source, fresh, self.name, self.peer_url, self.token, copied=copied, bump=bump)
         return fresh
 

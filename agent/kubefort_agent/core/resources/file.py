@@ -81,7 +81,8 @@ def text_difference(name: Path, found: bytes, wanted: bytes) -> list[str]:
         old, new = found.decode().splitlines(), wanted.decode().splitlines()
     except UnicodeDecodeError:
         return [f"{name}: content differs"]
-    shown_old, shown_new = list(redact(old)), list(redact(new))
+    shown_old = list(redact(old))
+    shown_new = list(redact(new))
     lines: list[str] = []
     added = 0
     for change, old_start, old_end, new_start, new_end in difflib.SequenceMatcher(None, old, new).get_opcodes():

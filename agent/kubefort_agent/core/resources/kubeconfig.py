@@ -88,7 +88,8 @@ class Kubeconfig(Resource):
 
     async def apply(self, host: Host) -> None:
         ca = host.path(self.ca).read_bytes()
-        certificate, key = b"", b""
+        certificate = b""
+        key = b""
         if not self.uses_pem_file:
             certificate, key = await self._credentials(host, ca)
         text = kubectl_yaml.dump(self.document(ca, certificate, key), sort_keys=False)
@@ -99,7 +100,8 @@ class Kubeconfig(Resource):
         try:
             _, certificate, key = parsed(host.path(self.path).read_bytes())
         except (OSError, ValueError):
-            certificate, key = b"", b""
+            certificate = b""
+            key = b""
         if not certificate or await host.pki.faults(certificate, key, ca, self.certificate):
             return await valid_pair(host, self.certificate, self.algorithm, ca)
         return certificate, key

@@ -39,7 +39,7 @@ class KubeletSettings(Resource):
     key = "settings of the running kubelet"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        if {*started_with(host, _RECORD).split()} == {*self._digests().values()}:
+        if set(started_with(host, _RECORD).split()) == set(self._digests().values()):
             return ()
         if not overrides.kubelet_process(host.root)[0]:  # the kubelet's condition reports that
             return ()

@@ -16,7 +16,9 @@ MARKER = "kubefort-membership"
 SCRATCH = ".kubefort-restore"
 """Output of a restore in progress. It can be recreated from its source."""
 
-BEFORE, TORN, RESET = "member.before-", "member.torn", "member.reset-"
+BEFORE = "member.before-"
+TORN = "member.torn"
+RESET = "member.reset-"
 """Name prefixes of old copies: replaced by a rebuild or restore, torn during the first start, left by a reset."""
 
 

@@ -37,7 +37,7 @@ class StagedPackages(Resource):
         return f"packages in {self.directory}"
 
     def _missing(self, host: Host) -> list[Artifact]:
-        return [each for each in self.packages if not host.path(self.directory / each.name).exists()]
+        return [package for package in self.packages if not host.path(self.directory / package.name).exists()]
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return tuple(f"{self.directory / each.name}: is missing" for each in self._missing(host))

@@ -35,7 +35,7 @@ class PluginLinks(Resource):
         found = containerd_config.current(host.root, await host.containerd.version())
         owners = owners_config(host.root, found.documents, found.release)
         named = [*plugin_directories(owners), self.directory, *distribution_plugins(host.root)]
-        return [each for each in dict.fromkeys(map(os.path.normpath, named)) if each != CNI_PLUGINS]
+        return [fromkey for fromkey in dict.fromkeys(map(os.path.normpath, named)) if fromkey != CNI_PLUGINS]
 
     async def _missing(self, host: Host) -> dict[str, str]:
         if containerd_config.release_of(await host.containerd.version()) >= (2, 1):

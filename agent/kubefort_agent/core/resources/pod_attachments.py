@@ -24,9 +24,13 @@ from kubefort_agent.system import Host
 from kubefort_agent.system.network import attachments, netfilter
 from kubefort_agent.system.network.attachments import Attachment
 
-NETWORK, BRIDGE = "kubefort", "cni0"
+NETWORK = "kubefort"
+BRIDGE = "cni0"
 
-_UP, _NO_DAD, _KERNEL, _LINK = 0x1, 0x2, 2, 253
+_UP = 0x1
+_NO_DAD = 0x2
+_KERNEL = 2
+_LINK = 253
 """IFF_UP, IFA_F_NODAD, RTPROT_KERNEL and RT_SCOPE_LINK."""
 _HOST_PORTS = "CNI-HOSTPORT-DNAT"
 
@@ -54,12 +58,12 @@ class PodBridge(Resource):
     key = "pod-bridge"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        if not (pods := [each for each in _pods(host) if _index(each.host_devices[-1]["name"])]):
+        if not (pods := [pod for pod in _pods(host) if _index(pod.host_devices[-1]["name"])]):
             return ()
         if not (bridge := _index(BRIDGE)):
             return (f"{BRIDGE}: is missing",)
         routed = {each.destination for each in host.routes.read() if each.device == bridge and not each.gateway}
-        lacking = (each for each in _gateways(pods) if pack_network(str(each.network)) not in routed)
+        lacking = (gateway for gateway in _gateways(pods) if pack_network(str(gateway.network)) not in routed)
         return (
             *(f"{BRIDGE}: is down, or lacks the address {each} or its route" for each in lacking),
             *(f"pod {each.namespace}/{each.name}: is not attached to {BRIDGE}" for each in _detached(host, pods)),
@@ -121,7 +125,7 @@ class HostPorts(Resource):
 
         generation = netfilter.generation()
         interval = 60 if generation is None or netfilter.has_legacy(host.root) else 600
-        token = (generation, {each.sandbox for each in pods}, time.monotonic() // interval)
+        token = (generation, {pod.sandbox for pod in pods}, time.monotonic() // interval)
         return await host.cached_check(self.key, token, check)
 
     async def apply(self, host: Host) -> None:
@@ -152,14 +156,14 @@ class HostPorts(Resource):
 
 
 def _with_host_ports(host: Host) -> list[Attachment]:
-    return [each for each in _pods(host) if each.port_mappings and each.namespace != connectivity.NAMESPACE]
+    return [pod for pod in _pods(host) if pod.port_mappings and pod.namespace != connectivity.NAMESPACE]
 
 
 def _maps_ports(pod: Attachment, version: int) -> bool:
     """The plugin writes no rule for a port whose hostIP is of another IP family."""
-    hosts = (each.get("HostIP") or each.get("hostIP") for each in pod.port_mappings)
-    has_address = any(each.version == version for each in pod.addresses)
-    return has_address and any(not each or (":" in each) == (version == 6) for each in hosts)
+    hosts = (mapping.get("HostIP") or mapping.get("hostIP") for mapping in pod.port_mappings)
+    has_address = any(address.version == version for address in pod.addresses)
+    return has_address and any(not host or (":" in host) == (version == 6) for host in hosts)
 
 
 async def _without_rules(host: Host, pods: Sequence[Attachment]) -> list[Attachment]:

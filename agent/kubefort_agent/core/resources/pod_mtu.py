@@ -80,7 +80,8 @@ class CniConfig(Resource):
     def _derived_mtu(self, host: Host) -> int:
         """Return the MTU that fits, or the file's smaller one until RAISE_AFTER_S have passed."""
         lowest = MIN_MTU if any(":" in cidr for cidr in self.cidrs) else _MIN_IPV4_MTU
-        fitting, current = max(lowest, min([MAX_MTU, *self._limits(host)])), configured_mtu(host)
+        fitting = max(lowest, min([MAX_MTU, *self._limits(host)]))
+        current = configured_mtu(host)
         if lowest <= current < fitting and time.monotonic() - host.routes.mtu_needed_at < RAISE_AFTER_S:
             return current
         if fitting <= current:

@@ -71,7 +71,7 @@ class PodResolvConf(Resource):
 
     def usable(self, servers: list[str]) -> list[str]:
         """Return those of the servers that pods can use."""
-        return [each for each in servers if self._is_usable(each)][:MAX_SERVERS]
+        return [server for server in servers if self._is_usable(server)][:MAX_SERVERS]
 
     def _content(self, host: Host) -> bytes:
         usable, others = self.upstream(host)
@@ -105,4 +105,4 @@ def parse(path: Path) -> tuple[list[str], list[str]]:
     rows = [] if _FALLBACK in lines else [line.replace(";", "#").partition("#")[0].split() for line in lines]
     rows = [row for row in rows if len(row) > 1]
     servers = dict.fromkeys(row[1] for row in rows if row[0] == "nameserver")
-    return [*servers], [" ".join(row) for row in rows if row[0] in ("search", "domain", "options")]
+    return list(servers), [" ".join(row) for row in rows if row[0] in ("search", "domain", "options")]

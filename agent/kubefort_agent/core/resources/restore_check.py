@@ -64,7 +64,8 @@ class RestoreVerification(Resource):
         source = await host.source.artifact(self.artifact) if self.artifact else host.path(MEMBER / "snap/db")
         if not source.exists():
             raise KubefortError(f"the host has no etcd data: {MEMBER}/snap/db does not exist")
-        tool, scratch = host.path(self.tool), host.path(SCRATCH)
+        tool = host.path(self.tool)
+        scratch = host.path(SCRATCH)
         await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
         try:
             await etcdutl.restore(

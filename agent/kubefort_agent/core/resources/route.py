@@ -77,7 +77,7 @@ class PodRoutes(Resource):
             if not plan.tunnel and plan.is_complete and await tunnel.exists():
                 others.append(f"{DEVICE}: exists, expected no tunnel")
         changes = plan.direct | plan.tunneled
-        lines = [*plan.invalid[:SHOWN], *(_describe(each, plan) for each in list(changes)[:SHOWN])]
+        lines = [*plan.invalid[:SHOWN], *(_describe(change, plan) for change in list(changes)[:SHOWN])]
         if more := len(plan.invalid) + len(changes) - len(lines):
             lines.append(f"and {more} more routes")
         return (*others, *lines, *(() if host.route_file.is_saved else ("the route table is not saved",)))
@@ -102,7 +102,7 @@ class PodRoutes(Resource):
             if host.routes.are_all_direct and len(wanted) > neighbors.SAMPLE * len(self.subnets):
                 plan = _RouteChanges(*self._packed({cidr: wanted.get(cidr, "") for cidr in changed}))
                 added = set(filter(None, plan.direct.values()))
-                if Reach.find(host.routes, [*map(pack, self.addresses)], added).direct.keys() == added:
+                if Reach.find(host.routes, list(map(pack, self.addresses)), added).direct.keys() == added:
                     await _change(host, plan)
                     return
             await self._apply(host, only_new=True)
@@ -118,7 +118,9 @@ class PodRoutes(Resource):
 
     def _packed(self, routes: Mapping[str, str]) -> tuple[dict[bytes, bytes], list[str]]:
         """Return the valid routes in the kernel's format, and a message for each of the others."""
-        subnets, packed, invalid = tuple(map(pack_network, self.subnets)), {}, []
+        subnets = tuple(map(pack_network, self.subnets))
+        packed = {}
+        invalid = []
         for cidr, via in routes.items():
             try:
                 destination, gateway = pack_route(cidr, via) if via else (pack_network(cidr), b"")
@@ -133,8 +135,10 @@ class PodRoutes(Resource):
 
     async def _compare(self, host: Host, *, only_new: bool = False) -> _RouteChanges:
         (wanted, invalid), found = self._packed(self._wanted(host)), host.routes.read()
-        own, others = [*map(pack, self.addresses)], set(wanted.values())
-        reach, device = Reach.find(host.routes, own, others), tunnel.index()
+        own = list(map(pack, self.addresses))
+        others = set(wanted.values())
+        reach = Reach.find(host.routes, own, others)
+        device = tunnel.index()
         plan = _RouteChanges({}, invalid, is_complete=host.route_file.table is not None)
         if plan.is_complete:
             host.neighbors.keep(others)
@@ -151,12 +155,14 @@ class PodRoutes(Resource):
                     remote[destination] = tunnel.next_hop(address, wanted.pop(destination))
             if remote and self.use:
                 hops = {hop: hosts[destination] for destination, hop in remote.items()}
-                mtu, allowed = reach.mtu(hops.values()), frozenset(hosts.values())
+                mtu = reach.mtu(hops.values())
+                allowed = frozenset(hosts.values())
                 plan.tunnel = Tunnel(own[0], allowed, hops, self.own, self.subnets, mtu, reach.is_on_loopback)
         host.routes.are_all_direct = not remote
         limits = (reach.mtu(others), plan.tunnel.mtu if plan.tunnel and self.use == "send" else 0)
         host.routes.mtu_to_hosts = min(filter(None, limits), default=0)
-        plan.direct, plan.tunneled = dict(wanted), dict(remote) if self.use == "send" else {}
+        plan.direct = dict(wanted)
+        plan.tunneled = dict(remote) if self.use == "send" else {}
         needed = plan.direct.keys() | plan.tunneled.keys()
         subnets = tuple(map(pack_network, self.subnets))
         for each in found:
@@ -166,9 +172,11 @@ class PodRoutes(Resource):
             elif each.destination in needed:
                 plan.present[each.destination] = each.gateway
             elif each.is_own and plan.is_complete and is_within(each.destination, subnets):
-                plan.direct[each.destination], plan.present[each.destination] = b"", each.gateway
+                plan.direct[each.destination] = b""
+                plan.present[each.destination] = each.gateway
         if device and not plan.is_complete:  # a tunnel for the spec's few peers would drop all other hosts
-            plan.tunnel, plan.tunneled = None, {}
+            plan.tunnel = None
+            plan.tunneled = {}
         return plan
 
     def _hosts(self, routes: Mapping[bytes, bytes], local: bytes) -> dict[bytes, bytes]:
@@ -208,7 +216,8 @@ def _subnet(destination: bytes) -> str:
 
 
 def _describe(destination: bytes, plan: _RouteChanges) -> str:
-    present, gateway = plan.present.get(destination), plan.tunneled.get(destination) or plan.direct[destination]
+    present = plan.present.get(destination)
+    gateway = plan.tunneled.get(destination) or plan.direct[destination]
     found = f"goes via {ipaddress.ip_address(present)}" if present else "is missing"
     expected = f"via {ipaddress.ip_address(gateway)}" if gateway else "no route"
     return f"route {_subnet(destination)}: {found}, expected {expected}" + f" on {DEVICE}" * (

@@ -35,7 +35,8 @@ class Reach:
     @classmethod
     def find(cls, routes: Routes, own: Sequence[bytes], others: Collection[bytes]) -> Reach:
         """Examine the host, which advertises the addresses `own`. Sends no packet. Raises Unavailable."""
-        reach, local = cls(), assigned()
+        reach = cls()
+        local = assigned()
         for address in own:
             # An address that is missing, as before its device is created at boot, does not make a neighbor remote.
             if address in local and (home := routes.device(local[address])):
@@ -60,11 +61,11 @@ class Reach:
         """Return whether one of a host's addresses needs the tunnel, or `default` if that is unknown."""
         if not self.remote.isdisjoint(addresses):
             return True
-        return default and not all(each in self.direct for each in addresses)
+        return default and not all(address in self.direct for address in addresses)
 
     def mtu(self, addresses: Collection[bytes]) -> int:
         """Return the smallest MTU of the routes to these addresses, or 0 if there is no route."""
-        return min((self.matches[each].mtu for each in addresses if each in self.matches), default=0)
+        return min((self.matches[address].mtu for address in addresses if address in self.matches), default=0)
 
 
 def _is_direct(match: Match, own: bytes, local: Callable[[], Collection[bytes]]) -> bool:

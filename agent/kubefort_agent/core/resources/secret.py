@@ -26,7 +26,9 @@ deletes it."""
 def held(host: Host, names: Iterable[str]) -> Iterator[tuple[str, bytes]]:
     """Yield (name, content) of the named secrets that this host has: the one replaced last, then the current one."""
     directory = host.path(CACHE_DIRECTORY)
-    for name in {*names} & {path.relative_to(directory).as_posix() for path in directory.rglob("*") if path.is_file()}:
+    for name in set(names) & {
+        path.relative_to(directory).as_posix() for path in directory.rglob("*") if path.is_file()
+    }:
         earlier = sorted(host.path(REPLACED).glob(f"{name}.*"), key=lambda path: path.stat().st_mtime_ns)
         yield from ((name, path.read_bytes()) for path in (*earlier[-1:], directory / name))
 
@@ -71,7 +73,8 @@ class Secret(Resource):
         return difference(host.path(self.path), self.path, content, self.mode, secret=True)
 
     async def apply(self, host: Host) -> None:
-        cached, file = host.path(self.cache_path), host.path(self.path)
+        cached = host.path(self.cache_path)
+        file = host.path(self.path)
         if cached.exists() and self._is_damaged(host, cached.read_bytes()):
             if file.is_file() and not self._is_damaged(host, file.read_bytes()):
                 self._replace(host, cached, file.read_bytes(), 0o600)

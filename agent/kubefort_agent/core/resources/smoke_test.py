@@ -89,8 +89,8 @@ class SmokeTest(Resource):
             return failure, []
         own = own_flags.read(host.root, self.unit) if self.unit else own_flags.OwnFlags()
         # The kubelet replaces $(NAME) when it starts a static pod.
-        flags = tuple(each for each in self.flags if "$(" not in each)
-        unchecked = [*own.unchecked, *(each.partition("=")[0] for each in self.flags if each not in flags)]
+        flags = tuple(flag for flag in self.flags if "$(" not in flag)
+        unchecked = [*own.unchecked, *(flag.partition("=")[0] for flag in self.flags if flag not in flags)]
         if self.runner == "host" and not self.unit:
             drop_ins = overrides.command_drop_ins(host.root, f"{self.artifact.name}.service")
             unchecked += (f"the command in {each}" for each in drop_ins)
@@ -147,7 +147,7 @@ class SmokeTest(Resource):
         except (KubefortError, OSError) as error:
             return f"cannot be executed: {_brief(str(error))}"
         expected = _releases(self.artifact.version)[:1]
-        if {*expected} <= {*_releases(output)}:
+        if set(expected) <= set(_releases(output)):
             return ""
         return f"reports {_brief(output)!r}, expected version {self.artifact.version}"
 

@@ -50,7 +50,7 @@ class StopBarrier(Resource):
 
 async def stop_all(host: Host, resources: tuple[Resource, ...]) -> None:
     """Stop the resources concurrently, until they are next applied."""
-    await asyncio.gather(*(_stop(host, each) for each in resources))
+    await asyncio.gather(*(_stop(host, resource) for resource in resources))
 
 
 async def _stop(host: Host, resource: Resource) -> None:

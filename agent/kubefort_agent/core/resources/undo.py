@@ -107,7 +107,8 @@ class RemoveContainerdUnit(UndoStep, frozen=True):
     running: bool
 
     async def run(self, host: Host) -> None:
-        name, own = Path(self.original.path).name, installations.own_binary("containerd") is not None
+        name = Path(self.original.path).name
+        own = installations.own_binary("containerd") is not None
         if own and self.running:
             files.write(host.path(RESTART_DUE), b"")
         if host.path(self.original.path).is_file():
@@ -141,7 +142,8 @@ class RemoveCniPlugin(UndoStep, frozen=True):
     record: str
 
     async def run(self, host: Host) -> None:
-        path, record = host.path(self.path), host.path(self.record)
+        path = host.path(self.path)
+        record = host.path(self.record)
         if record.exists() and path.is_file() and files.sha256(path) in record.read_text().split():
             files.remove(path)
 

@@ -42,7 +42,7 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
             image=component.image,
             command=component.command,
             environment=component.environment,
-            mounts=tuple((each.host_path, each.mount_path, each.read_only) for each in component.mounts),
+            mounts=tuple((mount.host_path, mount.mount_path, mount.read_only) for mount in component.mounts),
             read_at_start=component.read_at_start,
             user="" if component.privileged else str(UNPRIVILEGED_ID),
             score=None if context.facts.oom_restricted else SCORE,

@@ -119,7 +119,7 @@ def unit(component: Component, context: Context) -> str:
         *([] if context.facts.oom_restricted else [f"OOMScoreAdjust={SCORE}"]),
         *(ACCOUNTING if context.facts.cgroup_version == 2 else ()),
         SERVICE,
-        *(("ProtectHome=tmpfs", "") if any(_under(each, HOMES) for each in component.mounts) else ()),
+        *(("ProtectHome=tmpfs", "") if any(_under(mount, HOMES) for mount in component.mounts) else ()),
         *((*PACKETS, "") if component.filters_packets else ()),
         "[Install]",
         "WantedBy=multi-user.target",
@@ -138,7 +138,7 @@ def quoted(word: str, dollar: str = "$$") -> str:
 
 
 def _under(mount: Mount, directories: tuple[str, ...]) -> bool:
-    return any(Path(mount.mount_path).is_relative_to(each) for each in directories)
+    return any(Path(mount.mount_path).is_relative_to(directory) for directory in directories)
 
 
 def _mount(mount: Mount) -> tuple[str, ...]:

@@ -26,7 +26,9 @@ WAIT_S = 20.0
 class ConditionWatcher(HostWatcher):
     """Probes the components after each reconcile pass that changed something, and periodically in between."""
 
-    name, interval_s, deadline_s = "components", HEALTHY_INTERVAL_S, 60.0
+    name = "components"
+    interval_s = HEALTHY_INTERVAL_S
+    deadline_s = 60.0
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -35,14 +37,16 @@ class ConditionWatcher(HostWatcher):
         self._probes_of = scope.probes
         self._expected: tuple[NodeSpec | None, Sequence[Probe]] = None, ()
         self._pauses = backoff(0.5, 5.0, 1.02)
-        self._probed, self._lock = SharedEvent(), threading.Lock()
+        self._probed = SharedEvent()
+        self._lock = threading.Lock()
         self._reported_for: object = None
 
     async def expect(self, spec: NodeSpec, outcome: Outcome, keeps_failing: Callable[[], bool]) -> None:
         """Set the probes after a pass. If the spec or the host changed, old results are void: wait for new ones."""
         if spec is self._expected[0] and not (outcome.applied or outcome.removed):
             return
-        self._expected, self._pauses = (spec, self._probes_of(spec)), backoff(0.5, 5.0, 1.02)
+        self._expected = (spec, self._probes_of(spec))
+        self._pauses = backoff(0.5, 5.0, 1.02)
         self.due.set()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S):
@@ -62,12 +66,12 @@ class ConditionWatcher(HostWatcher):
                 self._report.conditions(conditions)
                 self._reported_for = expected
         self._probed.set()
-        self.interval_s = HEALTHY_INTERVAL_S if all(each.ok for each in conditions) else next(self._pauses)
+        self.interval_s = HEALTHY_INTERVAL_S if all(condition.ok for condition in conditions) else next(self._pauses)
 
     def forget(self) -> None:
         """Report the components as unknown, except those that have failed."""
         with self._lock:
-            failed = {each.name: each for each in self._report.last_conditions if each.failed}
+            failed = {condition.name: condition for condition in self._report.last_conditions if condition.failed}
             unknown = (Condition(each.component, False, "not probed", unknown=True) for each in self._expected[1])
             self._report.conditions([failed.get(each.name, each) for each in unknown])
         self._probed.set()

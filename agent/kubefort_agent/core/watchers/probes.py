@@ -33,7 +33,8 @@ class ComponentProber:
     """Runs probes in threads and returns one condition per component."""
 
     def __init__(self, root: Path = Path("/"), grace: GracePeriods | None = None) -> None:
-        self._root, self._grace = root, grace or GracePeriods(root)
+        self._root = root
+        self._grace = grace or GracePeriods(root)
         self._connections: dict[str, http.client.HTTPConnection] = {}
         self._threads = DaemonThreads()
 
@@ -44,7 +45,8 @@ class ComponentProber:
 
     def _probe(self, probe: Probe) -> Condition:
         """Run one probe. If it fails and the component's disk is full, report the full disk as the cause."""
-        found, directory = self._get(probe), WRITES_TO.get(probe.component)
+        found = self._get(probe)
+        directory = WRITES_TO.get(probe.component)
         if found.ok or directory is None:
             return found
         try:

@@ -26,7 +26,8 @@ LINES = 300
 """Enough lines for a Go panic message and the goroutine dump that follows it."""
 ALIVE_S = 20.0
 """A process that has run for this many seconds is not crash-looping."""
-FIRST_S, RETRY_INTERVAL_S = 5.0, 10.0
+FIRST_S = 5.0
+RETRY_INTERVAL_S = 10.0
 """Seconds until the log is first read (a deliberate restart is over by then), and between reads."""
 
 READ_TIMEOUT_S = 10.0
@@ -36,7 +37,8 @@ class TerminationLogs:
     """Caches termination logs between checks, because a crash-looping component runs intermittently."""
 
     def __init__(self, root: Path = Path("/"), first: float = FIRST_S) -> None:
-        self._root, self._first = root, first
+        self._root = root
+        self._first = first
         self._due: dict[str, float] = {}
         self._logs: dict[str, tuple[str, ...]] = {}
         self._restarts: dict[str, int] = {}
@@ -52,7 +54,8 @@ class TerminationLogs:
         return (*found, runtime) if runtime.log else tuple(found)
 
     async def _one(self, spec: NodeSpec, condition: Condition) -> Condition:
-        name, now = condition.name, time.monotonic()
+        name = condition.name
+        now = time.monotonic()
         if not condition.failed or name not in ALL or self._is_stable(name):
             self._due.pop(name, None)
             self._logs.pop(name, None)
@@ -66,7 +69,8 @@ class TerminationLogs:
                 self._restarts[name] = await within(READ_TIMEOUT_S, runmodes.restarts(spec, name, self._root))
             if name == "etcd":
                 self._data_version = await self._read_data_version()
-        log, version = self._logs.get(name, ()), self._data_version if name == "etcd" and name in self._logs else ""
+        log = self._logs.get(name, ())
+        version = self._data_version if name == "etcd" and name in self._logs else ""
         return msgspec.structs.replace(condition, log=log, restarts=self._restarts.get(name), data_version=version)
 
     async def _read_data_version(self) -> str:

@@ -50,7 +50,10 @@ class HostWatcher(Watcher):
     follows_changes: ClassVar[bool] = False
 
     def __init__(self, scope: Scope) -> None:
-        self._host, self._report, self._spec, self._clock = scope.host, scope.report, scope.spec, scope.clock
+        self._host = scope.host
+        self._report = scope.report
+        self._spec = scope.spec
+        self._clock = scope.clock
         self.thread = LoopThread(self.name)
 
     async def check(self) -> Found:

@@ -59,13 +59,17 @@ def _before_adoption(checker: Checker) -> Checker:
 
 async def duplicate_manifests(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that no second file defines one of Kubefort's static pods."""
-    return [findings.DUPLICATE_MANIFEST.check(each, severity="error") for each in manifests.duplicates(host.root, spec)]
+    return [
+        findings.DUPLICATE_MANIFEST.check(duplicate, severity="error")
+        for duplicate in manifests.duplicates(host.root, spec)
+    ]
 
 
 @_before_adoption
 async def kubelet_unit(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the kubelet's unit loses no setting, and that no drop-in that stays overrides Kubefort's."""
-    now, then = running_kubelet.present(host.root), running_kubelet.planned(host.root, spec)
+    now = running_kubelet.present(host.root)
+    then = running_kubelet.planned(host.root, spec)
     own = running_kubelet.planned(host.root, spec, drop_ins=False)
     return [Check("KubeletUnit", "error", *each) for each in (*_overrides(then, own), *_dropped(now, then))]
 
@@ -74,12 +78,13 @@ def _overrides(then: RunningKubeletUnit, own: RunningKubeletUnit) -> Iterator[tu
     start = [RunningKubeletUnit(each.lines, each.variables | {EXTRA: EXTRA}).command for each in (then, own)]
     if start[0] != start[1]:
         keys = ("ExecStart", "Environment", "EnvironmentFile")
-        paths = ", ".join(dict.fromkeys(each.path for each in then.lines if each.path and each.key in keys))
+        paths = ", ".join(dict.fromkeys(line.path for line in then.lines if line.path and line.key in keys))
         yield (
             f"a drop-in would override the kubelet's binary, configuration file or flags from Kubefort: see {paths}",
             f"remove ExecStart and other KUBELET_ variables there, put your flags in {EXTRA}, and restart the kubelet",
         )
-    extra, ours = flags_in(then.extra), flags_in(start[1][1:-1])
+    extra = flags_in(then.extra)
+    ours = flags_in(start[1][1:-1])
     for flag in ("config", "kubeconfig"):
         if extra.get(flag, ours[flag]) != ours[flag]:
             yield (
@@ -93,14 +98,14 @@ def _dropped(now: RunningKubeletUnit, then: RunningKubeletUnit) -> Iterator[tupl
     move = f"copy these settings to {_OWN_DROP_IN}, which stays"
     if now.command and os.path.basename(now.command[0]) != "kubelet":
         yield f"{kubelet.UNIT} starts {now.command[0]} (expected kubelet)", "start the kubelet directly in ExecStart"
-    staying = _PACKAGED | {pair for each in then.lines for pair in _items(each)}
+    staying = _PACKAGED | {pair for line in then.lines for pair in _items(line)}
     lost: dict[str, dict[str, None]] = {}
     for each in now.lines:
-        if each.key not in _COMPARED_ELSEWHERE and not staying >= {*_items(each)}:
+        if each.key not in _COMPARED_ELSEWHERE and not staying >= set(_items(each)):
             lost.setdefault(each.path, {})[each.key] = None
     for path, keys in lost.items():
         yield f"{path} will be replaced, and the kubelet would lose {', '.join(keys)}", move
-    flags = {name for each in now.lines if each.key == "ExecStart" for name in re.findall(r"\$\{?(\w+)", each.value)}
+    flags = {name for line in now.lines if line.key == "ExecStart" for name in re.findall(r"\$\{?(\w+)", line.value)}
     names = (name for name in now.variables | then.variables if name not in flags and not name.endswith("_ARGS"))
     if changed := [name for name in names if now.variables.get(name) != then.variables.get(name)]:
         yield f"the kubelet's environment would change in {', '.join(changed)}", move
@@ -115,7 +120,7 @@ async def not_in_force(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the processes run with what their files say. Otherwise adoption would apply or discard an edit."""
     config = containerd_config.current(host.root, "")
     pids = processes.masters("containerd", "", host.root)
-    found = [*_edited(host, "containerd", pids, [each.path for each in config.documents])]
+    found = list(_edited(host, "containerd", pids, [document.path for document in config.documents]))
     return [*_kubelet_edits(host, spec), *found, *_manifest_edits(host, spec)]
 
 
@@ -124,7 +129,8 @@ def _kubelet_edits(host: Host, spec: NodeSpec) -> Iterator[Check]:
     if not pid:
         yield Check("NotInForce", "error", "the kubelet is not running", "systemctl start kubelet")
         return
-    running, command = flags_in(arguments), running_kubelet.present(host.root).command
+    running = flags_in(arguments)
+    command = running_kubelet.present(host.root).command
     written = flags_in(command[1:]) if command and os.path.basename(command[0]) == "kubelet" else running
     names = (name for name in running | written if "%" not in str(written.get(name)))  # systemd expands specifiers
     extra = flags_in(running_kubelet.planned(host.root, spec).extra)
@@ -135,7 +141,7 @@ def _kubelet_edits(host: Host, spec: NodeSpec) -> Iterator[Check]:
     elif unused := [
         name
         for name, value in extra.items()
-        if "%" not in str(value) and not {*flag_values(value)} <= {*flag_values(running.get(name))}
+        if "%" not in str(value) and not set(flag_values(value)) <= set(flag_values(running.get(name)))
     ]:
         message = f"the kubelet runs without --{', --'.join(unused)} of {EXTRA}, but Kubefort's unit would use that"
         yield Check("NotInForce", "error", message, "remove these flags from /etc/default/kubelet or the drop-in")
@@ -159,7 +165,8 @@ def _edited(host: Host, name: str, pids: list[int], paths: Iterable[str]) -> Ite
 def _manifest_edits(host: Host, spec: NodeSpec) -> Iterator[Check]:
     hint = "run `journalctl -u kubelet` to see why, and correct or restore the manifest"
     for name in filter(CONTROL_PLANE_COMPONENTS.__contains__, manifests.own_pods(spec)):
-        path, running = MANIFESTS / f"{name}.yaml", []
+        path = MANIFESTS / f"{name}.yaml"
+        running = []
         for pid in processes.masters(name, "", host.root):
             with contextlib.suppress(OSError):
                 running.append(flags_in(processes.command_line(pid, host.root)[1:]))
@@ -200,7 +207,8 @@ async def served_certificates(host: Host, spec: NodeSpec) -> list[Check]:
     for wanted in certificates(spec.cluster, spec.node, spec.peers):
         if wanted.name not in SERVED_AT or not (pem := unit_files.read(host.root, wanted.path or "")):
             continue
-        ca, port = unit_files.read(host.root, CA_FILES[wanted.ca]), SERVED_AT[wanted.name]
+        ca = unit_files.read(host.root, CA_FILES[wanted.ca])
+        port = SERVED_AT[wanted.name]
         client = host.path(ETCD_CLIENT) if wanted.ca == "etcd" else None
         served = await asyncio.to_thread(tls.served_certificate, spec.node.address, port, client)
         on_disk = await host.pki.issued_names(pem, ca)
@@ -229,7 +237,8 @@ async def host_settings(host: Host, spec: NodeSpec) -> list[Check]:
             message = f"{each.name} is {value}, and would be set to {each.value}"
             found.append(Check(f"HostSetting-{each.name}", "error", message, f"sysctl -w {each.name}={each.value}"))
     known = await facts.gather(host.root)
-    config, wanted = containerd_config.current(host.root, known.containerd_version), cgroup_driver(Context(spec, known))
+    config = containerd_config.current(host.root, known.containerd_version)
+    wanted = cgroup_driver(Context(spec, known))
     runtime = (*RUNTIMES, str(config.value(("containerd", "default_runtime_name")) or "runc"))
     systemd = config.value((*runtime, "options", "SystemdCgroup"))
     uses_runc = "runc" in str(config.value((*runtime, "runtime_type")) or "runc")

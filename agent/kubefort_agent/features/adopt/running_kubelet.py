@@ -65,11 +65,12 @@ def files(root: Path, spec: NodeSpec) -> KubeletFiles:
     """Return the settings of the running kubelet. Variables are left out: they can hold proxy passwords."""
     arguments = kubelet_process(root)[1]
     config, *drop_ins = (unit_files.read(root, path) if path else "" for path in kubelet_files(root, arguments))
-    lasting, pods = planned(root, spec).extra, {name: _static_pods(root, name) for name in manifests.own_pods(spec)}
+    lasting = planned(root, spec).extra
+    pods = {name: _static_pods(root, name) for name in manifests.own_pods(spec)}
     return KubeletFiles(config, shlex.join(arguments), shlex.join(lasting), tuple(drop_ins), pods)
 
 
 def _static_pods(root: Path, name: str) -> tuple[str, ...]:
     """Return the UIDs of the static pods that run this binary. The name of a pod's cgroup has its UID."""
     cgroups = (unit_files.read(root, f"/proc/{pid}/cgroup") for pid in processes.masters(name, "", root))
-    return tuple(sorted({uid for each in cgroups for uid in re.findall(r"pod([0-9a-f]{32})\b", each)}))
+    return tuple(sorted({uid for cgroup in cgroups for uid in re.findall(r"pod([0-9a-f]{32})\b", cgroup)}))

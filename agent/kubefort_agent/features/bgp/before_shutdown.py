@@ -22,14 +22,17 @@ HOLD_S = 600.0
 class ShutdownWatcher(HostWatcher):
     """Listens to logind while the host announces an address. The listener outlasts a check, so it misses nothing."""
 
-    name, interval_s = "bgp-shutdown", 2.0
+    name = "bgp-shutdown"
+    interval_s = 2.0
 
     run_dir: Path = SOCKET_PATH.parent
     _listener: asyncio.Task[None] | None = None
 
     async def check(self) -> None:
         spec = self._spec()
-        if spec and (any(each.mode == "bgp" for each in spec.vips) or any(each.bgp for each in spec.service_addresses)):
+        if spec and (
+            any(vip.mode == "bgp" for vip in spec.vips) or any(address.bgp for address in spec.service_addresses)
+        ):
             listener = self._listener = self._listener or asyncio.create_task(self._leave_at_shutdown())
             if (await asyncio.wait({listener}, timeout=self.interval_s))[0]:
                 self._listener = None

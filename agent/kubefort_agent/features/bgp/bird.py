@@ -152,7 +152,8 @@ WantedBy=multi-user.target
 
 def resources(context: Context) -> Iterator[Resource]:
     """Yield BIRD's configuration and unit if the host has a peer. The passwords must have been fetched before."""
-    spec, settings = context.spec, context.spec.cluster.bgp
+    spec = context.spec
+    settings = context.spec.cluster.bgp
     if settings is not None and (peers := settings.peers_of(spec.node)):
         checked = () if {"bgp", "all"} & {name.lower() for name in spec.ignored_checks} else peers
         yield RequiredBinary(BINARY, "bird2")
@@ -225,7 +226,7 @@ def _session(settings: Bgp, peer: BgpPeer, node: Node) -> Iterator[str | Part]:
 
 
 def _attributes(settings: Bgp, local_as: int, remote_as: int) -> Iterator[str]:
-    for numbers in ([str(int(part)) for part in each.split(":")] for each in settings.communities):
+    for numbers in ([str(int(part)) for part in community.split(":")] for community in settings.communities):
         yield f"{'bgp_community' if len(numbers) == 2 else 'bgp_large_community'}.add(({','.join(numbers)}));"
     for metric, hops, statements in _RANKS:
         yield f"if source = RTS_INHERIT && krt_metric = {int(metric)} then {{"

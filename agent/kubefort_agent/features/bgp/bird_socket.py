@@ -108,12 +108,11 @@ def sessions(text: str) -> list[Session]:
 
 def _session(head: str, body: str) -> Session:
     fields = dict(re.findall(r"^ +([^:\n]+): +(.*?) *$", body, re.MULTILINE))
-    peer, error = fields.get("Neighbor address", "").partition("%")[0], fields.get("Last error", "")
-    name, state, source = (
-        re.match(r"\w+", head, re.ASCII),
-        fields.get("BGP state", ""),
-        fields.get("Source address", ""),
-    )
+    peer = fields.get("Neighbor address", "").partition("%")[0]
+    error = fields.get("Last error", "")
+    name = re.match(r"\w+", head, re.ASCII)
+    state = fields.get("BGP state", "")
+    source = fields.get("Source address", "")
     local_as, peer_as = (_numbers(rf"{side} AS: +(\d+)", body) for side in ("Local", "Neighbor"))
     if not (name and is_address(peer) and state in _STATES and peer_as):
         raise Unreadable("a session with its state, address and AS", f"{head} {body}")
@@ -148,11 +147,13 @@ def routes(text: str) -> dict[str, Preference]:
 
     Only the routes from the kernel have a metric. As in the export filter, a metric without a rank is normal.
     """
-    found, known = {}, {each.value: each for each in Preference}
+    found = {}
+    known = {each.value: each for each in Preference}
     for head, body in _ENTRY.findall(text):
         if re.fullmatch(r"Table \w+:", head):
             continue
-        route, metric = _ROUTE.fullmatch(head), _METRIC.search(body)
+        route = _ROUTE.fullmatch(head)
+        metric = _METRIC.search(body)
         if not route or not is_network(route[1]):
             raise Unreadable("a route", head)
         if not metric and route[2] not in ("pods", "host"):

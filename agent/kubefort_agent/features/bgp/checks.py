@@ -26,7 +26,7 @@ async def can_run(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the host has the peers that it needs, and can use them."""
     entry = HostEntry(spec.node.name, spec.node.role, labels=spec.node.labels)
     hint = "join with a token from `kfctl token create --label KEY=VALUE`, or add a peer with `kfctl apply`"
-    checks = [Check("BGP", "error", str(each), hint) for each in host_problems(spec.cluster, entry)]
+    checks = [Check("BGP", "error", str(problem), hint) for problem in host_problems(spec.cluster, entry)]
     return [*checks, *await can_use(host, spec, peers_of(spec.cluster.bgp, spec.node))]
 
 

@@ -21,12 +21,15 @@ async def clashes(peers: Sequence[BgpPeer], own: Collection[int], root: Path) ->
 
     A router accepts one session from an address. Two daemons can bind BFD's port, but only one gets the packets.
     """
-    addresses, ports = {canonical(peer.address) for peer in peers}, {peer.bfd_port for peer in peers if peer.bfd}
+    addresses = {canonical(peer.address) for peer in peers}
+    ports = {peer.bfd_port for peer in peers if peer.bfd}
 
     def find() -> list[tuple[str, str]]:
         found = []
         with procfs(root):
-            for pid, each in _sockets({*on_host_network(root)} - {*own, os.getpid()}):  # the agent probes silent peers
+            for pid, each in _sockets(
+                set(on_host_network(root)) - {*own, os.getpid()}
+            ):  # the agent probes silent peers
                 if not each.laddr:
                     continue
                 if each.status == psutil.CONN_NONE and each.laddr.port in ports:
@@ -45,7 +48,7 @@ async def clashes(peers: Sequence[BgpPeer], own: Collection[int], root: Path) ->
 def _sockets(pids: Collection[int]) -> Iterator[tuple[int, Any]]:
     for pid in sorted(pids):
         with contextlib.suppress(psutil.Error):
-            yield from ((pid, each) for each in psutil.Process(pid).net_connections("inet"))
+            yield from ((pid, connection) for connection in psutil.Process(pid).net_connections("inet"))
 
 
 def _name(pid: int) -> str:

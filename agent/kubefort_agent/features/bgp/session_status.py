@@ -45,7 +45,9 @@ class _Session:
     """What is known about one session with one configuration. Times are monotonic, except `since`."""
 
     def __init__(self, peer: BgpPeer, own: str) -> None:
-        self._peer, self._own, self._source = peer, own, ""
+        self._peer = peer
+        self._own = own
+        self._source = ""
         self._phase: bird_socket.Phase | None = None
         self._phase_at = self._changed_at = self._cause_at = self._bfd_at = self._since = 0.0
         self._cause: Cause | None = None
@@ -53,12 +55,18 @@ class _Session:
     def observe(self, seen: bird_socket.Session, now: float, *, bfd_up: bool) -> BgpSession:
         up = seen.phase == "established"
         if self._phase is None or up != (self._phase == "established"):
-            self._changed_at, self._bfd_at, self._since, self._cause = now, now, time.time(), None
+            self._changed_at = now
+            self._bfd_at = now
+            self._since = time.time()
+            self._cause = None
         source = seen.source if up else source_address.source(self._peer, self._own) or self._source
         if (seen.phase, source) != (self._phase, self._source):
-            self._phase, self._source, self._phase_at = seen.phase, source, now
+            self._phase = seen.phase
+            self._source = source
+            self._phase_at = now
         if not up and (found := self._find_cause(seen, now)) and not self._is_outweighed(found, now):
-            self._cause, self._cause_at = found, now
+            self._cause = found
+            self._cause_at = now
         if bfd_up:
             self._bfd_at = now
         cause = self._cause if now - self._changed_at >= SETTLE_S else None
@@ -106,7 +114,9 @@ def _peers(spec: NodeSpec | None) -> Sequence[BgpPeer]:
 
 
 class BgpWatcher(HostWatcher):
-    name, interval_s, deadline_s = "bgp", 1.0, 30.0
+    name = "bgp"
+    interval_s = 1.0
+    deadline_s = 30.0
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -152,7 +162,7 @@ class BgpWatcher(HostWatcher):
         self._publish(status)
 
     def _publish(self, status: BgpStatus | None) -> None:
-        before = {each.peer: each for each in self._status.sessions} if self._status else {}
+        before = {session.peer: session for session in self._status.sessions} if self._status else {}
         for each in status.sessions if status else ():
             old = before.get(each.peer, each)
             if old.established and not each.established:
@@ -167,7 +177,9 @@ class BgpWatcher(HostWatcher):
         uses_bfd = any(each.bfd for each in peers)
         bfd_up = bird_socket.bfd_up(await bird_socket.ask(self._socket, "show bfd sessions")) if uses_bfd else set()
         await self._read_routes([each for each in found if each.phase == "established"])
-        configured, kept, sessions = {each.protocol: each for each in peers}, dict[object, _Session](), []
+        configured = {each.protocol: each for each in peers}
+        kept = dict[object, _Session]()
+        sessions = []
         for seen in found:
             peer = configured.get(seen.name) or BgpPeer(seen.peer, seen.peer_as)  # BIRD may have the previous settings
             key = repr((peer, node.address_towards(seen.peer), seen.local_as, seen.peer_as))
@@ -186,4 +198,5 @@ class BgpWatcher(HostWatcher):
             exporting = (each for each in established if each.exported)  # a peer may not have enabled the family
             for each in {":" in each.peer: each for each in exporting}.values():
                 routes |= bird_socket.routes(await bird_socket.ask(self._socket, f"show route export {each.name} all"))
-            self._routes, self._routes_of = dict(sorted(routes.items())), version
+            self._routes = dict(sorted(routes.items()))
+            self._routes_of = version

@@ -17,7 +17,10 @@ from kubefort.system import own_addresses
 from kubefort_agent import raw_netlink
 
 # linux/rtnetlink.h and linux/if_addr.h
-_GET_ADDRESS, _REMOTE, _LOCAL, _TEMPORARY = 22, 1, 2, 0x1
+_GET_ADDRESS = 22
+_REMOTE = 1
+_LOCAL = 2
+_TEMPORARY = 0x1
 _ADDRESS = struct.Struct("=4BI")
 
 
@@ -36,7 +39,8 @@ def source(peer: BgpPeer, own: str) -> str:
 
 def adjacent(peer: str) -> Iterator[str]:
     """Yield the host's addresses whose subnet, or point-to-point peer, has the address. Raises OSError."""
-    wanted, family = ipaddress.ip_address(peer), _family(peer)
+    wanted = ipaddress.ip_address(peer)
+    family = _family(peer)
     request = raw_netlink.message(_GET_ADDRESS, raw_netlink.DUMP, _ADDRESS.pack(family, 0, 0, 0, 0))
     for body in raw_netlink.query(raw_netlink.ROUTE, request):
         found, length, flags, _, _ = _ADDRESS.unpack_from(body)

@@ -63,7 +63,7 @@ async def inspect(host: Host) -> tuple[ContainerdStore, ContainerdDamage | None]
 def _damage(host: Host, store: ContainerdStore) -> ContainerdDamage | None:
     try:
         # A cut during a pull can leave a key that nothing uses. containerd collects that by itself.
-        used = {each.snapshot for each in store.containers}
+        used = {container.snapshot for container in store.containers}
         unknown = (key for key, each in store.snapshots.items() if each is None)
         lost = [key for key in unknown if key in used or key.startswith("sha256:")]
         store.numbered  # noqa: B018 - it is not read above if there are no snapshots
@@ -107,7 +107,7 @@ async def failure(host: Host, damage: ContainerdDamage) -> str:
 def blocker(host: Host, store: ContainerdStore, damage: ContainerdDamage, error: str) -> Check | None:
     """Return the finding that says why the agent must not rebuild containerd's data now, or None if it may."""
     running = store.running()
-    active = {*running.values()} - {NAMESPACE}
+    active = set(running.values()) - {NAMESPACE}
     if DOCKER_NAMESPACE in active and not docker_damage.other_users(host):
         active.remove(DOCKER_NAMESPACE)
     elsewhere = sorted(other_users(host, store) | active)
@@ -119,7 +119,8 @@ def blocker(host: Host, store: ContainerdStore, damage: ContainerdDamage, error:
     elif state(store).was_tried(host):
         why = "containerd has not worked since the last rebuild"
     elif running:
-        finding, why = findings.RUNTIME_NEEDS_REBOOT, f"{len(running)} containers still run"
+        finding = findings.RUNTIME_NEEDS_REBOOT
+        why = f"{len(running)} containers still run"
     else:
         return None
     message = f"{damage}, and is not rebuilt because {why}: {quoted('error of containerd', error[:400])}"
@@ -131,7 +132,7 @@ def parts(store: ContainerdStore, damage: ContainerdDamage) -> list[Path]:
     directories = [store.snapshotter_directory(name) for name in SNAPSHOTTERS]
     paths = [
         (store.home / BLOBS).parent,
-        *(each / name for each in directories for name in ("snapshots", "metadata.db")),
+        *(directory / name for directory in directories for name in ("snapshots", "metadata.db")),
     ]
     last = store.records_file if damage.snapshot else damage.file
     return [*(each for each in (*paths, store.records_file) if each != last), last]
@@ -139,7 +140,7 @@ def parts(store: ContainerdStore, damage: ContainerdDamage) -> list[Path]:
 
 def _spans_file_systems(host: Host, store: ContainerdStore) -> bool:
     paths = map(host.path, (store.home, *parts(store, ContainerdDamage(store.records_file, ""))))
-    return len({each.stat().st_dev for each in paths if each.exists()}) > 1
+    return len({path.stat().st_dev for path in paths if path.exists()}) > 1
 
 
 def other_users(host: Host, store: ContainerdStore) -> set[str]:
@@ -152,7 +153,7 @@ def other_users(host: Host, store: ContainerdStore) -> set[str]:
         runs_containers = set(files.visible(host.path(store.home / TASKS)))
     else:
         found -= runs_containers & {DOCKER_NAMESPACE}
-        if any(not each.kind and not each.id.startswith(_OWN_CONTAINERS) for each in store.containers):
+        if any(not container.kind and not container.id.startswith(_OWN_CONTAINERS) for container in store.containers):
             found.add(_BY_HAND)
     with contextlib.suppress(KubefortError):
         found |= {key.partition("/")[0] for key in store.numbered}
@@ -170,7 +171,8 @@ def remember_users(host: Host, store: ContainerdStore) -> None:
     """Record the other users of a containerd whose databases are valid."""
     if not store.records:  # a missing or empty database says nothing about its users
         return
-    users, known = other_users(host, store), set(files.visible(host.path(USERS)))
+    users = other_users(host, store)
+    known = set(files.visible(host.path(USERS)))
     for name in users - known:
         files.write(host.path(USERS) / name, b"")
     for name in known - users:

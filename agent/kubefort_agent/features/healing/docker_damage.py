@@ -44,7 +44,8 @@ _READ_AT_START = (
     "image/*/repositories.json",
     "engine-id",
 )
-_IMAGES, _LAYERS = "image/overlay2/imagedb/content/sha256", "image/overlay2/layerdb/sha256"
+_IMAGES = "image/overlay2/imagedb/content/sha256"
+_LAYERS = "image/overlay2/layerdb/sha256"
 
 
 def state(host: Host) -> Rebuildable:
@@ -61,7 +62,7 @@ def other_users(host: Host) -> str:
     if sum(1 for _ in root.glob("image/*/imagedb/content/*/*")) > len(files.visible(host.path(RECORDS))):
         return "images"
     # A container whose record is damaged has an image, which is counted above.
-    return "containers" if any(not each.is_ours for each in _containers(root)) else ""
+    return "containers" if any(not container.is_ours for container in _containers(root)) else ""
 
 
 @dataclass(frozen=True)
@@ -101,13 +102,16 @@ async def inspect(host: Host) -> DockerDamage | None:
     lines = errors(last.lines)[-1:]
     if not last.failed or not lines or blames_the_host(lines) or await docker.is_up():
         return None
-    evidence, finding, why = f"{', '.join(map(str, paths))} is damaged", findings.DOCKER_DAMAGED, ""
+    evidence = f"{', '.join(map(str, paths))} is damaged"
+    finding = findings.DOCKER_DAMAGED
+    why = ""
     if others := other_users(host):
         why = f"Docker has {others} of other users"
     elif state(host).was_tried(host):
         why = "Docker has not worked since the last rebuild"
     elif _is_running(host):
-        finding, why = findings.RUNTIME_NEEDS_REBOOT, "containers still run"
+        finding = findings.RUNTIME_NEEDS_REBOOT
+        why = "containers still run"
     message = f"{evidence}, and is not rebuilt because {why}: {quoted('error of Docker', lines[0][:400])}"
     return DockerDamage(paths, evidence, finding.check(message) if why else None)
 
@@ -149,7 +153,8 @@ class DamagedImages:
 
 async def inspect_images(host: Host, comparer: Comparer, refs: list[str]) -> DamagedImages | None:
     """Return the first damage in these images of the agent. Raises KubefortError or OSError."""
-    root, loaded = host.path(home(host)), await asyncio.to_thread(lambda: list(_loaded(host)))
+    root = host.path(home(host))
+    loaded = await asyncio.to_thread(lambda: list(_loaded(host)))
     for image in (each for each in loaded if each.record.name in {ref.replace("/", "_") for ref in refs}):
         for layer, member in image.layers.items():
             problem, directory = _invalid_record(root, image, layer)
@@ -190,7 +195,8 @@ def _text(file: Path) -> str:
 
 def _invalid_record(root: Path, image: _Loaded, layer: str) -> tuple[str, Path | None]:
     """Return the problem with a layer's records, if any, and its directory, or None if it has none."""
-    records, below = root / _LAYERS / layer.removeprefix("sha256:"), list(image.layers).index(layer)
+    records = root / _LAYERS / layer.removeprefix("sha256:")
+    below = list(image.layers).index(layer)
     if not records.is_dir():
         return "", None
     cache_id = _text(records / "cache-id")
@@ -209,7 +215,8 @@ def _layer_state(host: Host, layer: str) -> Rebuildable:
 
 
 def _why_kept(host: Host, layer: str, images: tuple[_Loaded, ...]) -> str:
-    root, ids = host.path(home(host)), {each.id for each in images}
+    root = host.path(home(host))
+    ids = {image.id for image in images}
     for file in root.glob(f"{_IMAGES}/*"):
         with contextlib.suppress(ValueError, KeyError, TypeError):
             if f"sha256:{file.name}" not in ids and layer in chain_ids(json.loads(_text(file))["rootfs"]["diff_ids"]):
@@ -217,14 +224,15 @@ def _why_kept(host: Host, layer: str, images: tuple[_Loaded, ...]) -> str:
     for container in (each for each in _containers(root) if each.image in ids):
         if not container.is_ours or _is_running(host, container.id):
             return f"the container {container.id[:12]} uses its files"
-    if any(files.sha256(each.archive) != each.archive.name for each in images):
+    if any(files.sha256(image.archive) != image.archive.name for image in images):
         return "the host's copy of its archive is damaged too"
     return "loading it again has not helped" if _layer_state(host, layer).was_tried(host) else ""
 
 
 async def remove_images(host: Host, damaged: DamagedImages) -> None:
     """Remove the images and their stopped containers, so that the agent loads and creates them again."""
-    root, ids = host.path(home(host)), {each.id for each in damaged.images}
+    root = host.path(home(host))
+    ids = {each.id for each in damaged.images}
     leftovers = [home(host) / _IMAGES / each.removeprefix("sha256:") for each in ids]
     for image in damaged.images:
         for layer in list(image.layers)[list(image.layers).index(damaged.layer) :][::-1]:

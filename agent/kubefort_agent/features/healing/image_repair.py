@@ -40,9 +40,12 @@ from kubefort_agent.system.runtimes.containerd_store import ContainerdStore, Lay
 
 MAX_DOCUMENT_BYTES = 4 << 20
 """containerd's limit for a manifest."""
-MAX_DOCUMENTS, MAX_LAYERS, MAX_SECONDS = 64, 500, 600.0
+MAX_DOCUMENTS = 64
+MAX_LAYERS = 500
+MAX_SECONDS = 600.0
 """What the verification of one image may read and take. overlayfs cannot mount more layers."""
-REMOVAL_ATTEMPTS, REMOVAL_PAUSE_S = 20, 0.15
+REMOVAL_ATTEMPTS = 20
+REMOVAL_PAUSE_S = 0.15
 """The kubelet retries each failed sandbox every second, and each attempt briefly uses the damaged layer."""
 
 _DISPOSABLE = re.compile(r"(sha256:)?[0-9a-f]{64}|extract-.*")
@@ -76,7 +79,8 @@ class ImageRepair:
     """Images are named by the digest of their index or manifest. `count` is the number of repairs so far."""
 
     def __init__(self, host: Host) -> None:
-        self._host, self._comparer = host, Comparer(nice=10)
+        self._host = host
+        self._comparer = Comparer(nice=10)
         self._unpacked_again: set[str] = set()
         self.count = 0
 
@@ -135,7 +139,8 @@ class ImageRepair:
             return "", f"blob {content.invalid[0]} is missing or invalid"
         is_complete = True
         for key, digest in content.layers.items():
-            snapshot, blob = store.snapshots.get(key), self._host.path(store.blob(digest))
+            snapshot = store.snapshots.get(key)
+            blob = self._host.path(store.blob(digest))
             if snapshot and await self._comparer.is_known_intact(snapshot.directory):
                 continue
             is_valid = await asyncio.to_thread(_is_valid, blob, digest)
@@ -156,11 +161,12 @@ class ImageRepair:
 
     async def _fetch(self, store: ContainerdStore, image: str, archives: Mapping[str, Artifact], evidence: str) -> None:
         """Replace an image's missing or invalid blobs, if it has any, once their source has answered."""
-        host, content = self._host, content_of(self._host, store, image)
+        host = self._host
+        content = content_of(self._host, store, image)
         digests = content.invalid + [
-            each
-            for each in dict.fromkeys(content.layers.values())
-            if not await asyncio.to_thread(_is_valid, host.path(store.blob(each)), each)
+            fromkey
+            for fromkey in dict.fromkeys(content.layers.values())
+            if not await asyncio.to_thread(_is_valid, host.path(store.blob(fromkey)), fromkey)
         ]
         if not digests:
             return
@@ -172,7 +178,7 @@ class ImageRepair:
         if archive is None:
             await host.containerd.check_fetch(reference)
         blobs = Rebuildable(f"image-{image[7:19]}", store.home)
-        await blobs.move_aside(host, [store.blob(each) for each in digests], evidence)
+        await blobs.move_aside(host, [store.blob(digest) for digest in digests], evidence)
         await host.containerd.forget_blobs(digests)
         await (host.containerd.load(archive, archives[image].ref) if archive else host.containerd.fetch(reference))
         await blobs.recovered(host)
@@ -183,8 +189,9 @@ class ImageRepair:
         """Replace a layer and all that is built on it. containerd unpacks only layers that have no snapshot."""
         if layer in self._unpacked_again:
             raise Refused("unpacking it again has not helped")
-        others, above = list[str](), {*_built_on(store, layer)} - {layer}
-        for other in {*store.images.values()} - {image}:
+        others = list[str]()
+        above = set(_built_on(store, layer)) - {layer}
+        for other in set(store.images.values()) - {image}:
             with contextlib.suppress(NotChecked):
                 layers = content_of(self._host, store, other).layers
                 others += [other] if layer in layers else []
@@ -210,7 +217,7 @@ class ImageRepair:
         """Remove the damaged snapshot and its descendants. Raises InUse."""
         store = await self._reread()
         keys = _built_on(store, layer) if store.snapshots.get(layer) == damaged else []
-        _check_unused(store, {*keys}, store.running())
+        _check_unused(store, set(keys), store.running())
         for key in keys:
             _check_unused(store, {key}, [key] if store.is_running(key) else [])  # a container's snapshot has its ID
             await self._host.containerd.remove_snapshot(key)
@@ -220,7 +227,8 @@ class ImageRepair:
 
 def content_of(host: Host, store: ContainerdStore, image: str) -> ImageContent:
     """Read an image's index, manifest and configuration. Raises NotChecked or OSError."""
-    held, reads = bolt.at(store.records, NAMESPACE, "content", "blob"), itertools.count(1)
+    held = bolt.at(store.records, NAMESPACE, "content", "blob")
+    reads = itertools.count(1)
 
     def read(digest: str) -> Any:
         blob = host.path(store.blob(digest))
@@ -239,10 +247,8 @@ def content_of(host: Host, store: ContainerdStore, image: str) -> ImageContent:
             return ImageContent()
         if (config := read(document["config"]["digest"])) is None:
             return ImageContent(invalid=[document["config"]["digest"]])
-        diff_ids, blobs = (
-            config.get("rootfs", {}).get("diff_ids") or (),
-            [each["digest"] for each in document["layers"]],
-        )
+        diff_ids = config.get("rootfs", {}).get("diff_ids") or ()
+        blobs = [each["digest"] for each in document["layers"]]
         if len(diff_ids) > MAX_LAYERS or not all(map(store.blob, (*diff_ids, *blobs))):
             raise NotChecked("it has too many layers")
         keys = chain_ids(diff_ids)

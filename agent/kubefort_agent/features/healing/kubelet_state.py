@@ -59,7 +59,10 @@ class Suspect:
 class KubeletWatcher(HostWatcher):
     """Reads the kubelet's log only after the kubelet has exited. It needs no coordinator."""
 
-    name, delay_s, interval_s, repairs = "kubelet-state", 2.0, 2.0, True
+    name = "kubelet-state"
+    delay_s = 2.0
+    interval_s = 2.0
+    repairs = True
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -69,7 +72,8 @@ class KubeletWatcher(HostWatcher):
 
     async def check(self) -> None:
         """Check once. Raises KubefortError or OSError; a file that cannot be read is not known to be damaged."""
-        spec, before = self._spec_to_heal(), self._invocation
+        spec = self._spec_to_heal()
+        before = self._invocation
         self._invocation = systemd.invocation(UNIT, self._host.root)
         if self._invocation and self._invocation == before:
             await self._note_recovery()
@@ -106,7 +110,8 @@ def checkpoints(host: Host, errors: Sequence[str]) -> Iterator[Suspect]:
     named = map(Path, crash_signatures.paths_below(str(KUBELET), errors))
     top = (KUBELET / each.name for each in host.path(KUBELET).glob("*"))
     for path in sorted({*named, *top}):
-        relative, local = path.relative_to(KUBELET), host.path(path)
+        relative = path.relative_to(KUBELET)
+        local = host.path(path)
         is_own = local.is_file() and local.resolve() == host.path(KUBELET).resolve() / relative
         if is_own and relative.parts[0] not in OF_OTHERS and crash_signatures.rejects_checkpoint(errors, str(path)):
             content = local.read_bytes()

@@ -34,7 +34,8 @@ class Comparer:
     """
 
     def __init__(self, nice: int = 0) -> None:
-        self._child, self._nice = Child(__name__, TIMEOUT_S), nice
+        self._child = Child(__name__, TIMEOUT_S)
+        self._nice = nice
         self._intact: dict[Path, int] = {}
         self._unsupported: set[tuple[Path, str]] = set()
 
@@ -44,7 +45,8 @@ class Comparer:
         The layer is `archive` itself, or its `member`. It cannot tell if its format is not supported, if it exceeds the
         limits, or if its uncompressed digest is not `diff_id`. Raises KubefortError if a file cannot be read.
         """
-        found, key = None, (archive, member or diff_id)
+        found = None
+        key = (archive, member or diff_id)
         if key not in self._unsupported:
             with contextlib.suppress(TimedOut):
                 request = [self._nice, "compare", str(directory), str(archive), member, diff_id]
@@ -87,7 +89,8 @@ class _Hashing(io.RawIOBase):
         file.seek(0)
         if magic == zstandard.FRAME_HEADER:
             file = zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True)
-        self._file, self._hash = gzip.GzipFile(fileobj=file) if magic[:2] == b"\x1f\x8b" else file, hashlib.sha256()
+        self._file = gzip.GzipFile(fileobj=file) if magic[:2] == b"\x1f\x8b" else file
+        self._hash = hashlib.sha256()
 
     def read(self, size: int = -1) -> bytes:
         self._hash.update(data := self._file.read(size))
@@ -172,7 +175,8 @@ def _signature(directory: str) -> int:
 
 def _has_lost_data(directory: str, recorded_bytes: int, certainly: bool) -> bool:
     """An empty executable can be intended, so it counts only if the layer has also shrunk."""
-    used, has_empty = dict[int, int](), False
+    used = dict[int, int]()
+    has_empty = False
     for path, each in _entries(directory):
         is_new, used[each.st_ino] = each.st_ino not in used, 512 * each.st_blocks  # a file can have many hard links
         if is_new and stat.S_ISREG(each.st_mode) and each.st_mode & 0o111:

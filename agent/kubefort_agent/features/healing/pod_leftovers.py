@@ -41,7 +41,9 @@ class Leftover:
 class LeftoverWatcher(HostWatcher):
     """Acts on a file only if it has stayed unchanged for a whole interval, so never on one that is being written."""
 
-    name, interval_s, repairs = "pod-leftovers", 15.0, True
+    name = "pod-leftovers"
+    interval_s = 15.0
+    repairs = True
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -49,11 +51,13 @@ class LeftoverWatcher(HostWatcher):
 
     async def check(self) -> None:
         """Check once. No process is started unless a file is suspect. Raises KubefortError or OSError."""
-        spec, now = self._spec_to_heal(), self._clock()
+        spec = self._spec_to_heal()
+        now = self._clock()
         if spec is None or not spec.reaches("node") or is_paused(spec):
             return
         network = pod_networks.network(self._host)
-        records, cached = {*self._volume_records()}, {*self._network_files(network)} if network else set()
+        records = set(self._volume_records())
+        cached = set(self._network_files(network)) if network else set()
         self._seen = {each: self._seen.get(each, now) for each in records | cached}
         before = {each for each, since in self._seen.items() if now - since >= self.interval_s}
         if torn := [each.path for each in records & before]:
@@ -65,7 +69,8 @@ class LeftoverWatcher(HostWatcher):
 
     async def _release(self, network: str, suspects: list[Leftover]) -> None:
         """Ask in the order in which a sandbox starts: its plugins run, it has an address, containerd knows it."""
-        host, leases = self._host, LEASES / network
+        host = self._host
+        leases = LEASES / network
         if pod_networks.is_adding(host):
             return
         used = await pod_networks.assigned(host)
@@ -95,7 +100,8 @@ class LeftoverWatcher(HostWatcher):
 
     def _network_files(self, network: str) -> Iterator[Leftover]:
         """Yield the network's leases, and the files of libcni and other plugins that are named after a sandbox."""
-        host, running = self._host, self._host.containerd.tasks()
+        host = self._host
+        running = self._host.containerd.tasks()
         for local in (each for each in host.path(LEASES / network).glob("*") if pod_networks.address_of(each.name)):
             with contextlib.suppress(FileNotFoundError):
                 written, sandbox = fingerprint(local), _sandbox(local.read_text(errors="replace"))

@@ -25,7 +25,8 @@ from kubefort_agent.system import mounts
 from kubefort_agent.system.host import Host
 
 DIRECTORY = "kubefort-damaged"
-MAX_COPIES, MAX_BYTES = 10, 256 << 20
+MAX_COPIES = 10
+MAX_BYTES = 256 << 20
 """Limits for each home. The newest copy may be larger until its component has recovered."""
 
 _TRIED = RUN / "moved-aside"
@@ -109,7 +110,8 @@ def _prune(copies: Sequence[Path], spare: int) -> None:
     for position, copy in enumerate(copies):
         size = _size(copy)
         if position < spare or (kept < MAX_COPIES and total + size <= MAX_BYTES):
-            kept, total = kept + 1, total + size
+            kept = kept + 1
+            total = total + size
         else:
             shutil.rmtree(copy)
 

@@ -26,8 +26,10 @@ from kubefort_agent.system.runtimes.containerd_store import ContainerdStore, Sto
 
 STUCK_S = 40.0
 """A pod that has no container after this long may have a damaged image, and containerd does not record which."""
-MAX_STUCK, TURN_S = 5, 60.0
-RETRY_S, MAX_RETRY_S = 30.0, 300.0
+MAX_STUCK = 5
+TURN_S = 60.0
+RETRY_S = 30.0
+MAX_RETRY_S = 300.0
 """Until a repair that failed is tried again. The pause doubles, because each attempt may count against a pull quota."""
 SCAN_S = 60.0
 """After this long, the agent looks once for emptied files in all images: a container can run in spite of them."""
@@ -36,10 +38,15 @@ SCAN_S = 60.0
 class DockerWatcher(HostWatcher):
     """Docker hangs while containerd is down, so each has its own watcher."""
 
-    name, delay_s, interval_s, deadline_s, repairs = "docker-data", 5.0, 5.0, 600.0, True
+    name = "docker-data"
+    delay_s = 5.0
+    interval_s = 5.0
+    deadline_s = 600.0
+    repairs = True
 
     async def check(self) -> Found:
-        host, spec = self._host, self._spec_to_heal()
+        host = self._host
+        spec = self._spec_to_heal()
         state = docker_state(spec.running) if spec and spec.reaches("node") else DockerState(())
         found = await state.damage(host) if state.containers else None
         if state.containers and state.all_run(host):
@@ -51,7 +58,11 @@ class DockerWatcher(HostWatcher):
 class ContainerdWatcher(HostWatcher):
     """A check reads nothing while containerd's data stays the same. A repair may download a large image."""
 
-    name, delay_s, interval_s, deadline_s, repairs = "containerd-data", 5.0, 5.0, 1800.0, True
+    name = "containerd-data"
+    delay_s = 5.0
+    interval_s = 5.0
+    deadline_s = 1800.0
+    repairs = True
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -68,9 +79,11 @@ class ContainerdWatcher(HostWatcher):
         self._unknown: set[str] = set()
 
     async def check(self) -> Found:
-        host, spec = self._host, self._spec_to_heal()
+        host = self._host
+        spec = self._spec_to_heal()
         if spec is None or not spec.reaches("prepared"):
-            self._token, self._findings = None, {}
+            self._token = None
+            self._findings = {}
             return ()
         is_due = [when for when in (self._scan_at, *(at for _, at in self._findings.values())) if when is not None]
         if self._token and self._token.is_current() and self._clock() < min(is_due, default=float("inf")):
@@ -101,15 +114,17 @@ class ContainerdWatcher(HostWatcher):
 
     def _unknown_containers(self, store: ContainerdStore) -> tuple[Check, ...]:
         """Find containers that containerd has forgotten, or would forget if it started with an empty database."""
-        known = {*(each.id for each in store.containers), *bolt.at(store.records, NAMESPACE, "sandboxes")}
-        before, self._unknown = self._unknown, store.in_pods() - known
+        known = {*(container.id for container in store.containers), *bolt.at(store.records, NAMESPACE, "sandboxes")}
+        before = self._unknown
+        self._unknown = store.in_pods() - known
         if not (lost := sorted(before & self._unknown)):
             return ()
         message = f"{len(lost)} containers run that containerd does not know, such as {lost[0][:13]}"
         return (findings.RUNTIME_NEEDS_REBOOT.check(message),)
 
     async def _check_images(self, store: ContainerdStore, spec: NodeSpec) -> None:
-        now, present = self._clock(), set(store.images.values())
+        now = self._clock()
+        present = set(store.images.values())
         signs = {(sign, image): wait for sign, image, wait in self._signs(store, spec) if image in present}
         self._seen = {key: self._seen.get(key, now) for key in signs}
         self._verified &= signs.keys()
@@ -118,13 +133,14 @@ class ContainerdWatcher(HostWatcher):
         ripe = [key for key in sorted(signs, key=signs.__getitem__) if now >= self._seen[key] + signs[key]]
         due = [image for sign, image in ripe if (sign, image) not in self._verified]
         due += [image for image, (_, at) in self._findings.items() if now >= at]
-        bundled = [store.images.get(full_reference(each.ref), "") for each in spec.running.artifacts]
+        bundled = [store.images.get(full_reference(artifact.ref), "") for artifact in spec.running.artifacts]
         if self._scan_at is not None and now >= self._scan_at:
-            self._scan_at, self._unscanned = None, sorted(present, key=bundled.__contains__)
+            self._scan_at = None
+            self._unscanned = sorted(present, key=bundled.__contains__)
         while self._unscanned and self._clock() < now + TURN_S:
             if (image := self._unscanned.pop()) in present and await self._has_lost_data(store, image):
                 due.append(image)
-        self._queue = [*dict.fromkeys((*filter({*due}.__contains__, bundled), *self._queue, *due))]
+        self._queue = list(dict.fromkeys((*filter(set(due).__contains__, bundled), *self._queue, *due)))
         self._verified.update(ripe)
         await self._verify(store, spec)
 
@@ -136,7 +152,9 @@ class ContainerdWatcher(HostWatcher):
 
     async def _verify(self, store: ContainerdStore, spec: NodeSpec) -> None:
         """Verify and repair the images in the queue. After TURN_S, leave the rest to the next check."""
-        end, done, present = self._clock() + TURN_S, set[str](), {*store.images.values()}
+        end = self._clock() + TURN_S
+        done = set[str]()
+        present = set(store.images.values())
         while self._queue and self._clock() < end:
             done.add(image := self._queue.pop(0))
             if image not in present:
@@ -151,7 +169,7 @@ class ContainerdWatcher(HostWatcher):
             self._skipped.pop(image, None)
             self._note(image, finding)
             if self._repair.count > repairs:  # damage rarely comes alone
-                self._queue += present - done - {*self._queue}
+                self._queue += present - done - set(self._queue)
             if finding or self._repair.count > repairs:
                 store = (await containerd_damage.inspect(self._host))[0]
 
@@ -173,19 +191,20 @@ class ContainerdWatcher(HostWatcher):
     def _signs(self, store: ContainerdStore, spec: NodeSpec) -> Iterator[tuple[str, str, float]]:
         """Yield each sign of trouble, an image that may cause it, and the seconds for which the sign must last."""
         running = {each.id for each in store.containers if store.is_running(each.id)}
-        idle = {*store.images.values()} - {
+        idle = set(store.images.values()) - {
             store.images.get(each.image) for each in store.containers if each.id in running
         }
         minute = self._clock() // 60  # limits how often a lasting sign is followed up
         # A sandbox that cannot start leaves no record, and its image is tiny.
-        for pause in (each for each in spec.running.artifacts if each.name == "pause"):
+        for pause in (artifact for artifact in spec.running.artifacts if artifact.name == "pause"):
             yield f"{minute}", store.images.get(full_reference(pause.ref), ""), 1.0
         pods: dict[str, list[StoredContainer]] = defaultdict(list)
         for container in (each for each in store.containers if each.kind):
             pods[container.pod].append(container)
         stuck: list[StoredContainer] = []
         for containers in pods.values():
-            newest, up = containers[-1], {each.kind for each in containers if each.id in running}
+            newest = containers[-1]
+            up = {each.kind for each in containers if each.id in running}
             has_ended = newest.kind == "container" and newest.id not in running
             has_failed = has_ended and cri.has_failed(self._host.root, newest.id)
             if has_ended and (up or has_failed):

@@ -123,8 +123,10 @@ class DockerState(Resource):
 def docker_state(spec: NodeSpec) -> DockerState:
     """Return the resource that heals what Docker keeps on disk for the host's containers."""
     modes = run_modes(spec)
-    images = (each for each in spec.artifacts if each.kind == "image" and modes.get(each.name) == "docker")
-    return DockerState(tuple((container_name(each.name), each.ref) for each in images))
+    images = (
+        artifact for artifact in spec.artifacts if artifact.kind == "image" and modes.get(artifact.name) == "docker"
+    )
+    return DockerState(tuple((container_name(image.name), image.ref) for image in images))
 
 
 def with_runtime_state(resources: Iterable[Resource], spec: NodeSpec) -> Iterator[Resource]:

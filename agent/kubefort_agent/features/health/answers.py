@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 
 class HealthResponder:
     def __init__(self, scope: Scope, watcher: HealthWatcher) -> None:
-        self._scope, self._watcher, self._thread = scope, watcher, LoopThread("health-requests")
+        self._scope = scope
+        self._watcher = watcher
+        self._thread = LoopThread("health-requests")
         self._connectivity = Connectivity(scope.host.for_thread(), scope.report.grace)
 
     async def answer(self, stub: FleetServiceAsyncStub, asked: fleet_pb2.CheckHealth) -> None:

@@ -33,7 +33,9 @@ _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\n?"
 
 
 class CertificateWatcher(HostWatcher):
-    name, interval_s, follows_changes = "certificates", INTERVAL_S, True
+    name = "certificates"
+    interval_s = INTERVAL_S
+    follows_changes = True
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -58,14 +60,14 @@ class CertificateWatcher(HostWatcher):
             for name, pem in zip((name for name in PORTS if name in files), served, strict=True)
         }
         pems = {*files.values(), *filter(None, presented.values())}
-        new = [*(pems - self._described.keys())]
+        new = list(pems - self._described.keys())
         known = self._described | dict(zip(new, await asyncio.gather(*map(self._host.pki.describe, new)), strict=True))
         self._described = {pem: known[pem] for pem in pems}
         states = tuple(
             self._state(name, pem, presented.get(name), bundled_with.get(name, "")) for name, pem in files.items()
         )
         self._report.publish(certificates=states)
-        self.interval_s = STALE_INTERVAL_S if any(each.served == "another" for each in states) else INTERVAL_S
+        self.interval_s = STALE_INTERVAL_S if any(state.served == "another" for state in states) else INTERVAL_S
 
     def _state(self, name: str, pem: bytes, presented: bytes | None, bundled_with: str) -> CertificateState:
         ca, signer, not_before, not_after = self._described[pem]
@@ -85,7 +87,8 @@ class CertificateWatcher(HostWatcher):
                 for number, pem in enumerate(_PEM.findall(self._host.path(path).read_bytes())):
                     first = str(path.relative_to(PKI).with_suffix(""))
                     name = f"{first} ({number + 1})" if number else first
-                    found[name], bundled_with[name] = pem, first if number else ""
+                    found[name] = pem
+                    bundled_with[name] = first if number else ""
         for certificate in certificates(spec.cluster, spec.node, spec.peers):
             with contextlib.suppress(OSError, ValueError):
                 if pems := _PEM.findall(self._read(certificate)):

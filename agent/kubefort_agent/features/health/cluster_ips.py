@@ -26,7 +26,9 @@ from kubefort_agent.system.network import dns
 
 HTTPS_PORT = 443
 TIMEOUT_S = 4.0
-ATTEMPTS, ATTEMPT_INTERVAL_S, LAST_ATTEMPT_S = 4, 0.4, 1.2
+ATTEMPTS = 4
+ATTEMPT_INTERVAL_S = 0.4
+LAST_ATTEMPT_S = 1.2
 
 
 async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -> tuple[Check, ...]:

@@ -43,13 +43,16 @@ SIZE = 12_000
 """The bytes that a connection sends and gets back: more than a jumbo frame, so that a wrong MTU shows."""
 LOST_AFTER = 2
 """After this many retransmissions, the path loses the data: a kernel acknowledges it however slow the agent is."""
-MAX_SECONDS, SERVE_S, MAX_CONNECTIONS = 20.0, 45.0, 64
+MAX_SECONDS = 20.0
+SERVE_S = 45.0
+MAX_CONNECTIONS = 64
 SAMPLED_PODS = 3
 
 
 class Connectivity:
     def __init__(self, host: Host, grace: GracePeriods) -> None:
-        self._host, self._grace = host, grace
+        self._host = host
+        self._grace = grace
         self._serving: set[str] = set()
         self._connections: deque[asyncio.StreamWriter] = deque()
 
@@ -69,24 +72,24 @@ class Connectivity:
             await self._serve(pod, in_pod, request.token)
         except OSError as error:  # for example in a virtual machine of its own
             return ConnectivityAnswer(skipped=f"cannot listen in the pod's network namespace: {describe(error)}")
-        peers = [each.address for each in request.targets if each.step == "pod"]
-        family = next((":" in each.address for each in request.targets if each.step != "host-port"), False)
-        addresses = [*(str(each.ip) for each in pod.addresses if (each.version == 6) == family), *peers]
-        ends = [(each.address, "tcp", each.port) for each in request.targets]
-        ends += [(each, "udp", dns.PORT) for each in pod.nameservers[:1]]
+        peers = [target.address for target in request.targets if target.step == "pod"]
+        family = next((":" in target.address for target in request.targets if target.step != "host-port"), False)
+        addresses = [*(str(address.ip) for address in pod.addresses if (address.version == 6) == family), *peers]
+        ends = [(target.address, "tcp", target.port) for target in request.targets]
+        ends += [(nameserver, "udp", dns.PORT) for nameserver in pod.nameservers[:1]]
         explains = request.explain and addresses
         async with packet_loss.traced(addresses, ends) if explains else contextlib.nullcontext(list[Check]()) as rules:
-            tried = await asyncio.gather(*(_try(spec, request, each, pod, in_pod) for each in request.targets))
+            tried = await asyncio.gather(*(_try(spec, request, target, pod, in_pod) for target in request.targets))
         failures = tuple(filter(None, tried))
         if cause := self._missing_proxy(spec, failures):
-            failures = tuple(replace(each, dropped=each.step == "service") for each in failures)
+            failures = tuple(replace(failure, dropped=failure.step == "service") for failure in failures)
         elif explains:
             subnets = spec.cluster.pod_subnets if spec.cluster.pod_network == "routed" else ()
             cause = rules[0] if rules else await packet_loss.cause(self._host, addresses, subnets)
         return ConnectivityAnswer(failures=failures, cause=cause, busy=self._grace.is_busy())
 
     def _missing_proxy(self, spec: NodeSpec, failures: tuple[Failure, ...]) -> Check | None:
-        steps = {each.step for each in failures}
+        steps = {failure.step for failure in failures}
         if "pod" in steps or "service" not in steps or proxy_mode(spec.cluster) == "none":
             return None
         return None if processes.named(PROXY, self._host.root) else Check("Proxy", "error", "kube-proxy does not run")
@@ -128,7 +131,8 @@ async def _kubelet_filter(own: str, request: ConnectivityRequest) -> Check | Non
 async def _try(
     spec: NodeSpec, request: ConnectivityRequest, target: ConnectivityTarget, pod: Attachment, in_pod: Open
 ) -> Failure | None:
-    seconds, what = min(request.seconds, MAX_SECONDS), host_port(target.address, target.port)
+    seconds = min(request.seconds, MAX_SECONDS)
+    what = host_port(target.address, target.port)
     is_local = target.step == "host-port" and target.node == spec.node.name
     attempt = functools.partial(_exchange, socket.socket if is_local else in_pod, target, request.token)
     if target.step == "dns":
@@ -145,7 +149,8 @@ async def _try(
 
 async def _exchange(create: Open, target: ConnectivityTarget, token: str) -> None:
     """Raises OSError if the connection does not open or its data is lost, and InvalidInput if no echo arrives."""
-    loop, received = asyncio.get_running_loop(), b""
+    loop = asyncio.get_running_loop()
+    received = b""
     with create(_family(target.address), socket.SOCK_STREAM) as connection:
         connection.setblocking(False)
         await loop.sock_connect(connection, (target.address, target.port))
@@ -188,7 +193,8 @@ async def pods_reach_dns(host: Host, spec: NodeSpec) -> bool:
     A network policy can also be the cause, so this only asks the coordinator for a connectivity check.
     """
     pods = [each for each in attachments.running(host) if each.namespace != NAMESPACE]
-    server, name = [*filter(None, dns_servers(spec.cluster))][-1], f"kubernetes.default.svc.{spec.cluster.domain}"
+    server = list(filter(None, dns_servers(spec.cluster)))[-1]
+    name = f"kubernetes.default.svc.{spec.cluster.domain}"
     sample = sorted(pods, key=lambda each: each.namespace != "kube-system")[:SAMPLED_PODS]
     if not pods or spec.cluster.dns == "none":
         return True

@@ -20,7 +20,9 @@ from kubefort_agent.core.watchers.watcher import Found, HostWatcher
 from kubefort_agent.system.kubelet import eviction
 from kubefort_agent.system.runtimes.containerd_config import locations
 
-MARGIN, INODE_MARGIN, MEMORY_MARGIN = 0.05, 0.02, 200 << 20
+MARGIN = 0.05
+INODE_MARGIN = 0.02
+MEMORY_MARGIN = 200 << 20
 """How long before the kubelet's threshold to warn: fractions of a disk, and bytes."""
 MIN_FREE = 0.05
 """The fraction that stands in for a threshold where the kubelet has none, as for etcd's disk."""
@@ -59,13 +61,16 @@ def warnings(directories: Iterable[tuple[Path, str, Disk]], thresholds: eviction
     for each in directories:
         shared[each[2].device].append(each)
     for together in shared.values():
-        names, disk = [str(each[0]) for each in together], together[0][2]
+        names = [str(each[0]) for each in together]
+        disk = together[0][2]
         space = eviction.limit(thresholds, [f"{each[1]}.available" for each in together], disk.size)
         inodes = eviction.limit(thresholds, [f"{each[1]}.inodesFree" for each in together], disk.inodes)
         if disk.free < (space or MIN_FREE * disk.size) + MARGIN * disk.size:
-            free, limit = f"{disk.free >> 20} of {disk.size >> 20} MiB", f"{int(space) >> 20} MiB" if space else ""
+            free = f"{disk.free >> 20} of {disk.size >> 20} MiB"
+            limit = f"{int(space) >> 20} MiB" if space else ""
         elif disk.free_inodes < (inodes or MIN_FREE * disk.inodes) + INODE_MARGIN * disk.inodes:
-            free, limit = f"{disk.free_inodes} of {disk.inodes} inodes", f"{inodes:.0f}" if inodes else ""
+            free = f"{disk.free_inodes} of {disk.inodes} inodes"
+            limit = f"{inodes:.0f}" if inodes else ""
         else:
             continue
         message = f"only {free} are free for {' and '.join(names)}"
@@ -76,10 +81,8 @@ def warnings(directories: Iterable[tuple[Path, str, Disk]], thresholds: eviction
 def low_memory(meminfo: str, thresholds: eviction.Thresholds) -> tuple[Check, ...]:
     """Return a warning if little memory is available. Like the kubelet, count the active page cache as used."""
     sizes = {name: int(size) << 10 for name, size in re.findall(r"^(\S+): +(\d+) kB", meminfo, re.MULTILINE)}
-    total, used = (
-        sizes.get("MemTotal", 0),
-        sum(sizes.get(name, 0) for name in ("Active", "Inactive(anon)", "Unevictable")),
-    )
+    total = sizes.get("MemTotal", 0)
+    used = sum(sizes.get(name, 0) for name in ("Active", "Inactive(anon)", "Unevictable"))
     limit = int(eviction.limit(thresholds, ["memory.available"], total))
     if not total or not limit or total - used >= limit + MEMORY_MARGIN:
         return ()
@@ -100,7 +103,8 @@ def old_data(sizes: Mapping[str, int]) -> tuple[Check, ...]:
 
 
 class DiskWatcher(HostWatcher):
-    name, interval_s = "disks", 30.0
+    name = "disks"
+    interval_s = 30.0
 
     async def check(self) -> Found:
         host = self._host
@@ -109,7 +113,7 @@ class DiskWatcher(HostWatcher):
         free = next((disk.free >> 20 for each, _, disk in disks if each == ETCD_DATA), None)
         self._report.publish(etcd_free_mib=free, urgent=False)
         thresholds = eviction.thresholds(host.root)
-        found = [*warnings(disks, thresholds)]
+        found = list(warnings(disks, thresholds))
         with contextlib.suppress(FileNotFoundError):
             found += low_memory(host.path("/proc/meminfo").read_text(), thresholds)
         return found
@@ -119,7 +123,8 @@ class DiskWatcher(HostWatcher):
 
 
 class EtcdDataWatcher(HostWatcher):
-    name, interval_s = findings.ETCD_DATA_WATCHER, 30.0
+    name = findings.ETCD_DATA_WATCHER
+    interval_s = 30.0
 
     async def check(self) -> Found:
         kept = old_data({path.name: _size(path) for path in old_etcd_data.copies(self._host.path(ETCD_DATA))})
@@ -133,6 +138,7 @@ def _size(directory: Path) -> int:
 
 
 def _disk(path_on_host: Path) -> Disk:
-    found, device = os.statvfs(path_on_host), path_on_host.stat().st_dev
+    found = os.statvfs(path_on_host)
+    device = path_on_host.stat().st_dev
     space = found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
     return Disk(*space, found.f_favail, found.f_files, device)

@@ -17,7 +17,8 @@ from kubefort_agent.core.watchers.watcher import Found, HostWatcher, Scope
 SAMPLES = 10
 SLOW_S = 0.512
 """A bucket of etcd's fsync histogram. etcd recommends 10 ms; its alerts start at 0.5 s (etcdHighFsyncDurations)."""
-SLOW_PART, MIN_WRITES = 0.01, 100
+SLOW_PART = 0.01
+MIN_WRITES = 100
 FULL_PART = 0.8
 
 _FSYNC = "etcd_disk_wal_fsync_duration_seconds"
@@ -50,7 +51,8 @@ def warnings(before: Metrics, now: Metrics) -> tuple[Check, ...]:
     """Return warnings from two samples taken minutes apart. etcd may have restarted in between."""
     result = []
     since = before if before.writes <= now.writes else Metrics()
-    writes, slow = now.writes - since.writes, (now.writes - now.fast) - (since.writes - since.fast)
+    writes = now.writes - since.writes
+    slow = (now.writes - now.fast) - (since.writes - since.fast)
     if writes >= MIN_WRITES and slow > SLOW_PART * writes:
         message = f"etcd's disk is slow: {slow:.0f} of the last {writes:.0f} writes took more than half a second"
         result.append(findings.ETCD_DISK.check(message))
@@ -63,7 +65,9 @@ def warnings(before: Metrics, now: Metrics) -> tuple[Check, ...]:
 class EtcdMetricsWatcher(HostWatcher):
     """Compares etcd's current metrics with the oldest of the last SAMPLES samples."""
 
-    name, delay_s, interval_s = "etcd-metrics", 60.0, 60.0
+    name = "etcd-metrics"
+    delay_s = 60.0
+    interval_s = 60.0
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)

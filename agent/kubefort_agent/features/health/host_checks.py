@@ -61,10 +61,12 @@ async def check_host(
     )
     known = {each.name: each for each in reported if not each.ok}
     conditions = tuple(
-        msgspec.structs.replace(each, since=known[each.name].since, log=each.log or known[each.name].log)
-        if not each.ok and each.name in known
-        else each
-        for each in conditions
+        msgspec.structs.replace(
+            condition, since=known[condition.name].since, log=condition.log or known[condition.name].log
+        )
+        if not condition.ok and condition.name in known
+        else condition
+        for condition in conditions
     )
     checks = (*runtime, *proxy, *services, *_duplicates(spec, root))
     return HostHealth(

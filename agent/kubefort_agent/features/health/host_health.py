@@ -31,11 +31,14 @@ def _jittered(seconds: float) -> float:
 class HealthWatcher(HostWatcher):
     """Keeps the result of the newest check, periodic or requested, in the status. Only a change is sent at once."""
 
-    name, interval_s = "health", RETRY_S
+    name = "health"
+    interval_s = RETRY_S
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
-        self._probes, self._pause, self.delay_s = scope.probes, RETRY_S, _jittered(RETRY_S)
+        self._probes = scope.probes
+        self._pause = RETRY_S
+        self.delay_s = _jittered(RETRY_S)
         self._began = self._doubtful_since = 0.0
         self._found: tuple[Check, ...] | None = None
         self._running: list[asyncio.Task[HostHealth]] = []
@@ -48,10 +51,12 @@ class HealthWatcher(HostWatcher):
         return await asyncio.shield(self._running[-1])
 
     async def _check(self) -> HostHealth:
-        spec, began = self._spec(), time.monotonic()
+        spec = self._spec()
+        began = time.monotonic()
         if spec is None:
             return HostHealth()
-        reported, grace = self._report.last_conditions, self._report.grace
+        reported = self._report.last_conditions
+        grace = self._report.grace
         found, tunnel = await asyncio.gather(
             host_checks.check_host(spec, self._probes(spec), reported, self._host.root, grace), self._tunnel(spec)
         )
@@ -60,7 +65,10 @@ class HealthWatcher(HostWatcher):
         return found
 
     async def check(self) -> None:
-        host, spec, began, before = self._host, self._spec(), time.monotonic(), self._found
+        host = self._host
+        spec = self._spec()
+        began = time.monotonic()
+        before = self._found
         if spec is None or not spec.reaches("node"):
             return
         runtimes, checks = await host_checks.check_cheaply(
@@ -84,9 +92,10 @@ class HealthWatcher(HostWatcher):
     def _record(self, spec: NodeSpec, began: float, conditions: Sequence[Condition], checks: Sequence[Check]) -> None:
         if began < self._began or not spec.reaches("node"):  # a slow check must not replace a later one
             return
-        bad = [each for each in conditions if not each.ok and each.name in host_checks.RUNTIMES]
+        bad = [condition for condition in conditions if not condition.ok and condition.name in host_checks.RUNTIMES]
         runtimes = [findings.TIMED_OUT.check(f"{each.name}: {each.message}") for each in bad if each.unknown]
         if failed := [f"{each.name}: {each.message}" for each in bad if each.failed]:
             runtimes.append(findings.RUNTIME_UNHEALTHY.check("; ".join(failed)))
-        self._began, self._found = began, (*runtimes, *checks)
+        self._began = began
+        self._found = (*runtimes, *checks)
         self._report.publish(checks=self._found)

@@ -7,11 +7,14 @@ from kubefort_agent.features.preflight.in_force import REPEATED
 
 
 class SettingsWatcher(HostWatcher):
-    name, delay_s, interval_s = "host-settings", 30.0, 30.0
+    name = "host-settings"
+    delay_s = 30.0
+    interval_s = 30.0
 
     async def check(self) -> None:
         """Report each check on its own, so that an error hides no other. Results stay while the host takes a change."""
-        spec, errors = self._spec(), []
+        spec = self._spec()
+        errors = []
         ignored = spec.ignored_checks if spec else ()
         for name, checker in REPEATED.items():
             try:

@@ -39,15 +39,16 @@ async def traced(
     A rule's counter proves nothing, because anyone can raise it. The kernel does not trace iptables-legacy,
     and stops by itself after a minute. Traces with another `name` can run at the same time.
     """
-    family, found = "ip6" if ":" in addresses[0] else "ip", list[Check]()
-    elements = ", ".join(f"{ipaddress.ip_address(each)} timeout 60s" for each in {*addresses})
+    family = "ip6" if ":" in addresses[0] else "ip"
+    found = list[Check]()
+    elements = ", ".join(f"{ipaddress.ip_address(address)} timeout 60s" for address in set(addresses))
     flows = [
         f"{ipaddress.ip_address(to)} {protocol} dport {port}"
         for to, protocol, port in ends
         if (":" in to) == (family == "ip6")
     ]
     flows += [f"@pods tcp {side} {POD_PORT}" for side in ("sport", "dport")]
-    rules = " ".join(f"{family} saddr @pods {family} daddr {each} meta nftrace set 1;" for each in flows)
+    rules = " ".join(f"{family} saddr @pods {family} daddr {flow} meta nftrace set 1;" for flow in flows)
     table = f"table inet kubefort-trace-{name}"
     delete = f"add {table}\ndelete {table}\n"
     script = f"""{delete}{table} {{
@@ -132,7 +133,7 @@ async def _routes(addresses: Sequence[str], subnets: Sequence[str]) -> Check | N
             continue
         route = routes[best]
         is_foreign = route.get("protocol") != str(PROTOCOL) and route.get("dev") != "cni0"
-        if "type" in route or (is_foreign and any(best.prefixlen > each.prefixlen for each in networks)):
+        if "type" in route or (is_foreign and any(best.prefixlen > network.prefixlen for network in networks)):
             way = "discards packets" if "type" in route else f"leads to {route.get('gateway') or route.get('dev')}"
             message = f"the route to {best}, which Kubefort did not add, {way}"
             return Check("Route", "error", message, f"{ip} route del {best} metric {route.get('metric', 0)}")

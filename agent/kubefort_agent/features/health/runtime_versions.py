@@ -15,7 +15,8 @@ from kubefort_agent.system.runtimes import installations
 class RuntimeWatcher(HostWatcher):
     """The last versions stay after a failure: they say nothing of health, and guards would skip a host without any."""
 
-    name, interval_s = "runtime-versions", 10.0
+    name = "runtime-versions"
+    interval_s = 10.0
 
     _own: tuple[object, str] = (None, "")
 
@@ -25,7 +26,9 @@ class RuntimeWatcher(HostWatcher):
         token = binary and fingerprint(binary)
         if token != self._own[0]:
             self._own = (token, await installations.own_containerd_version())
-        spec, own, installed = self._spec(), self._own[1], installations.installed(self._host.root)
+        spec = self._spec()
+        own = self._own[1]
+        installed = installations.installed(self._host.root)
         bundled = ""
         if spec is not None and "containerd" in installed.bundled & from_bundle(spec.running, installed):
             bundled = version_of("containerd", spec.running.artifacts)

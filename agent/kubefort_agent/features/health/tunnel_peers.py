@@ -26,8 +26,11 @@ from kubefort_agent.system.network import tunnel as device
 from kubefort_agent.system.network.ping import Pinger
 from kubefort_agent.system.network.routes import KernelRoute, is_within
 
-MAX_TARGETS, PER_SUBNET = 16, 2
-ROUNDS, ROUND_S, ENOUGH = 10, 0.15, 8
+MAX_TARGETS = 16
+PER_SUBNET = 2
+ROUNDS = 10
+ROUND_S = 0.15
+ENOUGH = 8
 """A fault needs no answer in any round, while the probe that it is compared with has ENOUGH."""
 SMALL = 100
 SHOWN = 3
@@ -65,9 +68,11 @@ def sample(own: str, table: Mapping[str, str], routes: Sequence[KernelRoute], in
     """
     local = ipaddress.ip_address(own)
     as_route = local.packed + bytes((local.max_prefixlen,))
-    near = (each.destination[-1] for each in routes if not each.gateway and is_within(as_route, (each.destination,)))
+    near = (
+        route.destination[-1] for route in routes if not route.gateway and is_within(as_route, (route.destination,))
+    )
     prefix = max((24 if local.version == 4 else 64, *(each for each in near if each < local.max_prefixlen)))
-    tunneled = {each.destination for each in routes if each.device == index}
+    tunneled = {route.destination for route in routes if route.device == index}
     subnets: dict[int, list[str]] = {}
     for cidr in sorted(table, key=lambda cidr: hashlib.sha256(f"{own} {cidr}".encode()).digest()):
         destination, gateway = pack_route(cidr, table[cidr])
@@ -88,9 +93,9 @@ def _probe(prober: Pinger, targets: Sequence[TunnelTarget], mtu: int) -> None:
                 prober.connect(each.inner, kubelet.PORT)
                 prober.connect(each.address, kubelet.PORT)
         prober.wait(ROUND_S)
-        targets = [each for each in targets if not prober.replies[each.inner, mtu]]
+        targets = [target for target in targets if not prober.replies[target.inner, mtu]]
         if turn:
-            running = (each for each in targets if prober.handshake(each.address) != errno.ECONNREFUSED)
+            running = (target for target in targets if prober.handshake(target.address) != errno.ECONNREFUSED)
             targets = [each for each in running if _answers(prober, each.address) or _answers(prober, each.inner)]
         if not targets:
             return
@@ -109,9 +114,9 @@ def _is_blocked(prober: Pinger, target: TunnelTarget, mtu: int) -> bool:
 
 def _judge(prober: Pinger, targets: Sequence[TunnelTarget], mtu: int) -> Iterator[Check]:
     """A fault towards only some hosts is a warning here. It is theirs, and they report an error."""
-    passing = [each for each in targets if prober.replies[each.inner, mtu]]
-    blocked = [each for each in targets if _is_blocked(prober, each, mtu)]
-    limited = [each for each in targets if each not in passing and prober.replies[each.inner, SMALL] >= ENOUGH]
+    passing = [target for target in targets if prober.replies[target.inner, mtu]]
+    blocked = [target for target in targets if _is_blocked(prober, target, mtu)]
+    limited = [target for target in targets if target not in passing and prober.replies[target.inner, SMALL] >= ENOUGH]
     rest = f"; the tunnel works to {_addresses(passing)}" if passing else ""
     if blocked:
         # A host that does not run a kubelet may still be joining, and then has no tunnel yet.
@@ -125,7 +130,7 @@ def _judge(prober: Pinger, targets: Sequence[TunnelTarget], mtu: int) -> Iterato
             f"{limited[0].address}, but none of {mtu} bytes, which need an MTU of {mtu + overhead} on the path{rest}"
         )
         yield findings.TUNNEL_MTU.check(message, severity="warning" if passing else "error")
-    if not (passing or blocked or any(_answers(prober, each.inner) for each in targets)):
+    if not (passing or blocked or any(_answers(prober, target.inner) for target in targets)):
         message = f"no answer from {_addresses(targets)} through the tunnel, nor directly on TCP port {kubelet.PORT}"
         yield findings.TUNNEL_NOT_CHECKED.check(message)
 
@@ -140,4 +145,4 @@ def _largest(prober: Pinger, address: str, mtu: int) -> int:
 
 
 def _addresses(targets: Sequence[TunnelTarget]) -> str:
-    return format_names(sorted(each.address for each in targets), SHOWN)
+    return format_names(sorted(target.address for target in targets), SHOWN)

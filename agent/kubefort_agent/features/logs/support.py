@@ -85,7 +85,8 @@ Content = tuple[list[str], str]
 
 async def collect(root: Path, since: float, tail: int) -> AsyncIterator[SupportPart]:
     """Yield the files as they become ready. Raises OSError if a secret cannot be read, and so cannot be hidden."""
-    host, slots = _HostCollector(root, since, tail), asyncio.Semaphore(AT_ONCE)
+    host = _HostCollector(root, since, tail)
+    slots = asyncio.Semaphore(AT_ONCE)
     steps: dict[str, Callable[[], Awaitable[Content]]] = {
         "spec.json": host.spec,
         **{f"logs/{name}.log": functools.partial(host.log, name) for name in LOGS},
@@ -114,7 +115,9 @@ async def collect(root: Path, since: float, tail: int) -> AsyncIterator[SupportP
 
 class _HostCollector:
     def __init__(self, root: Path, since: float, tail: int) -> None:
-        self._root, self._since, self._tail = root, since, tail
+        self._root = root
+        self._since = since
+        self._tail = tail
         self.known = KnownValues(sources.of_host(root), patterns=True)
 
     def _path(self, path: Path) -> Path:
@@ -146,8 +149,9 @@ class _HostCollector:
 
     async def bgp(self) -> Content:
         """Ask BIRD, whose replies have no passwords. Its configuration file has them, and is left out."""
-        path, commands = self._path(bgp.CONTROL_SOCKET), ("show status", "show protocols all", "show bfd sessions")
-        replies = [f"$ {each}\n{await bird_socket.ask(path, each)}" for each in commands if path.exists()]
+        path = self._path(bgp.CONTROL_SOCKET)
+        commands = ("show status", "show protocols all", "show bfd sessions")
+        replies = [f"$ {command}\n{await bird_socket.ask(path, command)}" for command in commands if path.exists()]
         lines, problem = _whole_lines("\n".join(replies))
         return self.known.lines(lines), problem
 
@@ -156,7 +160,7 @@ class _HostCollector:
             return [], ""
         with self._path(path).open(errors="replace") as file:
             lines, problem = _whole_lines(file.read(MAX_FILE_BYTES + 1))
-        return self.known.lines([*config_lines.redact(lines)]), problem
+        return self.known.lines(list(config_lines.redact(lines))), problem
 
     async def facts(self, name: str) -> Content:
         """Run commands side by side. A command that fails or hangs says so in the file, and the others remain."""
@@ -179,13 +183,16 @@ class _HostCollector:
 
     async def log(self, name: str) -> Content:
         """Return the end of a log. It is redacted before it gets timestamps, so a secret may span its lines."""
-        kept, size, problem = deque[LogLine](), 0, ""
+        kept = deque[LogLine]()
+        size = 0
+        problem = ""
         async with contextlib.aclosing(self._log(name, LogQuery(name, tail=self._tail, since=self._since))) as batches:
             async for batch in batches:
                 kept += batch
                 size += sum(len(line.text) + 25 for line in batch)
                 while size > MAX_FILE_BYTES:
-                    size, problem = size - len(kept.popleft().text) - 25, "older lines were left out"
+                    size = size - len(kept.popleft().text) - 25
+                    problem = "older lines were left out"
         texts = await asyncio.to_thread(self.known.lines, [line.text for line in kept])
         return [f"{_stamp(line.time)} {text}" for line, text in zip(kept, texts, strict=True)], problem
 

@@ -20,11 +20,13 @@ if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
 
-TICKS, TICK_S = 40, 0.1
+TICKS = 40
+TICK_S = 0.1
 """A host has this many turns of the event loop to answer, so a pause of this process does not use up its time."""
 STALLED_S = 1.0
 """If the turns take this much longer in total, this host is too busy to tell silence from its own delay."""
-ROUND_S, MAX_KERNEL_S = 0.25, 60.0
+ROUND_S = 0.25
+MAX_KERNEL_S = 60.0
 CONTROL_ROUNDS = 3
 """Running hosts must answer in these last rounds, or a fault of this host's own link may have hidden the host."""
 _REQUEST = b"GET /healthz HTTP/1.0\r\n\r\n"
@@ -37,7 +39,8 @@ class _Port:
 
     def __init__(self, address: str, number: int) -> None:
         self.state: Literal["silent", "refused", "accepted", "answered"] = "silent"
-        self.number, self.error = number, ""
+        self.number = number
+        self.error = ""
         self.task = asyncio.create_task(self._ask(address))
 
     async def _ask(self, address: str) -> None:
@@ -108,7 +111,8 @@ def probe_kernel(address: str, port: int, controls: Sequence[str], seconds: floa
     Each round sends new packets, because TCP would wait longer and longer. Rounds are counted, not timed, so a pause of
     this process only gives the host more time.
     """
-    rounds, works = math.ceil(min(seconds, MAX_KERNEL_S) / ROUND_S), False
+    rounds = math.ceil(min(seconds, MAX_KERNEL_S) / ROUND_S)
+    works = False
     try:
         with Pinger(ipv6=":" in address) as prober:
             for left in reversed(range(rounds)):
@@ -120,7 +124,7 @@ def probe_kernel(address: str, port: int, controls: Sequence[str], seconds: floa
                 if prober.has_answered(address):
                     return "alive", "its kernel answers"
                 works = works or any(map(prober.has_answered, controls))
-            if error := next((each for each in prober.handshakes(address) if each not in _NO_ANSWER), 0):
+            if error := next((handshake for handshake in prober.handshakes(address) if handshake not in _NO_ANSWER), 0):
                 return "unknown", f"cannot connect: {os.strerror(error)}"
     except OSError as error:
         return "unknown", f"cannot probe: {error.strerror}"
@@ -130,7 +134,7 @@ def probe_kernel(address: str, port: int, controls: Sequence[str], seconds: floa
 async def answer(stub: FleetServiceAsyncStub, asked: fleet_pb2.ProbeHost) -> None:
     """Probe the host that the coordinator names, and report the result."""
     if asked.kernel_s:
-        question = asked.address, asked.ports[0], [*asked.controls], asked.kernel_s
+        question = asked.address, asked.ports[0], list(asked.controls), asked.kernel_s
         life, detail = await asyncio.to_thread(probe_kernel, *question)
     else:
         life, detail = await probe(asked.address, asked.ports, asked.controls)

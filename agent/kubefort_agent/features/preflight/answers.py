@@ -36,7 +36,9 @@ async def _check(scope: Scope, preflight: Preflight, asked: fleet_pb2.RunChecks)
     from kubefort_agent.features.preflight.machine import modules
     from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, unusable_pools
 
-    host, spec, what = scope.host.for_thread(), scope.require_spec(), "the preflight request"
+    host = scope.host.for_thread()
+    spec = scope.require_spec()
+    what = "the preflight request"
     if asked.vip:
         return tuple(await next_virtual_ip(host, spec, decode(asked.vip, VirtualIP, what)))
     if asked.bgp:

@@ -27,7 +27,7 @@ NAME = "ContainerdConfig"
 
 async def configuration(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that containerd accepts its configuration with Kubefort's keys (ContainerdConfig)."""
-    pause = next((each.ref for each in spec.artifacts if each.name == "pause"), "registry.k8s.io/pause")
+    pause = next((artifact.ref for artifact in spec.artifacts if artifact.name == "pause"), "registry.k8s.io/pause")
     known = planned_facts(spec, await facts.gather(host.root))
     try:
         installed = await host.containerd.version()
@@ -100,7 +100,8 @@ async def registry_files(host: Host, spec: NodeSpec) -> list[Check]:
     for resource in host_files.resources(Context(spec, await facts.gather(host.root))):
         if not isinstance(resource, OperatorFile) or resource.parts[:1] != (host_files.HOSTS_HEADER,):
             continue
-        text, directory = read(host.root, str(resource.path)), resource.path.parent
+        text = read(host.root, str(resource.path))
+        directory = resource.path.parent
         if text is None:  # containerd uses certificates in the directory only while there is no hosts.toml
             names = sorted(each.name for each in host.path(directory).glob("*") if each.suffix in (".crt", ".cert"))
         else:

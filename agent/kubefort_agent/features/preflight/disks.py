@@ -56,7 +56,8 @@ async def no_membership(host: Host, spec: NodeSpec) -> list[Check]:
 async def disk_space(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that there is enough disk space for the bundle, its binaries and images, and etcd (DiskSpace)."""
     found = executables.lacking_space(host, spec)
-    images, size = locations(host.root).root, sum(artifact.size for artifact in spec.artifacts)
+    images = locations(host.root).root
+    size = sum(artifact.size for artifact in spec.artifacts)
     wanted = MIN_FREE_BYTES | {"/var/lib": MIN_FREE_BYTES["/var/lib"] + 3 * size}
     if host.path(images).is_dir() and host.path(images).stat().st_dev != host.path("/var/lib").stat().st_dev:
         wanted[images] = wanted["/var/lib"]
@@ -78,7 +79,8 @@ async def etcd_latency(host: Host, spec: NodeSpec) -> list[Check]:
     worst = await asyncio.to_thread(_fsync_latency, host.path(directory))
     if worst <= SLOW_FSYNC:
         return []
-    took, wanted = f"{worst * 1000:.0f} ms", f"{SLOW_FSYNC * 1000:.0f} ms"
+    took = f"{worst * 1000:.0f} ms"
+    wanted = f"{SLOW_FSYNC * 1000:.0f} ms"
     message = f"fsync in {directory} takes up to {took} (etcd recommends less than {wanted})"
     return [Check("EtcdDiskLatency", "warning", message, "move /var/lib/etcd to a faster disk (SSD)")]
 

@@ -49,9 +49,10 @@ async def mount_options(host: Host, spec: NodeSpec) -> list[Check]:
 def lacking_space(host: Host, spec: NodeSpec) -> list[Check]:
     """Return an error for each file system that cannot hold the binaries that are not installed yet (DiskSpace)."""
     parts = from_bundle(spec, installations.installed(host.root))
-    wanted = [each for each in spec.artifacts if each.kind == "binary"]
+    wanted = [artifact for artifact in spec.artifacts if artifact.kind == "binary"]
     wanted += (each for part in parts for each in artifacts_of(part, spec.artifacts))
-    needed, named = Counter[int](), dict[int, Path]()
+    needed = Counter[int]()
+    named = dict[int, Path]()
     for each in wanted:
         directory = CNI_DIRECTORY if each.kind == "cni" else BUNDLED / spec.cluster.kubernetes_version
         if not host.path(directory / each.name).exists():
@@ -72,7 +73,7 @@ async def fapolicyd(host: Host, spec: NodeSpec) -> list[Check]:
         unit_files.read(host.root, _FAPOLICYD / name)
         for name in ("compiled.rules", "fapolicyd.conf", "fapolicyd.rules")
     )
-    denied = [each for each in _directories(spec) if _denies(old_rules or rules, each)]
+    denied = [directory for directory in _directories(spec) if _denies(old_rules or rules, directory)]
     if not denied or re.search(r"(?m)^\s*permissive\s*=\s*1\b", config):
         return []
     service = await host.systemd.show("fapolicyd.service")
@@ -88,7 +89,7 @@ def _denies(rules: str, directory: Path) -> bool:
     """Apply the first rule that covers every execution of an untrusted file by root (fapolicyd.rules(5))."""
     for decision, subject, target in re.findall(r"(?m)^\s*(allow|deny)\w*\s+perm=(?:any|execute)\s(.*?):(.*)", rules):
         terms = set(target.split()) - _ANY_NEW_BINARY
-        lists = (each.removeprefix("dir=").split(",") for each in terms)
-        if {*subject.split()} <= _ANY_SUBJECT and all(f"{directory}/".startswith(tuple(each)) for each in lists):
+        lists = (term.removeprefix("dir=").split(",") for term in terms)
+        if set(subject.split()) <= _ANY_SUBJECT and all(f"{directory}/".startswith(tuple(each)) for each in lists):
             return bool(decision == "deny")
     return False

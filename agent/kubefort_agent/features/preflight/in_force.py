@@ -51,7 +51,8 @@ _STATES = {
 
 async def lasting_address(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the node's addresses stay. Certificates and etcd's member list contain them (LastingAddress)."""
-    own, found = await own_addresses.assigned(), []
+    own = await own_addresses.assigned()
+    found = []
     for each in (each for each in own if each.address in (spec.node.address, spec.node.second_address)):
         if each.state in _STATES:
             hint = f"use a static address; `ip address show dev {each.device}` lists the host's"
@@ -72,7 +73,8 @@ async def lasting_address(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def pod_name_servers(host: Host, spec: NodeSpec) -> list[Check]:
     """Warn if the host has name servers, but its pods get none that they can use (PodNameServers)."""
-    copy, own = pod_resolv_conf(spec), kubelet.chosen(spec.cluster).get("resolvConf")
+    copy = pod_resolv_conf(spec)
+    own = kubelet.chosen(spec.cluster).get("resolvConf")
     if own == "":
         return []
     listed = resolv_conf.parse(host.path(own or resolv_conf.SOURCES[0]))[0]
@@ -89,7 +91,8 @@ async def pod_name_servers(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def _serves_dns(address: str) -> bool:
     """Return whether a resolver at an address of this host accepts a query. No packet leaves the host."""
-    family, loop = socket.AF_INET6 if ":" in address else socket.AF_INET, asyncio.get_running_loop()
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    loop = asyncio.get_running_loop()
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as udp:
         udp.setblocking(False)
         udp.bind((address, 0))
@@ -122,13 +125,13 @@ async def open_files(host: Host, spec: NodeSpec) -> list[Check]:
     if token is None or host.check_cache.get("open files") != token:  # `cached_check` would repeat a failed check
         host.check_cache["open files found"] = await check()
         host.check_cache["open files"] = token
-    return [*cast("tuple[Check, ...]", host.check_cache["open files found"])]
+    return list(cast("tuple[Check, ...]", host.check_cache["open files found"]))
 
 
 async def kernel_parameters(host: Host, spec: NodeSpec) -> list[Check]:
     """Warn if another file undoes a kernel parameter at each boot, until the agent sets it again (SysctlOverride)."""
     written = dict(re.findall(r"^(\S+) = (.*)$", unit_files.read(host.root, sysctl.PATH), re.MULTILINE))
-    wanted = written | {each.name: each.value for each in kernel_settings.sysctls(spec)}
+    wanted = written | {sysctl.name: sysctl.value for sysctl in kernel_settings.sysctls(spec)}
     return [
         findings.SYSCTL_OVERRIDE.check(
             f"{file} sets {name} to {value[:40]} at boot and at `sysctl --system`, but the node needs {wanted[name]}",
@@ -141,26 +144,28 @@ async def kernel_parameters(host: Host, spec: NodeSpec) -> list[Check]:
 async def overridden_settings(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that nothing on the host takes the place of a setting of a component (SettingOverride)."""
     cluster = spec.running.cluster
-    fields, flags = cluster.kubelet, cluster.component("kubelet").extra_args
+    fields = cluster.kubelet
+    flags = cluster.component("kubelet").extra_args
     if spec.adopted and not started_with(host, UNIT):  # the checks of an adoption judge kubeadm's kubelet
         return []
     if spec.reaches("node"):
         pid, words = overrides.kubelet_process(host.root)
         found = overrides.kubelet(host.root, words, fields, flags) if pid else {}
-        return [*_warnings(host, spec, [*found.values()])]
+        return list(_warnings(host, spec, list(found.values())))
     flags = {"hostname-override": spec.node.name, **flags}
-    own, service = [f"--{flag}={value}" for flag, value in arguments(flags)], running_kubelet.planned(host.root, spec)
+    own = [f"--{flag}={value}" for flag, value in arguments(flags)]
+    service = running_kubelet.planned(host.root, spec)
     words = [each for word in service.command[1:] for each in (own if word == running_kubelet.PLACEHOLDER else [word])]
-    found = overrides.kubelet(host.root, [each.replace("%H", spec.node.name) for each in words], fields, flags)
-    lines = (each for each in service.lines if each.path or each.key == "EnvironmentFile")
-    paths = ", ".join(sorted({each.path or each.value.lstrip("-") for each in lines} - {str(FLAGS_FILE)}))
-    messages = (f"on this host, {each}; see {paths}" for each in dict.fromkeys(found.values()))
-    return [findings.SETTING_OVERRIDE.check(each, parameter="kubelet", severity="error") for each in messages]
+    found = overrides.kubelet(host.root, [word.replace("%H", spec.node.name) for word in words], fields, flags)
+    lines = (line for line in service.lines if line.path or line.key == "EnvironmentFile")
+    paths = ", ".join(sorted({line.path or line.value.lstrip("-") for line in lines} - {str(FLAGS_FILE)}))
+    messages = (f"on this host, {fromkey}; see {paths}" for fromkey in dict.fromkeys(found.values()))
+    return [findings.SETTING_OVERRIDE.check(message, parameter="kubelet", severity="error") for message in messages]
 
 
 def _warnings(host: Host, spec: NodeSpec, of_kubelet: list[str]) -> Iterator[Check]:
     warning = findings.SETTING_OVERRIDE.check
-    yield from (warning(each, parameter="kubelet") for each in dict.fromkeys(of_kubelet))
+    yield from (warning(fromkey, parameter="kubelet") for fromkey in dict.fromkeys(of_kubelet))
     own = (*PORTS, PROXY, *BALANCERS)
     for name in (name for name, mode in run_modes(spec).items() if mode == "systemd" and name in own):
         for path in overrides.command_drop_ins(host.root, f"{unit_name(name)}.service"):
@@ -169,7 +174,7 @@ def _warnings(host: Host, spec: NodeSpec, of_kubelet: list[str]) -> Iterator[Che
     for name in ("containerd", "kubelet") if proxies else ():
         for pid in processes.masters(name, "", host.root)[:1]:
             with contextlib.suppress(OSError):
-                if not {*proxies} <= processes.environment(pid, host.root).items():
+                if not set(proxies) <= processes.environment(pid, host.root).items():
                     yield warning(f"{name} does not run with the proxy in cluster.yaml", parameter=name)
 
 

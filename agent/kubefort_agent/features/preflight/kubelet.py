@@ -33,7 +33,8 @@ _NO_LOGS = "`kubectl logs` and `kubectl exec` will fail for pods on this host"
 
 async def named_files(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the files that the kubelet's settings name exist. Without its resolvConf, no pod can start."""
-    chosen, provided = kubelet.chosen(spec.cluster), {each.path for each in spec.cluster.files}
+    chosen = kubelet.chosen(spec.cluster)
+    provided = {file.path for file in spec.cluster.files}
     return [
         Check("KubeletFile", "error", f"{path} not found (kubelet.{field})", "create the file, or remove the setting")
         for field in kubelet.FILE_FIELDS
@@ -47,12 +48,13 @@ async def flags(host: Host, spec: NodeSpec) -> list[Check]:
     A new host downloads the kubelet for this. A member tries a new one in the smoke test of its upgrade.
     """
     unit = planned_unit(host.root, spec)
-    own, version = own_flags.read(host.root, unit), parse(spec.cluster.kubernetes_version)
+    own = own_flags.read(host.root, unit)
+    version = parse(spec.cluster.kubernetes_version)
     given = tuple(f"--{flag}={value}" for flag, value in arguments(spec.cluster.component("kubelet").extra_args))
     removed = (each for each in flags_in(own.words) if REMOVED_FLAGS["kubelet"].get(each, 1000) <= version.minor)
     failure = ", ".join(f"no longer has {own.locate(f'--{each}')}" for each in removed)
     artifact = next((each for each in spec.artifacts if (each.kind, each.name) == ("binary", "kubelet")), None)
-    unchecked = [*own.unchecked]
+    unchecked = list(own.unchecked)
     if artifact and (own.words or given) and not (failure or spec.adopted or spec.reaches("prepared")):
         try:
             failure, unchecked = await _try_kubelet(host, artifact, given, unit)
@@ -66,8 +68,9 @@ async def flags(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def _try_kubelet(host: Host, artifact: Artifact, given: tuple[str, ...], unit: str) -> tuple[str, list[str]]:
     """Run the smoke test in the directory for binaries, and leave nothing there."""
-    source, path = await host.source.artifact(artifact), binary.Binary(artifact, "smoke-test").path
-    created = [host.path(each) for each in path.parents if not host.path(each).exists()]
+    source = await host.source.artifact(artifact)
+    path = binary.Binary(artifact, "smoke-test").path
+    created = [host.path(parent) for parent in path.parents if not host.path(parent).exists()]
     try:
         await asyncio.to_thread(binary.install, source, host.path(path))
         return await SmokeTest("", artifact, "host", (str(path), "--version"), flags=given, unit=unit).verdict(host)
@@ -107,7 +110,9 @@ async def serving_certificate(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def proxy(host: Host, spec: NodeSpec) -> list[Check]:
     """Check the kernel for kube-proxy's mode, and the tool that kube-proxy runs if it has no image."""
-    mode, release, found = proxy_mode(spec.cluster), platform.release(), []
+    mode = proxy_mode(spec.cluster)
+    release = platform.release()
+    found = []
     if mode == "nftables" and tuple(map(int, re.findall(r"\d+", release)[:2])) < NFTABLES_KERNEL:
         message = f"kernel {release} is too old for kube-proxy's nftables mode (requires 5.13 or later)"
         found.append(Check("KubeProxy", "error", message, "upgrade the kernel, or set kubeProxy.mode: iptables"))

@@ -77,7 +77,7 @@ async def system(host: Host, spec: NodeSpec) -> list[Check]:
 def _controllers(root: Path) -> set[str]:
     version_2 = root / "sys/fs/cgroup/cgroup.controllers"
     if version_2.exists():
-        return {*version_2.read_text().split()}
+        return set(version_2.read_text().split())
     rows = unit_files.read(root, "/proc/cgroups").splitlines()[1:]
     return {row.split()[0] for row in rows if row.split()[-1] == "1"}
 

@@ -18,7 +18,8 @@ MAX_NAME_LENGTH = 63
 
 async def host_name(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the hostname is a lowercase DNS name that resolves to a reachable address (kubeadm: Hostname)."""
-    name, actual = spec.node.name, socket.gethostname()
+    name = spec.node.name
+    actual = socket.gethostname()
     if not is_name(name) or len(name) > MAX_NAME_LENGTH:
         message = f"invalid node name {name!r}: must be a lowercase DNS name of at most {MAX_NAME_LENGTH} characters"
         return [Check("Hostname", "error", message, f"hostnamectl set-hostname {suggest_host_name(name)}")]

@@ -38,7 +38,7 @@ async def subnets(host: Host, spec: NodeSpec) -> list[Check]:
                     message = f"the {kind} subnet {subnet} overlaps the host's route to {route}"
                     hint = f"choose another {kind} subnet in cluster.yaml; `ip -{route.version} route` lists the routes"
                     wider = not direct and route.prefixlen < subnet.prefixlen
-                    if wider or any(each in route or each in subnet for each in members):
+                    if wider or any(member in route or member in subnet for member in members):
                         hint = f"make sure that no {kind} gets the address of a machine that this host must reach"
                         found.append(Check("SubnetOverlap", "warning", message, hint))
                     else:
@@ -51,7 +51,8 @@ async def own_address(host: Host, spec: NodeSpec) -> list[Check]:
 
     kube-apiserver exits if its advertise address and the first service subnet are of different IP families.
     """
-    own, services = spec.node.address, spec.cluster.service_subnets[0]
+    own = spec.node.address
+    services = spec.cluster.service_subnets[0]
     if spec.is_control_plane and (":" in own) != (":" in services):
         family = "IPv6" if ":" in own else "IPv4"
         message = f"advertise address {own} is {family}, but the first service subnet {services} is not"
@@ -97,7 +98,8 @@ async def pod_routes(host: Host, spec: NodeSpec) -> list[Check]:
     packed = {each: pack(each) for each in (*names, *workers) if pack(each) not in own}
     if not packed or own[0] not in assigned():  # the check Address reports that
         return []
-    reach, always = Reach.find(host.routes, own, set(packed.values())), spec.cluster.pod_tunnel == "always"
+    reach = Reach.find(host.routes, own, set(packed.values()))
+    always = spec.cluster.pod_tunnel == "always"
     # Without an address of its own in an IP family, the host has no pod routes in it.
     usable = {each for each in packed if len(packed[each]) in map(len, own)}
     remote = [each for each in packed if each in usable and (always or packed[each] not in reach.direct)]

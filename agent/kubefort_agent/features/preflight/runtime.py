@@ -28,7 +28,8 @@ async def runtime(host: Host, spec: NodeSpec) -> list[Check]:
 async def cgroup_driver(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that kubelet and containerd use the same cgroup driver. A mismatch kills pods later, under load."""
     known = await facts.gather(host.root)
-    wanted, found = kubelets_cgroup_driver(Context(spec, known)), []
+    wanted = kubelets_cgroup_driver(Context(spec, known))
+    found = []
     options = DEFAULTS.get(known.os_family, "/etc/default/kubelet")
     if any(value != wanted for value in _KUBELET_DRIVER.findall(unit_files.read(host.root, options))):
         message = f"{options} sets a different cgroup driver for kubelet (containerd uses {wanted})"

@@ -66,9 +66,11 @@ async def network_plugins(host: Host, spec: NodeSpec) -> list[Check]:
 def _missing(check: str, part: Part, host: Host, spec: NodeSpec) -> Check:
     package, by_family = _PACKAGES[part]
     if artifacts_of(part, spec.artifacts):
-        why, other = "containerRuntime.source is host", "set containerRuntime.source to auto in cluster.yaml"
+        why = "containerRuntime.source is host"
+        other = "set containerRuntime.source to auto in cluster.yaml"
     else:
-        why, other = f"bundle {spec.cluster.kubernetes_version} has none", _NEW_BUNDLE
+        why = f"bundle {spec.cluster.kubernetes_version} has none"
+        other = _NEW_BUNDLE
     message = f"the host has no {TITLES[part]} of its own, and {why}"
     return Check(check, "error", message, f"{install_command(host, package, **by_family)}   # or {other}")
 
@@ -82,9 +84,11 @@ async def containerd_version(host: Host, spec: NodeSpec) -> list[Check]:
         return []
     offered = version_of("containerd", spec.artifacts)
     if "containerd" in from_bundle(spec, known.runtime):
-        owner, hint = "bundle", f"use a bundle with containerd {required}"
+        owner = "bundle"
+        hint = f"use a bundle with containerd {required}"
     else:
-        owner, hint = "host", f"install containerd {required}"
+        owner = "host"
+        hint = f"install containerd {required}"
         if offered and not unmet_requirement(kubernetes, offered):
             hint += f", or {_USE_BUNDLE}"
     message = f"the {owner} has containerd {known.containerd_version} (Kubernetes {kubernetes} requires {required})"

@@ -8,7 +8,9 @@ from kubefort_agent.core.watchers.watcher import HostWatcher
 class RebootWatcher(HostWatcher):
     """The result becomes unknown by itself when packages or kernels change, so there is nothing to forget."""
 
-    name, interval_s, deadline_s = "reboot-required", 10.0, 180.0
+    name = "reboot-required"
+    interval_s = 10.0
+    deadline_s = 180.0
 
     async def check(self) -> None:
         if await self._report.reboot.refresh():

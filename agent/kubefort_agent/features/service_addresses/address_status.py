@@ -34,11 +34,11 @@ async def read_status(spec: NodeSpec, root: Path) -> ServiceAddressStatus | None
     except msgspec.ValidationError:
         return None
     # An invalid address would make the coordinator refuse the whole NodeStatus.
-    known = {each.address for each in spec.service_addresses}
+    known = {address.address for address in spec.service_addresses}
     listed = {*status.held, *status.draining, *status.unable, *status.silent_peers} - known
     if not document or not all(map(is_address, listed)):
         return None
-    leaving = {each.address for each in spec.service_addresses if each.bgp}.intersection(status.draining)
+    leaving = {address.address for address in spec.service_addresses if address.bgp}.intersection(status.draining)
     handed_over = tuple(each for each in status.draining if each not in leaving)
     return ServiceAddressStatus(
         held=status.held,
@@ -62,7 +62,7 @@ async def _with_connections(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple
         used = await asyncio.to_thread(destinations_in_use, addresses, own)
     except OSError:
         return addresses
-    return tuple(each for each in addresses if each in used)
+    return tuple(address for address in addresses if address in used)
 
 
 def problems(status: ServiceAddressStatus | None) -> tuple[Check, ...]:
@@ -78,7 +78,9 @@ def problems(status: ServiceAddressStatus | None) -> tuple[Check, ...]:
 
 
 class ServiceAddressWatcher(HostWatcher):
-    name, interval_s, deadline_s = "service-addresses", 1.0, 30.0
+    name = "service-addresses"
+    interval_s = 1.0
+    deadline_s = 30.0
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -92,7 +94,8 @@ class ServiceAddressWatcher(HostWatcher):
     async def check(self) -> Found:
         spec = self._spec()
         self._report_networks(spec.cluster.service_load_balancer if spec else None)
-        status, found = None, tuple[Check, ...]()
+        status = None
+        found = tuple[Check, ...]()
         if spec is not None and holds_service_addresses(spec):
             timed_out = False
             try:
@@ -108,5 +111,6 @@ class ServiceAddressWatcher(HostWatcher):
 
     def _report_networks(self, pool: ServiceLoadBalancer | None) -> None:
         if pool != self._pool or time.monotonic() >= self._networks_at:
-            self._pool, self._networks_at = pool, time.monotonic() + _NETWORKS_INTERVAL_S
+            self._pool = pool
+            self._networks_at = time.monotonic() + _NETWORKS_INTERVAL_S
             self._report.publish(service_networks=usable_networks(pool, self._host.root) if pool else None)

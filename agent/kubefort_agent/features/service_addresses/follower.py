@@ -30,7 +30,10 @@ class AddressFollower:
     """A context manager around the pass over `spec`. `acted` is set once it has applied a newer spec's addresses."""
 
     def __init__(self, host: Host, specs: SpecFile, ledger: Ledger, spec: NodeSpec) -> None:
-        self._host, self._specs, self._ledger, self._spec = host, specs, ledger, spec
+        self._host = host
+        self._specs = specs
+        self._ledger = ledger
+        self._spec = spec
         self.acted = False
 
     async def __aenter__(self) -> AddressFollower:
@@ -43,7 +46,7 @@ class AddressFollower:
 
     def current(self, resources: Iterable[Resource]) -> Iterator[Resource]:
         """Yield the resources of the pass, except its Service addresses if they are outdated when it gets to them."""
-        return (each for each in resources if not (self.acted and isinstance(each, ServicesConfig)))
+        return (resource for resource in resources if not (self.acted and isinstance(resource, ServicesConfig)))
 
     async def _follow(self) -> None:
         while True:

@@ -97,7 +97,9 @@ async def has_endpoint(address: str, port: int) -> bool | None:
 class ForwardingWatcher(HostWatcher):
     """Keeps the Forwarding file of kubefort-vip up to date. kubefort-vip notices a file that is not."""
 
-    name, interval_s, deadline_s = "service-forwarding", 2 * INTERVAL_S, 30.0
+    name = "service-forwarding"
+    interval_s = 2 * INTERVAL_S
+    deadline_s = 30.0
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -119,20 +121,21 @@ class ForwardingWatcher(HostWatcher):
     async def poll(self, spec: NodeSpec) -> None:
         """Check once. Write the file if the answer has changed, and otherwise touch it."""
         if spec.service_addresses != self._given:
-            ports = {canonical(each.address): each.health_check_node_port for each in spec.service_addresses}
+            ports = {canonical(address.address): address.health_check_node_port for address in spec.service_addresses}
             if ports.keys() - self._ports.keys():
                 self._rules_at = self._delay = 0.0
-            self._given, self._ports = spec.service_addresses, ports
+            self._given = spec.service_addresses
+            self._ports = ports
         before = vip_services.load_forwarding(self._path)
         known = before.ready | before.unsure
         await self._follow_rules(proxy_mode(spec.cluster))
         addresses = (known if self._programmed is None else self._programmed) & self._ports.keys()
-        answers = {0: True, **await self._answers(spec, {self._ports[each] for each in addresses} - {0})}
-        late = {each for each in addresses if self._ports[each] not in answers}
+        answers = {0: True, **await self._answers(spec, {self._ports[address] for address in addresses} - {0})}
+        late = {address for address in addresses if self._ports[address] not in answers}
         # kube-proxy does not answer while it restarts, but its rules keep working.
         unanswered = {each for each in addresses - late if answers[self._ports[each]] is None}
         result = Forwarding(
-            ready=before.ready & late | {each for each in addresses if answers.get(self._ports[each])},
+            ready=before.ready & late | {address for address in addresses if answers.get(self._ports[address])},
             unsure=before.unsure & late | known & unanswered,
         )
         if not self._path.parent.is_dir():  # systemd creates it for kubefort-vip.
@@ -170,7 +173,8 @@ class ForwardingWatcher(HostWatcher):
         if self._listing is None and time.monotonic() >= self._rules_at:
             self._listing = asyncio.ensure_future(self._check_rules(mode))
         if self._listing is not None and (await asyncio.wait({self._listing}, timeout=_WAIT_S))[0]:
-            finished, self._listing = self._listing, None
+            finished = self._listing
+            self._listing = None
             finished.result()
 
     async def _check_rules(self, mode: str) -> None:

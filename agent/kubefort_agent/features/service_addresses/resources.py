@@ -52,18 +52,19 @@ def services_file(spec: NodeSpec, secrets: dict[int, str], root: Path) -> Servic
     An address in none of the host's subnets gets no interface, unless the pool names one: a host that answered for it
     in the wrong network would keep it from a host in the right one.
     """
-    pool, own = spec.cluster.service_load_balancer or ServiceLoadBalancer(()), _own_interface(spec, root)
-    shared = [each for each in spec.service_addresses if not each.bgp]
+    pool = spec.cluster.service_load_balancer or ServiceLoadBalancer(())
+    own = _own_interface(spec, root)
+    shared = [address for address in spec.service_addresses if not address.bgp]
     interfaces = on_subnets_of([each.address for each in shared], root)
     announced = tuple(
         AnnouncedAddress(
-            address=canonical(each.address),
-            local=bool(each.health_check_node_port),
-            leaving=not each.candidates,
-            peers=tuple(canonical(peer) for peer in each.peers if (":" in peer) == (":" in each.address)),
+            address=canonical(address.address),
+            local=bool(address.health_check_node_port),
+            leaving=not address.candidates,
+            peers=tuple(canonical(peer) for peer in address.peers if (":" in peer) == (":" in address.address)),
         )
-        for each in spec.service_addresses
-        if each.bgp
+        for address in spec.service_addresses
+        if address.bgp
     )
     keys = tuple(vip.VipKey(id=number, secret=secret) for number, secret in sorted(secrets.items()))
     return ServicesFile(
@@ -99,17 +100,17 @@ def usable_networks(settings: ServiceLoadBalancer, root: Path) -> tuple[str, ...
     named = [pool for pool in pools if pool.interface and (root / "sys/class/net" / pool.interface).exists()]
     if len(named) == len(pools):
         return ALL_NETWORKS if pools else ()
-    ranges = [parse_range(each) for pool in pools if not pool.interface for each in pool.addresses]
+    ranges = [parse_range(address) for pool in pools if not pool.interface for address in pool.addresses]
     own = {route.network: AddressRange(route.network[0], route.network[-1]) for route in subnets(root)}
     found = sorted(str(network) for network, whole in own.items() if any(map(whole.overlaps, ranges)))
-    for first, last in (parse_range(each) for pool in named for each in pool.addresses):
+    for first, last in (parse_range(address) for pool in named for address in pool.addresses):
         found += map(str, ipaddress.summarize_address_range(first, last))
     return tuple(found[:256])  # the limit of NodeStatus.service_networks
 
 
 def _nodes(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple[str, ...]:
     """Leave out nodes of the other IP family. Probes keep them from holding an address together with this host."""
-    return tuple(canonical(each) for each in addresses if (":" in each) == (":" in spec.node.address))
+    return tuple(canonical(address) for address in addresses if (":" in address) == (":" in spec.node.address))
 
 
 def _own_interface(spec: NodeSpec, root: Path) -> str:
@@ -123,7 +124,7 @@ def _own_interface(spec: NodeSpec, root: Path) -> str:
         if (pool := spec.cluster.service_load_balancer) and pool.named_interface:
             return pool.named_interface
         # The address is on lo, or is a /32. BGP needs no advertisements between the hosts.
-        if all(each.bgp for each in spec.service_addresses) and (device := device_with(spec.node.address)):
+        if all(address.bgp for address in spec.service_addresses) and (device := device_with(spec.node.address)):
             return device
         raise Unavailable(error.message, ADVERTISEMENT_HINT) from error
 
@@ -176,7 +177,7 @@ def service_addresses(context: Context) -> Iterator[Resource]:
     spec = context.spec
     if holds_service_addresses(spec):
         yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in service_keys(spec))
-        if any(each.bgp for each in spec.service_addresses):
+        if any(address.bgp for address in spec.service_addresses):
             yield ServiceAnnouncements()
         yield ServicesConfig(spec)
         if not spec.vips:

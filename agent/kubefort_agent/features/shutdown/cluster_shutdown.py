@@ -46,7 +46,8 @@ OVERRUN_S = 1.0
 """Seconds after its limit at which a step is abandoned. Its containers are killed at the limit."""
 REPORT_S = 2.0
 """Seconds for the last status to reach kfctl. The coordinator may need etcd for it, and kfctl may run here."""
-UNMOUNT_SHARE, MAX_UNMOUNT_S = 0.25, 30.0
+UNMOUNT_SHARE = 0.25
+MAX_UNMOUNT_S = 30.0
 """The part of a tier's time that its pods must leave for their volumes, on a host that has any."""
 SYNC_S = 30.0
 """The most seconds to wait for `sync`, which never returns if any mount hangs."""
@@ -59,9 +60,13 @@ class ClusterShutdown:
     """Follows the coordinator's orders, and the schedule if none arrive. A paused host takes part like any other."""
 
     def __init__(self, host: Host, report: StatusReporter, spec: Callable[[], NodeSpec | None]) -> None:
-        self._host, self._report, self._spec = host, report, spec
+        self._host = host
+        self._report = report
+        self._spec = spec
         self._countdown = cluster_shutdown.load(host.path(paths.COUNTDOWN))
-        self._begun, self._ordered, self._hurried = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._begun = asyncio.Event()
+        self._ordered = asyncio.Event()
+        self._hurried = asyncio.Event()
         self._running: dict[str, pod_stop.RunningPod] | None = None  # by UID, once containerd has listed them
         self._signaled: set[str] = set()  # UIDs; a pod that does not stop gets no time of a later tier
         self._empty_tiers: tuple[Step, ...] = ()
@@ -176,15 +181,16 @@ class ClusterShutdown:
 
     async def _prepare(self, limit: float) -> None:
         """Ask the API server about the pods that are new, and find the tiers in which this host has no pod."""
-        spec, pods = self._spec(), []
+        spec = self._spec()
+        pods = []
         if spec is not None and spec.reaches("node"):
             with contextlib.suppress(KubefortError, OSError):  # this matters only for the pods that are named below
                 await stop_orders.learn(self._host, spec)
             orders = stop_orders.load(self._host)
-            pods = [each for each in await self._list_pods() if not self._is_component(each)]
-            if unknown := [str(each) for each in pods if each.uid not in orders]:
+            pods = [pod for pod in await self._list_pods() if not self._is_component(pod)]
+            if unknown := [str(pod) for pod in pods if pod.uid not in orders]:
                 self._warn(f"cannot read the priority of these pods, which may stop too early: {format_names(unknown)}")
-        self._empty_tiers = cluster_shutdown.skippable(TIERS.keys() - {each.tier for each in pods})
+        self._empty_tiers = cluster_shutdown.skippable(TIERS.keys() - {pod.tier for pod in pods})
 
     async def _stop_tier(self, tier: Step, limit: float) -> None:
         """Stop the pods of a tier and what is left of earlier ones, and save their data while later tiers still run."""
@@ -235,7 +241,7 @@ class ClusterShutdown:
     async def _sync_disks(self) -> None:
         """Sync each disk by itself, because a plain `sync` does not get past a mount that hangs."""
         disks = await asyncio.to_thread(volumes.disks, self._host.root)
-        await _all([_run("sync", "--file-system", each) for each in disks])
+        await _all([_run("sync", "--file-system", disk) for disk in disks])
 
     async def _stop_etcd(self, limit: float) -> None:
         """Stop etcd, and let a package update finish. Report first: the coordinator may stop with etcd."""
@@ -258,11 +264,12 @@ class ClusterShutdown:
 
     async def _list_pods(self) -> list[pod_stop.RunningPod]:
         pods = await pod_stop.running(self._host, stop_orders.load(self._host))
-        self._running = {each.uid: each for each in pods}
+        self._running = {pod.uid: pod for pod in pods}
         return pods
 
     async def _stop_pods(self, chosen: Callable[[pod_stop.RunningPod], bool], limit: float) -> None:
-        spec, killed = self._spec(), []
+        spec = self._spec()
+        killed = []
         if spec is None:
             return
         async with cri.runtime(self._host.root) as runtime:

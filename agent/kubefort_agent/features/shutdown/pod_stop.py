@@ -98,7 +98,8 @@ def pods_of(containers: Iterable[api_pb2.Container], orders: Mapping[str, StopOr
 
 
 def _pod(uid: str, found: Sequence[api_pb2.Container], order: StopOrder | None) -> RunningPod:
-    labels, containers = found[0].labels, [*map(_container, found)]
+    labels = found[0].labels
+    containers = list(map(_container, found))
     namespace = labels.get("io.kubernetes.pod.namespace", "")
     grace = found[0].annotations.get("io.kubernetes.pod.terminationGracePeriod", "")
     order = order or StopOrder(NODE_CRITICAL_PRIORITY if namespace == "kube-system" else 0)
@@ -109,8 +110,12 @@ def _pod(uid: str, found: Sequence[api_pb2.Container], order: StopOrder | None) 
         labels.get("io.kubernetes.pod.name", ""),
         tier_of(order.priority),
         float(grace) if grace.isdecimal() else DEFAULT_GRACE_S,
-        tuple(each for each in containers if each.name not in place),
-        tuple(sorted((each for each in containers if each.name in place), key=lambda each: place[each.name])),
+        tuple(container for container in containers if container.name not in place),
+        tuple(
+            sorted(
+                (container for container in containers if container.name in place), key=lambda each: place[each.name]
+            )
+        ),
     )
 
 
@@ -130,7 +135,8 @@ async def stop(runtime: RuntimeServiceAsyncStub, pod: RunningPod, limit: float, 
     from kubefort.cri import api_pb2
 
     due = time.monotonic() + pod.grace_s
-    end, killed = min(due, limit), False
+    end = min(due, limit)
+    killed = False
 
     async def stop_one(container: RunningContainer) -> None:
         nonlocal killed
@@ -142,7 +148,7 @@ async def stop(runtime: RuntimeServiceAsyncStub, pod: RunningPod, limit: float, 
         await runtime.StopContainer(request, timeout=seconds + CALL_S)
         killed |= limit < due and time.monotonic() - now >= seconds
 
-    for group in (pod.containers, *((each,) for each in pod.sidecars)):
+    for group in (pod.containers, *((sidecar,) for sidecar in pod.sidecars)):
         for result in await asyncio.gather(*map(stop_one, group), return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result
@@ -184,7 +190,8 @@ def _get(address: str, action: Object, ports: Mapping[str, int], timeout: float)
     connection = http.client.HTTPConnection(address, port, timeout=timeout)
     if action.get("scheme") == "HTTPS":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         connection = http.client.HTTPSConnection(address, port, timeout=timeout, context=context)
     with contextlib.closing(connection):
         headers = {each["name"]: each["value"] for each in action.get("httpHeaders", ())}

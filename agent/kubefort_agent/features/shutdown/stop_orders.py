@@ -28,11 +28,13 @@ RETRY_S = 300.0
 class StopOrderWatcher(HostWatcher):
     """Asks containerd and the API server only after containers have started or ended."""
 
-    name, interval_s = "stop-orders", 10.0
+    name = "stop-orders"
+    interval_s = 10.0
     _seen: object = None
 
     async def check(self) -> None:
-        spec, tasks = self._spec(), self._host.containerd.tasks()
+        spec = self._spec()
+        tasks = self._host.containerd.tasks()
         seen = (tasks, self._clock() // RETRY_S)
         if spec is not None and spec.reaches("node") and tasks and seen != self._seen:
             with contextlib.suppress(Unavailable):  # the probes of containerd and of the API server report that

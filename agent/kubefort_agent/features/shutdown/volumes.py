@@ -31,8 +31,10 @@ def released(root: Path, running: Collection[str]) -> list[list[str]]:
     block device does not tell whether a network is behind it. Its mount points include the one in the directory of
     its plugin, and subPaths. The first is that of a pod's whole volume. Blocks. Raises OSError.
     """
-    kubelet, table = mounts.Mounts(root).resolve(str(paths.KUBELET)), [*_table(root)]
-    pods, plugins = f"{kubelet}/pods/", f"{kubelet}/plugins/"
+    kubelet = mounts.Mounts(root).resolve(str(paths.KUBELET))
+    table = list(_table(root))
+    pods = f"{kubelet}/pods/"
+    plugins = f"{kubelet}/plugins/"
     own = {each.device for each in table if pods.startswith(f"{each.point.rstrip('/')}/")}
     by_device: dict[str, list[str]] = {}
     for each in table:
@@ -52,7 +54,7 @@ def disks(root: Path) -> list[str]:
     for each in _table(root):
         if each.source.startswith("/dev/") or each.kind == "zfs":
             first.setdefault(each.device, each.point)
-    return [*first.values()]
+    return list(first.values())
 
 
 def _table(root: Path) -> Iterator[_Mount]:

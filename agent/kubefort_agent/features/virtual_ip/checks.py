@@ -29,7 +29,8 @@ _WITHOUT_LAYER_2 = "set `vip.mode: bgp` and `bgp`, or use `loadBalancer: local` 
 
 async def virtual_ip(host: Host, spec: NodeSpec) -> list[Check]:
     """Listen for VRRP advertisements and probe the address (VirtualIP). The probe is not repeated once it passes."""
-    vip, pools = spec.cluster.vip, [*unusable_pools(host, spec, spec.cluster.service_load_balancer)]
+    vip = spec.cluster.vip
+    pools = list(unusable_pools(host, spec, spec.cluster.service_load_balancer))
     if vip is None:
         return pools
     if not spec.is_control_plane:
@@ -78,7 +79,8 @@ async def _check(host: Host, spec: NodeSpec, vip: VirtualIP, *, held: bool, own:
 
 
 def _route(host: Host, spec: NodeSpec, address: str) -> Match | None:
-    own, other = pack(spec.node.address), pack(address.partition("/")[0])
+    own = pack(spec.node.address)
+    other = pack(address.partition("/")[0])
     return host.routes.lookup(own, (other,)).get(other) if len(own) == len(other) else None
 
 
@@ -88,7 +90,8 @@ def _other_control_planes(spec: NodeSpec) -> dict[str, str]:
 
 async def across_subnets(host: Host, spec: NodeSpec, vip: VirtualIP) -> list[Check]:
     """Report control-plane hosts that VRRP does not reach, so that two hosts would hold the address."""
-    own, names = pack(spec.node.address), _other_control_planes(spec)
+    own = pack(spec.node.address)
+    names = _other_control_planes(spec)
     if not (home := assigned().get(own)):
         return []
     if not on_subnet_of(spec.node.address, host.root):  # VRRP then runs on `vip.interface`
@@ -119,7 +122,8 @@ async def across_subnets(host: Host, spec: NodeSpec, vip: VirtualIP) -> list[Che
 
 def unusable_link(host: Host, spec: NodeSpec, vip: VirtualIP, interface: str) -> list[Check]:
     """Report an interface on which the address cannot be announced or moved. One host alone needs neither."""
-    device, is_alone = host.routes.device(interface), not _other_control_planes(spec)
+    device = host.routes.device(interface)
+    is_alone = not _other_control_planes(spec)
     if device and not device.has_neighbors:
         message = f"virtual IP {vip.address} would be on {interface}, which has no ARP to tell others who holds it"
         is_meant = is_alone and vip.interface  # the operator may have routed it here
@@ -137,7 +141,9 @@ def unusable_pools(host: Host, spec: NodeSpec, settings: ServiceLoadBalancer | N
         return
     hint = "use a pool with `mode: bgp`, or one on another network"
     for pool in (each for each in settings.all_pools if each.mode == "layer2"):
-        found = (name for each in pool.addresses for name in on_subnet_of(str(parse_range(each).first), host.root))
+        found = (
+            name for address in pool.addresses for name in on_subnet_of(str(parse_range(address).first), host.root)
+        )
         if not (device := host.routes.device(pool.interface or next(found, ""))):
             continue
         start = f"the layer 2 pool {pool.name} is on {device.name}"

@@ -42,7 +42,8 @@ def interfaces(spec: NodeSpec, vip: VirtualIP, root: Path) -> tuple[str, str]:
     VRRP always runs between the hosts' advertise addresses, even if the virtual IP is in another of their networks.
     Raises Unavailable if the host has no suitable interface yet.
     """
-    own, subnets = on_subnet_of(spec.node.address, root), on_subnet_of(vip.address.partition("/")[0], root)
+    own = on_subnet_of(spec.node.address, root)
+    subnets = on_subnet_of(vip.address.partition("/")[0], root)
     if not own or not (vip.interface or subnets):
         # A subnet disappears while its link is down. That must not move the address to another network.
         with contextlib.suppress(InvalidInput):
@@ -72,7 +73,7 @@ def vip_file(
     return vipfile.VipFile(
         interface=interface,
         vrrp_interface=vrrp_interface,
-        addresses=tuple(each if "/" in each else f"{each}/{length}" for each in addresses),
+        addresses=tuple(address if "/" in address else f"{address}/{length}" for address in addresses),
         vrid=vip.vrid,
         other_vrids=tuple(sorted({each.vrid for each in spec.other_vips} - {vip.vrid})),
         priority=HIGHEST_PRIORITY - rank,
@@ -87,7 +88,7 @@ def vip_file(
 
 def anycast_file(spec: NodeSpec, root: Path) -> vipfile.AnycastFile:
     """Build vip.json for `vip.mode: bgp`."""
-    addresses = tuple(dict.fromkeys(canonical(each.address) for each in spec.vips))
+    addresses = tuple(dict.fromkeys(canonical(vip.address) for vip in spec.vips))
     neighbours = (spec.node.address, *addresses, *(peer.address for peer in peers_of(spec.cluster.bgp, spec.node)))
     return vipfile.AnycastFile(
         mode="bgp",
@@ -103,7 +104,8 @@ def anycast_file(spec: NodeSpec, root: Path) -> vipfile.AnycastFile:
 def vip_health(spec: NodeSpec) -> vipfile.VipHealth:
     """Return a health check that follows the clients' path: through the load balancer, once clients use it."""
     cluster = spec.cluster
-    move, reset = cluster.failover.move_after_seconds, cluster.failover.reset_after_seconds
+    move = cluster.failover.move_after_seconds
+    reset = cluster.failover.reset_after_seconds
     own_etcd = not cluster.external_etcd and "etcd-servers" not in cluster.component("kube-apiserver").extra_args
     direct = vipfile.VipHealth(
         url=f"{local_api(spec.node)}/readyz",

@@ -43,14 +43,18 @@ _SIGNIFICANT = (
 async def read_status(grace: GracePeriods) -> dict[str, object] | None:
     """Return the status of kubefort-vip: {} if it has failed, and None if it may only be slow."""
     try:
-        status, timed_out = await client.status(), False
+        status = await client.status()
+        timed_out = False
     except TimeoutError:
-        status, timed_out = {}, True
+        status = {}
+        timed_out = True
     return None if grace.is_unknown(VIP, ok=bool(status), timed_out=timed_out) else status
 
 
 class VipWatcher(HostWatcher):
-    name, interval_s, deadline_s = "virtual-ip", INTERVAL_S, 30.0
+    name = "virtual-ip"
+    interval_s = INTERVAL_S
+    deadline_s = 30.0
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -60,7 +64,8 @@ class VipWatcher(HostWatcher):
         self._held = False
 
     def forget(self) -> None:
-        spec, self._reported = self._spec(), ()
+        spec = self._spec()
+        self._reported = ()
         self._report.publish(vip={}, vip_unknown=bool(spec and spec.vips and spec.reaches("node")))
 
     async def check(self) -> None:

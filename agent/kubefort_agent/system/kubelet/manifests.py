@@ -40,8 +40,8 @@ def arguments(root: Path, name: str) -> list[str] | None:
     """Return the component's arguments in its manifest, without the binary, or None if there is no valid manifest."""
     with contextlib.suppress(*_MALFORMED):
         containers = _pod(read(root, MANIFESTS / f"{name}.yaml"), name)["spec"]["containers"]
-        own = next((each for each in containers if each["name"] == name), containers[0])
-        return [*map(str, (*(own.get("command") or [name]), *(own.get("args") or ())))][1:]
+        own = next((container for container in containers if container["name"] == name), containers[0])
+        return list(map(str, (*(own.get("command") or [name]), *(own.get("args") or ()))))[1:]
     return None
 
 

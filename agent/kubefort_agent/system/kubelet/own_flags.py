@@ -51,7 +51,7 @@ class OwnFlags:
     def only_parsed(self) -> list[str]:
         """The flags, without values, that `rejected` only parses. The kubelet validates them when it starts."""
         names = dict.fromkeys(word.partition("=")[0] for word in self.words if word.startswith("--"))
-        return [each[:100] for each in names if each[2:] not in ("", "config", "config-dir", *_CHECKED_LATER)]
+        return [name[:100] for name in names if name[2:] not in ("", "config", "config-dir", *_CHECKED_LATER)]
 
     def locate(self, flag: str) -> str:
         """Return "FLAG in FILE". `flag` has its dashes, and no value: that can be a secret."""
@@ -71,12 +71,12 @@ def read(root: Path, unit: str) -> OwnFlags:
     """Return what the owner's files add to the command of Kubefort's `unit` (its text)."""
     lines = settings(root, unit)
     binary, *words = unit_files.command(lines, unit_files.environment(lines, root, {str(FLAGS_FILE): ""})) or [""]
-    paths = [each.path for each in lines if each.path]
+    paths = [line.path for line in lines if line.path]
     paths += (path for each in unit_files.values(lines, "EnvironmentFile") for path in unit_files.matching(each, root))
     files = {path: re.sub(r"(?m)^\s*[#;].*", "", unit_files.read(root, path)) for path in paths}
     files.pop(str(FLAGS_FILE), None)
     if os.path.basename(binary) != "kubelet":
-        return OwnFlags(unchecked=(f"the command in {[each.path for each in lines if each.key == 'ExecStart'][-1]}",))
+        return OwnFlags(unchecked=(f"the command in {[line.path for line in lines if line.key == 'ExecStart'][-1]}",))
     own = tuple(word for word in words if word not in (f"--{flag}={path}" for flag, path in FIXED_PATHS.items()))
     loaded = (OwnFlags(own, files).locate(f"--{flag}") for flag in ("config", "config-dir") if flag in flags_in(own))
     return OwnFlags(own, files, tuple(f"the configuration files of {each}" for each in loaded))
@@ -95,7 +95,7 @@ async def rejected(binary: str, given: Sequence[str], own: OwnFlags, timeout: fl
         return result.code <= 0 and not any(map(_EXITS.fullmatch, words))
 
     if own.words and not await parses(own.words):
-        flags = [*_with_values(own.words)][:MAX_FLAGS]
+        flags = list(_with_values(own.words))[:MAX_FLAGS]
         alone = [each for each in flags if not await parses(each)]
         return [own.locate(each[0].partition("=")[0]) for each in alone or flags]
     found = []

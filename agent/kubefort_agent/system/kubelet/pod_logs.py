@@ -53,7 +53,9 @@ class PodLog:
     """A log reader that tracks its offset in each file."""
 
     def __init__(self, component: str, query: LogQuery, root: Path) -> None:
-        self._component, self._query, self._root = component, query, root
+        self._component = component
+        self._query = query
+        self._root = root
         self._offsets: dict[int, int] = {}
 
     def read_initial(self) -> Iterator[LogLine]:
@@ -84,7 +86,8 @@ class PodLog:
     def read_new(self) -> Iterator[LogLine]:
         """Yield the lines written since the last read. Compressed files have already been read."""
         files = [file for start in runs(self._root, self._component) for file in start if file.suffix != ".gz"]
-        before, self._offsets = self._offsets, {}
+        before = self._offsets
+        self._offsets = {}
         for file in files:
             yield from self._lines(file, before.get(_stat(file).st_ino, 0))
 
@@ -114,7 +117,8 @@ def runs(root: Path, component: str) -> list[list[Path]]:
 
 def whole_lines(file: BinaryIO) -> Iterator[LogLine]:
     """Yield complete lines, joining partial ones. A line that is still being written is skipped."""
-    text, time = "", 0.0
+    text = ""
+    time = 0.0
     while (raw := file.readline(MAX_LINE_LENGTH)).endswith(b"\n") or len(raw) == MAX_LINE_LENGTH:
         line = raw.decode(errors="replace").rstrip("\n")
         stamp, _, rest = line.partition(" ")

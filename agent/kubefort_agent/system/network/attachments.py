@@ -67,7 +67,8 @@ def running(host: Host) -> list[Attachment]:
 @functools.lru_cache(256)
 def _read(path: Path) -> Attachment:
     cached = json.loads(path.read_bytes())
-    pod, given = dict(cached["cniArgs"]), cached.get("capabilityArgs") or {}
+    pod = dict(cached["cniArgs"])
+    given = cached.get("capabilityArgs") or {}
     dns = {key.lower(): tuple(value or ()) for key, value in (given.get("dns") or {}).items()}
     return Attachment(
         cached["networkName"],

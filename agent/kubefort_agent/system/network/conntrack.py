@@ -11,7 +11,8 @@ from collections.abc import Collection
 from kubefort_agent import raw_netlink
 
 _DUMP = raw_netlink.message(0x101, raw_netlink.DUMP, bytes(4))  # IPCTNL_MSG_CT_GET, for all IP families
-_ORIGINAL, _PROTOCOL_INFO = 1, 4
+_ORIGINAL = 1
+_PROTOCOL_INFO = 4
 # From SYN_SENT to LAST_ACK in enum tcp_conntrack. The later states are those of a closed connection.
 _OPEN_STATES = range(1, 7)
 
@@ -27,7 +28,8 @@ def destinations_in_use(addresses: Collection[str], ignored_sources: Collection[
     for entry in raw_netlink.query(raw_netlink.NETFILTER, _DUMP):
         fields = raw_netlink.attributes(entry[4:])
         ends = raw_netlink.attributes(fields.get(_ORIGINAL, b""), 1)
-        source, address = ends.get(1) or ends.get(3, b""), wanted.get(ends.get(2) or ends.get(4, b""))
+        source = ends.get(1) or ends.get(3, b"")
+        address = wanted.get(ends.get(2) or ends.get(4, b""))
         if address is None or address in found:
             continue
         state = raw_netlink.attributes(fields.get(_PROTOCOL_INFO, b""), 1).get(1, b"\0")[0]

@@ -12,9 +12,13 @@ from collections.abc import Callable
 from kubefort.errors import InvalidInput
 
 PORT = 53
-_A, _AAAA, _INTERNET = 1, 28, 1
-_RESPONSE, _RECURSION_DESIRED = 0x8000, 0x0100
-_HEADER, _RECORD = struct.Struct("!6H"), struct.Struct("!HHIH")
+_A = 1
+_AAAA = 28
+_INTERNET = 1
+_RESPONSE = 0x8000
+_RECURSION_DESIRED = 0x0100
+_HEADER = struct.Struct("!6H")
+_RECORD = struct.Struct("!HHIH")
 _ERRORS = {1: "FORMERR", 2: "SERVFAIL", 3: "NXDOMAIN", 4: "NOTIMP", 5: "REFUSED"}
 
 Open = Callable[[int, int], socket.socket]
@@ -75,7 +79,8 @@ async def resolve(
     server: str, name: str, *, ipv6: bool, port: int = PORT, create: Open = socket.socket
 ) -> tuple[str, ...]:
     """Ask `server` once for the addresses of `name`. The caller sets the timeout. Raises OSError or InvalidInput."""
-    id, loop = secrets.randbits(16), asyncio.get_running_loop()
+    id = secrets.randbits(16)
+    loop = asyncio.get_running_loop()
     with connect(server, port, create) as udp:
         await loop.sock_sendall(udp, query(id, name, ipv6=ipv6))
         return addresses(id, await loop.sock_recv(udp, 4096))

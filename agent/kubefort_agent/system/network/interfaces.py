@@ -22,7 +22,8 @@ _RTF_OWN = 0x80000000 | 0x00100000
 _RTF_ADVERTISED = 0x00010000 | 0x00040000
 """RTF_DEFAULT and RTF_ADDRCONF."""
 
-_IFA_UNUSABLE, _IFA_DEPRECATED = 0x01 | 0x08, 0x20
+_IFA_UNUSABLE = 0x01 | 0x08
+_IFA_DEPRECATED = 0x20
 """IFA_F_TEMPORARY and IFA_F_DADFAILED, and IFA_F_DEPRECATED (linux/if_addr.h)."""
 
 _SINGLE_ADDRESS = ("255.255.255.255", ":".join(["ffff"] * 8))
@@ -78,7 +79,7 @@ def lasting_first(addresses: Iterable[str], own: str, root: Path) -> tuple[str, 
     """Return the addresses with `own` first, without temporary and duplicate ones, and deprecated ones last."""
     rows = (line.split() for line in _lines(root / "proc/net/if_inet6"))
     flags = {str(ipaddress.IPv6Address(int(row[0], 16))): int(row[4], 16) for row in rows}
-    kept = (each for each in addresses if each == own or not flags.get(each, 0) & _IFA_UNUSABLE)
+    kept = (address for address in addresses if address == own or not flags.get(address, 0) & _IFA_UNUSABLE)
     return tuple(sorted(kept, key=lambda each: (each != own, bool(flags.get(each, 0) & _IFA_DEPRECATED))))
 
 
@@ -136,11 +137,11 @@ def assigned(*, with_subnet: bool = False) -> dict[bytes, str]:
     `with_subnet` also omits a /32 or /128, such as a virtual IP or the address of a Service.
     """
     return {
-        socket.inet_pton(each.family, each.address): label.partition(":")[0]
+        socket.inet_pton(address.family, address.address): label.partition(":")[0]
         for label, addresses in psutil.net_if_addrs().items()  # lo:1 is a label
-        for each in addresses
-        if each.family in (socket.AF_INET, socket.AF_INET6) and "%" not in each.address
-        if not (with_subnet and each.netmask in _SINGLE_ADDRESS)
+        for address in addresses
+        if address.family in (socket.AF_INET, socket.AF_INET6) and "%" not in address.address
+        if not (with_subnet and address.netmask in _SINGLE_ADDRESS)
     }
 
 

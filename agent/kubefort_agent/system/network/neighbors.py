@@ -81,13 +81,14 @@ class Neighbors:
         found: set[bytes] = set()
         for own in set(direct.values()):
             others = {each for each, source in direct.items() if source == own}
-            sample, now = _sample(own, others), time.monotonic()
+            sample = _sample(own, others)
+            now = time.monotonic()
             # A host that leaves the sample, because others have joined, must not lose its tunnel.
             probed = sample if self._is_mostly_routed(sample) else sample | (others & self._routed)
             due = {each for each in probed if now - self._probed.get(each, -math.inf) >= INTERVAL_S}
             if due := due - self._probed.keys() if only_new else due:
                 answers = await asyncio.to_thread(probe, own, due, FIRST_WAIT_S if only_new else WAIT_S)
-                self._routed = (self._routed - answers.keys()) | {each for each in answers if answers[each]}
+                self._routed = (self._routed - answers.keys()) | {answer for answer in answers if answers[answer]}
                 self._probed |= dict.fromkeys(due, now)
             found |= (others & self._routed) | (others - sample if self._is_mostly_routed(sample) else set())
         return found

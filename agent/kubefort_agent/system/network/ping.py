@@ -32,7 +32,8 @@ class Pinger(contextlib.ExitStack):
     def __init__(self, *, ipv6: bool, source: str = "") -> None:
         """Raises OSError, also if the host does not have the address `source`."""
         super().__init__()
-        self._ipv6, self._family = ipv6, socket.AF_INET6 if ipv6 else socket.AF_INET
+        self._ipv6 = ipv6
+        self._family = socket.AF_INET6 if ipv6 else socket.AF_INET
         protocol = socket.IPPROTO_ICMPV6 if ipv6 else socket.IPPROTO_ICMP
         self._icmp = self.enter_context(socket.socket(self._family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol))
         self._sent: dict[bytes, tuple[str, int]] = {}

@@ -22,7 +22,8 @@ CNI_CONFIGURATIONS = "/etc/cni/net.d"
 """containerd creates and watches this directory. A leftover file here breaks the next cluster's pod network."""
 
 STATE = Path("/var/lib/cni")
-LEASES, RESULTS = STATE / "networks", STATE / "results"
+LEASES = STATE / "networks"
+RESULTS = STATE / "results"
 """host-local has a file NETWORK/ADDRESS that starts with the sandbox's ID. libcni has NETWORK-ID-INTERFACE."""
 LOOPBACK = "cni-loopback"
 

@@ -41,7 +41,8 @@ def removal(saved: str, mode: str) -> str:
         rules = re.findall(r"^-A (\S+)(.* -[jg] (\S+))$", body, re.MULTILINE)
         jumps = [f"-D {chain}{rule}" for chain, rule, target in rules if target in stale and chain not in stale]
         if stale:
-            flushed, deleted = (f":{each} - [0:0]" for each in stale), (f"-X {each}" for each in stale)
+            flushed = (f":{each} - [0:0]" for each in stale)
+            deleted = (f"-X {each}" for each in stale)
             script += [f"*{table}", *flushed, *jumps, *deleted, "COMMIT", ""]
     return "\n".join(script)
 

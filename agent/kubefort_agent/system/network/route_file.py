@@ -36,7 +36,8 @@ class RouteFile:
 
     def replace(self, table: RouteTable) -> None:
         """Use a new table at once, even if the disk is full. Call `save` afterwards."""
-        self.table, self.is_saved = table, False
+        self.table = table
+        self.is_saved = False
 
     def save(self) -> None:
         """Write the table if it has changed. Raises OSError."""

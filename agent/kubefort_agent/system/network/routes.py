@@ -31,19 +31,33 @@ PROTOCOL = 75
 """The protocol number of Kubefort's routes, unused in /etc/iproute2/rt_protos. The agent removes only these routes."""
 
 # linux/rtnetlink.h
-_DESTINATION, _SOURCE, _DEVICE, _GATEWAY, _METRICS, _MULTIPATH, _VIA = 1, 2, 4, 5, 8, 9, 18
+_DESTINATION = 1
+_SOURCE = 2
+_DEVICE = 4
+_GATEWAY = 5
+_METRICS = 8
+_MULTIPATH = 9
+_VIA = 18
 _METRIC_MTU = 2
-_MAIN_TABLE, _UNICAST, _ANY_SCOPE = 254, 1, 255
+_MAIN_TABLE = 254
+_UNICAST = 1
+_ANY_SCOPE = 255
 _ON_LINK = 0x4
 _CLONED = 0x200  # not a route, but the path MTU or redirect that the kernel has learned for one address
 _FIB_MATCH = 0x2000  # answer with the configured route and all its next hops, not with what one packet would use
-_ROUTE, _NEXT_HOP = struct.Struct("=8BI"), struct.Struct("=HBBi")
+_ROUTE = struct.Struct("=8BI")
+_NEXT_HOP = struct.Struct("=HBBi")
 _RULE_GROUPS = 1 << 7 | 1 << 18  # RTNLGRP_IPV4_RULE and RTNLGRP_IPV6_RULE
 # linux/if_link.h, linux/if.h and linux/if_arp.h
 _LINK = struct.Struct("=BxHiII")
-_NAME, _MTU = 3, 4
-_LOOPBACK, _POINT_TO_POINT, _RUNNING, _NO_ARP = 0x8, 0x10, 0x40, 0x80
-_ETHERNET, _INFINIBAND = 1, 32
+_NAME = 3
+_MTU = 4
+_LOOPBACK = 0x8
+_POINT_TO_POINT = 0x10
+_RUNNING = 0x40
+_NO_ARP = 0x80
+_ETHERNET = 1
+_INFINIBAND = 32
 _FAMILIES = (socket.AF_INET, socket.AF_INET6)
 
 
@@ -77,7 +91,7 @@ class Match(NamedTuple):
     @property
     def is_on_link(self) -> bool:
         """Whether the host looks for the address itself with ARP or NDP."""
-        return not self.has_gateway and all(each.has_neighbors for each in self.devices)
+        return not self.has_gateway and all(device.has_neighbors for device in self.devices)
 
 
 class Routes:
@@ -93,7 +107,8 @@ class Routes:
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
         self.are_all_direct = False
-        self.mtu_to_hosts, self.mtu_needed_at = 0, time.monotonic()
+        self.mtu_to_hosts = 0
+        self.mtu_needed_at = time.monotonic()
 
     def read(self) -> list[KernelRoute]:
         """Return the routes that have one gateway or none, with one request for each IP family. Raises Unavailable."""
@@ -122,7 +137,8 @@ class Routes:
 
         A `source` of zeros stands for any. An address without a route, or one of the host's own, is left out.
         """
-        found, device = {}, functools.cache(self.device)
+        found = {}
+        device = functools.cache(self.device)
         decode = functools.cache(lambda body: _match(body, device))  # most hosts share a route
         try:
             with raw_netlink.connect(raw_netlink.ROUTE) as netlink:
@@ -245,7 +261,8 @@ def family_of(packed: bytes) -> socket.AddressFamily:
 
 
 def _request(destination: bytes, gateway: bytes, device: int) -> bytes:
-    scope, flags = 0 if gateway else _ANY_SCOPE, _ON_LINK if device and len(gateway) == 4 else 0
+    scope = 0 if gateway else _ANY_SCOPE
+    flags = _ON_LINK if device and len(gateway) == 4 else 0
     body = _ROUTE.pack(family_of(destination), destination[-1], 0, 0, _MAIN_TABLE, PROTOCOL, scope, _UNICAST, flags)
     body += raw_netlink.attribute(_DESTINATION, destination[:-1])
     if not gateway:
@@ -267,7 +284,8 @@ def _match(body: bytes, device: Callable[[int], Device | None]) -> Match | None:
         return None
     family, prefix, *_, kind, _ = _ROUTE.unpack_from(body)
     values = raw_netlink.attributes(body[_ROUTE.size :])
-    hops, rest = [(_number(values[_DEVICE]), values)] if _DEVICE in values else [], values.get(_MULTIPATH, b"")
+    hops = [(_number(values[_DEVICE]), values)] if _DEVICE in values else []
+    rest = values.get(_MULTIPATH, b"")
     while len(rest) >= _NEXT_HOP.size:
         size, _, _, index = _NEXT_HOP.unpack_from(rest)
         hops.append((index, raw_netlink.attributes(rest[_NEXT_HOP.size : size])))

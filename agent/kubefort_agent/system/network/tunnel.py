@@ -32,8 +32,12 @@ from kubefort_agent.system.network.routes import family_of
 
 # linux/neighbour.h, linux/if_addr.h and linux/if.h
 _NEIGHBOR = struct.Struct("=BxxxiHBB")
-_ADDRESS, _MAC = 1, 2
-_PERMANENT, _SELF, _NO_DAD, _UP = 0x80, 0x2, 0x2, 0x1
+_ADDRESS = 1
+_MAC = 2
+_PERMANENT = 0x80
+_SELF = 0x2
+_NO_DAD = 0x2
+_UP = 0x1
 _BRIDGE = 7  # AF_BRIDGE
 
 
@@ -84,7 +88,8 @@ class Tunnel:
     async def apply(self) -> int:
         """Create or repair the tunnel, and return the device's index. Raises KubefortError."""
         async with _netlink("set up") as netlink:
-            link, local = await _link(netlink), ipaddress.ip_address(self.local)
+            link = await _link(netlink)
+            local = ipaddress.ip_address(self.local)
             # Before the port is open.
             await tunnel_filter.apply(self.local, self.hosts, self.subnets, snat=self.is_on_loopback)
             if link is not None and not self._has_source(link):

@@ -27,12 +27,13 @@ def _text(address: bytes) -> str:
 
 def _chains(local: bytes, subnets: Sequence[str], snat: bool) -> dict[str, tuple[str, list[str]]]:
     """Return chain → its hook and its rules."""
-    ip, own = "ip" if len(local) == 4 else "ip6", _text(local)
+    ip = "ip" if len(local) == 4 else "ip6"
+    own = _text(local)
     tunnel = f"udp dport {PORT} @th,96,24 {VNI}"  # a tunnel with another VNI may share the port
     from_host = f'iifname != {{ "cni0", "{DEVICE}" }} {ip} saddr @hosts'
     clamp = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
-    outside = (f"{'ip6' if ':' in each else 'ip'} saddr != {each}" for each in subnets)
-    masqueraded = ("ct status dnat", *(f"{ip} saddr {each}" for each in subnets if (":" in each) == (":" in own)))
+    outside = (f"{'ip6' if ':' in subnet else 'ip'} saddr != {subnet}" for subnet in subnets)
+    masqueraded = ("ct status dnat", *(f"{ip} saddr {subnet}" for subnet in subnets if (":" in subnet) == (":" in own)))
     # Masquerading, at priority 100, would choose the address of an uplink, to which other hosts may have no route.
     to_hosts = [f"{ip} daddr @hosts {each} snat {ip} to {own}" for each in masqueraded]
     return ({"to-hosts": ("nat hook postrouting priority 99", to_hosts)} if snat else {}) | {
@@ -92,7 +93,8 @@ async def apply(local: bytes, hosts: Collection[bytes], subnets: Sequence[str], 
 
     With `snat`, the traffic of pods and Services to the `hosts` comes from `local`, whichever device it leaves by.
     """
-    key, digest = "ip saddr" if len(local) == 4 else "ip6 saddr", _digest(local, subnets, snat)
+    key = "ip saddr" if len(local) == 4 else "ip6 saddr"
+    digest = _digest(local, subnets, snat)
     # With `type` instead of `typeof`, a set from nft 1.1.2 or later crashes kube-proxy's nft 1.0.6 (kubernetes#136786).
     lines = [
         f"table inet {_NAME} {{",

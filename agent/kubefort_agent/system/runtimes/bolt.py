@@ -20,10 +20,16 @@ Bucket = dict[str, Any]
 MAX_VALUE_BYTES = 1024
 """Longer values, such as the specs of containers, are left out."""
 
-_HEADER, _META = struct.Struct("=QHHI"), struct.Struct("=IIIIQQQQQQ")
-_BRANCH_ELEMENT, _LEAF_ELEMENT, _BUCKET = struct.Struct("=IIQ"), struct.Struct("=IIII"), struct.Struct("=QQ")
-_MAGIC, _NO_FREELIST = 0xED0CDAED, 2**64 - 1
-_BRANCH, _LEAF, _FREELIST = 0x01, 0x02, 0x10
+_HEADER = struct.Struct("=QHHI")
+_META = struct.Struct("=IIIIQQQQQQ")
+_BRANCH_ELEMENT = struct.Struct("=IIQ")
+_LEAF_ELEMENT = struct.Struct("=IIII")
+_BUCKET = struct.Struct("=QQ")
+_MAGIC = 0xED0CDAED
+_NO_FREELIST = 2**64 - 1
+_BRANCH = 0x01
+_LEAF = 0x02
+_FREELIST = 0x10
 _ATTEMPTS = 5
 
 
@@ -93,7 +99,8 @@ class _Tree:
     """Raises ValueError or struct.error for an invalid structure."""
 
     def __init__(self, data: bytes | mmap.mmap) -> None:
-        self._data, self._seen = memoryview(data), set[int]()
+        self._data = memoryview(data)
+        self._seen = set[int]()
         first = self._meta_at(0)
         valid = [each for each in (first, self._meta_at(first.page_size if first else mmap.PAGESIZE)) if each]
         if not valid:
@@ -138,7 +145,8 @@ class _Tree:
             entry = page[offset + position :][: key_size + value_size]
             if not key_size or len(entry) < key_size + value_size:
                 raise ValueError(f"page {id} is invalid")
-            key, value = bytes(entry[:key_size]).decode(errors="replace"), entry[key_size:]
+            key = bytes(entry[:key_size]).decode(errors="replace")
+            value = entry[key_size:]
             if only and key != only:
                 continue
             if is_bucket:  # a small bucket has no page of its own

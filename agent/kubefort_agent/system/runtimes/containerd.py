@@ -91,7 +91,7 @@ class Containerd:
                 epoch = self._cache_epoch
                 names, ours = await asyncio.gather(self._names(), self._rows(f'labels."{DURABLE.partition("=")[0]}"'))
                 if epoch == self._cache_epoch:
-                    self._digests = {row[0]: row[2] for row in ours if {PINNED, DURABLE} <= {*row[-1].split(",")}}
+                    self._digests = {row[0]: row[2] for row in ours if {PINNED, DURABLE} <= set(row[-1].split(","))}
                     self._images = {name: name in self._digests for name in names}
             return self._images
 
@@ -227,17 +227,17 @@ class Containerd:
 
     async def containers(self) -> set[str]:
         """Return the IDs of all containers and sandboxes, running or not. Raises KubefortError."""
-        return {*(await self._ctr("containers", "ls", "-q")).split()}
+        return set((await self._ctr("containers", "ls", "-q")).split())
 
     def tasks(self) -> set[str]:
         """Return the IDs of the containers and sandboxes that may be running. This does not ask containerd."""
-        return {*files.visible(self.root / locations(self.root).state.lstrip("/") / TASKS / NAMESPACE)}
+        return set(files.visible(self.root / locations(self.root).state.lstrip("/") / TASKS / NAMESPACE))
 
     async def remove_image(self, ref: str) -> None:
         """Remove an image. Also remove the CRI plugin's reference by ID if the image has no other name."""
         name = full_reference(ref)
         if name in await self.images():
-            same = {*await self._all_names(name)} - {name}
+            same = set(await self._all_names(name)) - {name}
             ids = {other for other in same if other.startswith("sha256:")}
             for victim in (name, *(sorted(ids) if same == ids else ())):
                 await self._ctr("images", "rm", "--sync", victim, timeout=120)

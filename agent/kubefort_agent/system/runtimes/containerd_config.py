@@ -31,7 +31,9 @@ MAX_FILES = 100
 BUNDLED_UNIT = "# Written by Kubefort, which runs the containerd from its bundle on this host."
 """The unit file of the bundle's containerd starts with this."""
 
-CRI, RUNTIME, IMAGES = "io.containerd.grpc.v1.cri", "io.containerd.cri.v1.runtime", "io.containerd.cri.v1.images"
+CRI = "io.containerd.grpc.v1.cri"
+RUNTIME = "io.containerd.cri.v1.runtime"
+IMAGES = "io.containerd.cri.v1.images"
 CONFIG_PATH: Key = ("registry", "config_path")
 SYNC_PULLS: Key = ("image_pull_with_sync_fs",)
 LOCAL_PULLS: Key = ("use_local_image_pull",)
@@ -77,12 +79,12 @@ class LoadedContainerdConfig:
     @property
     def version(self) -> int:
         """The version of the combined configuration: that of the last file that names one."""
-        return next((each.version for each in reversed(self.documents) if each.version), 1)
+        return next((document.version for document in reversed(self.documents) if document.version), 1)
 
     @property
     def is_mixed(self) -> bool:
         """Whether files have versions 2 and 3. containerd 2.0 and 2.1 then ignore settings of version 2."""
-        return {2, 3} <= {each.version for each in self.documents}
+        return {2, 3} <= {document.version for document in self.documents}
 
     def key(self, document: ContainerdConfigFile, setting: Key) -> Key:
         """Return the key under which containerd reads a CRI setting from this file."""
@@ -99,14 +101,14 @@ class LoadedContainerdConfig:
     @property
     def with_section(self) -> list[ContainerdConfigFile]:
         """The files that have a section for the CRI plugin."""
-        return [each for each in self.documents if get(each.data, self.key(each, ())) is not None]
+        return [document for document in self.documents if get(document.data, self.key(document, ())) is not None]
 
     @property
     def effective(self) -> Sequence[ContainerdConfigFile]:
         """The files whose CRI settings count. Before 2.0, a section replaces the whole section of earlier files."""
         if self.release < (2, 0):
             return self.with_section[-1:] or self.documents[:1]
-        return [each for each in self.documents if each.version != 2 or self.version < 3]
+        return [document for document in self.documents if document.version != 2 or self.version < 3]
 
     def sources(self, setting: Key) -> list[ContainerdConfigFile]:
         """Return the effective files that have a CRI setting."""
@@ -114,7 +116,7 @@ class LoadedContainerdConfig:
 
     def value(self, setting: Key) -> Any:
         """Return the effective value of a CRI setting, or None."""
-        return next((get(each.data, self.key(each, setting)) for each in reversed(self.sources(setting))), None)
+        return next((get(source.data, self.key(source, setting)) for source in reversed(self.sources(setting))), None)
 
     def names(self, setting: Key) -> list[str]:
         """Return the keys of a table of CRI settings."""
@@ -291,7 +293,7 @@ def locations(root: Path) -> Locations:
     documents = last_valid(root, started.config)
 
     def setting(flag: str, default: str, *keys: Key) -> str:
-        values = (get(each.data, key) for each in reversed(documents) for key in keys)
+        values = (get(document.data, key) for document in reversed(documents) for key in keys)
         return started.flags.get(flag) or next((each for each in values if each and isinstance(each, str)), default)
 
     socket = setting("address", SOCKET, ("grpc", "address"), ("plugins", "io.containerd.server.v1.grpc", "address"))

@@ -82,13 +82,15 @@ class ContainerdStore:
     """
 
     def __init__(self, host: Host, version: str) -> None:
-        self._host, places = host, locations(host.root)
-        self.home, self._state = Path(places.root), Path(places.state)
+        self._host = host
+        places = locations(host.root)
+        self.home = Path(places.root)
+        self._state = Path(places.state)
         config = current(host.root, version)
         self.snapshotter = config.snapshotter
         elsewhere = ("plugins", self.snapshotter_directory(self.snapshotter).name, "root_path")
         self.is_plain = self.snapshotter in SNAPSHOTTERS and not any(
-            get(each.data, elsewhere) for each in config.documents
+            get(document.data, elsewhere) for document in config.documents
         )
         self.id_file = self.home / "io.containerd.grpc.v1.introspection/uuid"
         self.records_file = self.home / CONTAINERD_RECORDS
@@ -122,7 +124,8 @@ class ContainerdStore:
         for key, record in bolt.at(self.records, NAMESPACE, "snapshots", self.snapshotter).items():
             found[key] = None
             if own := self.numbered.get(bolt.text(record, "name")):
-                number, inner = str(bolt.number(own, "id")), SNAPSHOTTERS.get(self.snapshotter, "")
+                number = str(bolt.number(own, "id"))
+                inner = SNAPSHOTTERS.get(self.snapshotter, "")
                 directory = self._host.path(self.snapshots_file.with_name("snapshots") / number / inner)
                 size = bolt.number(own, "size") // 2  # a signed varint
                 found[key] = LayerSnapshot(bolt.text(record, "parent"), directory, own.get("kind") == _COMMITTED, size)
@@ -165,7 +168,7 @@ class ContainerdStore:
     def running(self) -> dict[str, str]:
         """Return ID → namespace for the containers that have a process, without reading a database."""
         tasks = self._host.path(self._state / TASKS).glob("*/*/")
-        found = {each.name: each.parent.name for each in tasks if self.is_running(each.name, each.parent.name)}
+        found = {task.name: task.parent.name for task in tasks if self.is_running(task.name, task.parent.name)}
         return found | dict.fromkeys(self.in_pods(), NAMESPACE)
 
     def in_pods(self) -> set[str]:

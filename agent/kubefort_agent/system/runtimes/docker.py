@@ -247,7 +247,8 @@ def _remove(container: Container | None) -> None:
 
 async def log(name: str, query: LogQuery) -> Log:
     """Yield the log of the named container, oldest first. With `query.follow`, continue with its replacements."""
-    last, follow = query.since, False
+    last = query.since
+    follow = False
     while True:
         with contextlib.ExitStack() as stack:
             client = await asyncio.to_thread(stack.enter_context, _client())

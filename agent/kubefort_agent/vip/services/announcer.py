@@ -14,7 +14,8 @@ from kubefort_agent.vip.realtime import log
 
 WITHDRAW_S = 2.0
 """How long a route stays LEAVING, so that the routers have other paths in use before it is withdrawn."""
-_REPAIR_S, _RETRY_S = 10.0, 1.0
+_REPAIR_S = 10.0
+_RETRY_S = 1.0
 _NEVER = float("inf")
 
 
@@ -41,7 +42,8 @@ class ServiceAnnouncer:
 
     def want(self, now: float, config: ServicesFile, forwarding: Forwarding, *, fresh: bool) -> None:
         """Choose the routes. `fresh` says whether the agent keeps `forwarding` up to date."""
-        self._wanted, self.deadline = {}, 0.0
+        self._wanted = {}
+        self.deadline = 0.0
         # A change of preference moves connections, so a restart of kube-proxy must not cause one.
         self._unsure_until = {a: self._unsure_until.get(a, now + config.unresponsive_s) for a in forwarding.unsure}
         for each in config.announced or ():
@@ -51,11 +53,13 @@ class ServiceAnnouncer:
 
     def hold(self, until: float) -> None:
         """Announce every address as LEAVING until then. Routers keep using this node only if there is no other."""
-        self._hold_until, self.deadline = until, 0.0
+        self._hold_until = until
+        self.deadline = 0.0
 
     def step(self, now: float, *, guarded: bool) -> None:
         """Write the routes. New ones wait until the host is `guarded`: it refuses the ports that no Service has."""
-        routes, times = dict[str, Preference](), [now + _REPAIR_S, self._hold_until]
+        routes = dict[str, Preference]()
+        times = [now + _REPAIR_S, self._hold_until]
         for address, wanted in self._wanted.items():
             preference = Preference.LEAVING if now < self._hold_until else wanted
             until = self._unsure_until.get(address, _NEVER)
@@ -74,7 +78,8 @@ class ServiceAnnouncer:
         try:
             self._table.write(routes, now)
         except Unavailable as error:
-            warning, self.deadline = f"cannot announce Service addresses: {error.message}", now + _RETRY_S
+            warning = f"cannot announce Service addresses: {error.message}"
+            self.deadline = now + _RETRY_S
             if warning != self.warning:
                 log(4, warning)
             # Some routes may have been added.
@@ -87,4 +92,5 @@ class ServiceAnnouncer:
                 log(6, f"{verb} Service addresses {', '.join(sorted(changed)[:8])}{more}")
         leaving = (address for address, preference in routes.items() if preference == Preference.LEAVING)
         self._leaving_since = {address: self._leaving_since.get(address, now) for address in leaving}
-        self.routes, self.warning = routes, ""
+        self.routes = routes
+        self.warning = ""

@@ -67,8 +67,10 @@ class AddressElection:
         """Record that another machine uses the address."""
         if not self.foreign or now > self.foreign_last + _CONFLICT_KEPT_S:
             self.foreign_since = now
-        self.foreign, self.foreign_last = mac, now
-        self.probes, self.probe_at = 0, now + _CONFLICT_RETRY_S
+        self.foreign = mac
+        self.foreign_last = now
+        self.probes = 0
+        self.probe_at = now + _CONFLICT_RETRY_S
 
     def in_conflict(self, now: float) -> bool:
         recent = now < self.foreign_last + _CONFLICT_KEPT_S
@@ -98,7 +100,8 @@ class Election:
         self.configure(config)
 
     def configure(self, config: ServicesFile) -> None:
-        self.config, self.source = config, pack(config.source)
+        self.config = config
+        self.source = pack(config.source)
         entries: dict[bytes, AddressElection] = {}
         peers: dict[bytes, Peer] = {}
         for each in config.addresses:
@@ -112,13 +115,15 @@ class Election:
             for node in nodes.keys() - peers.keys():
                 peers[node] = self.peers.get(node) or Peer(node, self.source)
             entry.peers = tuple(peers[node] for node in nodes)
-        self.entries, self.peers = entries, peers
+        self.entries = entries
+        self.peers = peers
 
     def set_ability(
         self, now: float, entry: AddressElection, *, able: bool, sure: bool = True, present: bool = True
     ) -> None:
         """Set whether this node can forward the address, and whether it can answer for the address at all."""
-        candidates, source = entry.config.candidates, self.config.source
+        candidates = entry.config.candidates
+        source = self.config.source
         entry.present = present and bool(candidates)
         if not able or not entry.present:
             entry.rank = UNABLE
@@ -149,15 +154,21 @@ class Election:
                 if (claim := peer.claims.get(entry.name)) is not None:
                     (holders if claim & HOLDS else ready).append((claim & RANK, peer.address))
             if holders:
-                entry.had_holder, entry.foreign, entry.probes, entry.probe_at = True, b"", 0, 0.0
+                entry.had_holder = True
+                entry.foreign = b""
+                entry.probes = 0
+                entry.probe_at = 0.0
             mine = (entry.rank, self.source)
             if entry.held:
                 beaten = bool(holders) and (stalled or not entry.present or min(holders) < mine)
                 if holders and not entry.previous:  # A split has healed, and both sides have connections.
-                    entry.previous, entry.drain_until = min(holders)[1], now + self.config.drain_s
+                    entry.previous = min(holders)[1]
+                    entry.drain_until = now + self.config.drain_s
                 self._keep(now, entry, decision, beaten or not (entry.present or ready), bool(holders))
             elif entry.rank == UNABLE or (ready and min(ready) < mine):
-                entry.previous, entry.foreign, entry.probes = b"", b"", 0
+                entry.previous = b""
+                entry.foreign = b""
+                entry.probes = 0
             elif holders:
                 self._preempt(now, entry, decision, min(holders), forwarded)
             else:
@@ -175,7 +186,9 @@ class Election:
     def _keep(self, now: float, entry: AddressElection, decision: Decision, release: bool, contested: bool) -> None:
         if release:
             entry.held = entry.contested = False
-            entry.previous, entry.handed_over, entry.drain_until = b"", True, now + self.config.drain_s
+            entry.previous = b""
+            entry.handed_over = True
+            entry.drain_until = now + self.config.drain_s
             decision.released.append(entry)
             return
         if entry.contested and not contested:
@@ -224,7 +237,10 @@ class Election:
         decision.again = min(decision.again, entry.probe_at)
 
     def _take(self, now: float, entry: AddressElection, decision: Decision) -> None:
-        entry.held, entry.handed_over, entry.foreign, entry.probes = True, False, b"", 0
+        entry.held = True
+        entry.handed_over = False
+        entry.foreign = b""
+        entry.probes = 0
         entry.drain_until = now + self.config.drain_s
         decision.taken.append(entry)
         decision.announce.append(entry)

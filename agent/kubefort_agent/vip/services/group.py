@@ -40,7 +40,9 @@ class ServiceGroup:
         self.rejected: dict[str, int] = {}
 
     def configure(self, config: ServicesFile, peers: Mapping[bytes, Peer]) -> None:
-        self._config, self._peers, self._source = config, peers, codec.pack(config.source)
+        self._config = config
+        self._peers = peers
+        self._source = codec.pack(config.source)
         self._verifier.keys = {key.id: bytes.fromhex(key.secret) for key in config.auth.keys}
         # A host that is reset and joins again starts its sequence from its clock.
         self._verifier.seen = {key: number for key, number in self._verifier.seen.items() if key[0] in peers}
@@ -54,7 +56,8 @@ class ServiceGroup:
 
     def send(self, sockets: VrrpSockets, now: float, *, leaving: bool = False) -> None:
         """Advertise to each peer for which that is due. With `leaving`, tell all peers that this process stops."""
-        config, key_id = self._config, self._config.auth.send_key_id or 0
+        config = self._config
+        key_id = self._config.auth.send_key_id or 0
         for peer in self._peers.values():
             if now < peer.due and not leaving:
                 continue
@@ -74,7 +77,8 @@ class ServiceGroup:
 
     def receive(self, sockets: VrrpSockets, now: float) -> bool:
         """Read the advertisements, then expire the silent peers. Return whether any peer's claims changed."""
-        changed, end = False, time.thread_time() + _BATCH_S
+        changed = False
+        end = time.thread_time() + _BATCH_S
         for packet in sockets.receive(_BATCH):
             if packet.payload[1:2] == bytes((self._config.vrid,)):  # IPv6 has no socket filter.
                 try:
@@ -103,7 +107,8 @@ class ServiceGroup:
         self.received += 1
         peer.left = not advertisement.priority
         if not peer.expires:
-            peer.due, changed = 0.0, True
+            peer.due = 0.0
+            changed = True
         peer.expires = now + (0.0 if peer.left else _MISSED * advertisement.interval_ms / 1000)
         return changed
 

@@ -43,17 +43,20 @@ class Services:
     """
 
     def __init__(self, path: Path, config: ServicesFile, run_dir: Path, state_dir: Path) -> None:
-        self._path, self._forwarding_path = path, run_dir / vip_services.FORWARDING_PATH.name
+        self._path = path
+        self._forwarding_path = run_dir / vip_services.FORWARDING_PATH.name
         self._election = Election(config)
         self._group = ServiceGroup(run_dir, state_dir)
         self._group.configure(config, self._election.peers)
         self._rules = NftRunner(run_dir)
-        self._announcer, self._guarded = ServiceAnnouncer(), dict[str, tuple[str, ...]]()
+        self._announcer = ServiceAnnouncer()
+        self._guarded = dict[str, tuple[str, ...]]()
         self._kernel = Kernel()
         self._sockets: VrrpSockets | None = None
         self._responders: dict[tuple[str, int], Responder] = {}
         self._links: set[int] = set()
-        self._forwarding, self._fresh = Forwarding(), False
+        self._forwarding = Forwarding()
+        self._fresh = False
         self._stamp = self._forwarding_stamp = (0, 0)
         self._repeats: list[tuple[float, list[AddressElection]]] = []
         self.deadline = self._tick_at = self._read_at = monotonic()
@@ -76,7 +79,8 @@ class Services:
     def stop(self, now: float, *, restart: bool = False) -> None:
         """Start to hand all addresses over. For a `restart`, those of BGP pools remain announced."""
         if self._stop_at is None:
-            self._stop_at, self._withdrawing = now + _HAND_OVER_S, not restart
+            self._stop_at = now + _HAND_OVER_S
+            self._withdrawing = not restart
             self._rank(now)
 
     def close(self) -> None:
@@ -134,7 +138,8 @@ class Services:
                 continue
             if entry.rank == UNABLE and frame.startswith(arp.probe(frame[6:12], entry.address)):
                 # Only a node that can forward probes. A paused host's spec may not list that node as a peer.
-                entry.present, self._decide_at = False, 0.0
+                entry.present = False
+                self._decide_at = 0.0
             else:
                 responder.send([arp.answer(responder.link.mac, frame)])
         while self._repeats and now >= self._repeats[0][0]:
@@ -181,7 +186,8 @@ class Services:
         guarded = {address: self._guarded.get(address, ()) for address in self._announcer.routes}
         guarded |= {each.address: each.peers for each in self.config.announced or ()}
         if gateways != self._gateways or previous != self._rules.forwarded or guarded != self._guarded:
-            self._gateways, self._guarded = gateways, guarded
+            self._gateways = gateways
+            self._guarded = guarded
             script = ruleset(self.config.addresses, gateways, guarded, self.config.source)
             self._rules.want(script, previous, self.config.unresponsive_s)
             if self._rules.step(now):
@@ -248,15 +254,18 @@ class Services:
         if config != old:
             self._election.configure(config)
             self._group.configure(config, self._election.peers)
-            self._gateways, self._open_at = None, 0.0
+            self._gateways = None
+            self._open_at = 0.0
 
     def _rank(self, now: float) -> None:
         """Work out which addresses this node can serve."""
-        ready, unsure = self._forwarding.ready, self._forwarding.unsure
+        ready = self._forwarding.ready
+        unsure = self._forwarding.unsure
         for entry in self._election.entries.values():
             address = entry.config.address
             reachable = self._sockets is not None and self._responder(entry) is not None
-            able, present = address in ready or address in unsure, reachable and self._stop_at is None
+            able = address in ready or address in unsure
+            present = reachable and self._stop_at is None
             sure = address in ready and (self._fresh or not entry.config.local)
             self._election.set_ability(now, entry, able=able, sure=sure, present=present)
         self._announcer.want(
@@ -266,7 +275,8 @@ class Services:
 
     def _open(self, now: float) -> None:
         """Open the sockets that are missing. Try again later if an interface or the source address is not usable."""
-        config, wanted = self.config, dict[tuple[str, int], list[bytes]]()
+        config = self.config
+        wanted = dict[tuple[str, int], list[bytes]]()
         for address, entry in self._election.entries.items():
             wanted.setdefault((entry.config.interface, len(address)), []).append(address)
         for key in self._responders.keys() - wanted.keys():
@@ -283,7 +293,8 @@ class Services:
         warning = problems[0] if problems else ""
         if warning and warning != self._link_warning:
             log(4, warning)
-        self._link_warning, self._open_at = warning, now + _RETRY_S if problems else float("inf")
+        self._link_warning = warning
+        self._open_at = now + _RETRY_S if problems else float("inf")
         self._rank(now)
 
     def _open_one(self, now: float, name: str, size: int, addresses: list[bytes]) -> None:
@@ -334,18 +345,22 @@ class Services:
             responder.close()
         if self._sockets is not None:
             self._sockets.close()
-        self._responders, self._sockets = {}, None
+        self._responders = {}
+        self._sockets = None
         for peer in self._election.peers.values():
             peer.forget()
 
     def _command(self, client: StatusConnection, request: VipRequest) -> None:
-        now, entries, auth = monotonic(), self._election.entries.values(), self.config.auth
-        routes, able = self._announcer.routes, self._forwarding.ready | self._forwarding.unsure
+        now = monotonic()
+        entries = self._election.entries.values()
+        auth = self.config.auth
+        routes = self._announcer.routes
+        able = self._forwarding.ready | self._forwarding.unsure
         warnings = (self._load_warning, self._link_warning, self._rules.warning, self._announcer.warning)
         status = ServicesStatus(
-            held=_texts(self._held()) + tuple(each for each in routes if routes[each] != Preference.LEAVING),
+            held=_texts(self._held()) + tuple(route for route in routes if routes[route] != Preference.LEAVING),
             draining=_texts(entry for entry in entries if entry.handed_over and now < entry.drain_until)
-            + tuple(each for each in routes if routes[each] == Preference.LEAVING),
+            + tuple(route for route in routes if routes[route] == Preference.LEAVING),
             unable=_texts(entry for entry in entries if entry.rank == UNABLE)
             + tuple(each.address for each in self.config.announced or () if each.address not in able),
             conflicts={entry.config.address: entry.foreign.hex(":") for entry in entries if entry.in_conflict(now)},

@@ -26,7 +26,8 @@ class Responder:
     """The packet socket for the addresses of one IP family on one interface. Raises OSError if it cannot be opened."""
 
     def __init__(self, link: NetworkLink, size: int) -> None:
-        self.link, self._size = link, size
+        self.link = link
+        self._size = size
         self._groups: dict[bytes, socket.socket] = {}
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)
         try:

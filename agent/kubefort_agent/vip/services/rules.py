@@ -38,7 +38,7 @@ def ruleset(
     `gateways` maps a Service address to that of its former holder. `announced` maps the addresses of BGP pools to
     their peers, which reach this node at `source`.
     """
-    usable = [each for each in addresses if each.interface]
+    usable = [address for address in addresses if address.interface]
     tables = "".join(
         _table(
             family,
@@ -73,7 +73,8 @@ def _table(
         # The responder answers these. The kernel would try to route them.
         early.append(f"icmpv6 type nd-neighbor-solicit {ours} fib daddr type != local drop")
     lines = "\n    ".join(early)
-    forward, local = f"{ours} iifname {{ {names} }} jump unused" if addresses else "", ""
+    forward = f"{ours} iifname {{ {names} }} jump unused" if addresses else ""
+    local = ""
     if announced:
         routed = f"{family} daddr {{ {', '.join(announced)} }}"
         forward += f"\n    {routed} jump unused"
@@ -112,10 +113,12 @@ class NftRunner:
     """
 
     def __init__(self, run_dir: Path, name: str = "services.nft", consequence: str = _CONSEQUENCE) -> None:
-        self._path, self._consequence = run_dir / name, consequence
+        self._path = run_dir / name
+        self._consequence = consequence
         self._nft = next((path for path in NFT if os.access(path, os.X_OK)), "")
         self._child = self._descriptor = -1
-        self._deadline, self._timeout = 0.0, _TIMEOUT_S
+        self._deadline = 0.0
+        self._timeout = _TIMEOUT_S
         self._wanted: tuple[str, dict[bytes, bytes]] = ("", {})
         self._started = self._wanted
         self.forwarded: dict[bytes, bytes] = {}
@@ -130,7 +133,8 @@ class NftRunner:
         return self._wanted == self._started and (self._child <= 0 or bool(self.warning))
 
     def want(self, script: str, forwarded: dict[bytes, bytes], timeout: float = _TIMEOUT_S) -> None:
-        self._wanted, self._timeout = (script, forwarded), timeout
+        self._wanted = (script, forwarded)
+        self._timeout = timeout
 
     def renew(self) -> None:
         """Make the next `step` run the script again, in case someone has flushed the ruleset."""
@@ -140,7 +144,8 @@ class NftRunner:
         """Reap nft, start it if other rules are wanted, and return whether `forwarded` changed."""
         if not self._reap(now):
             return False
-        before, self.forwarded = self.forwarded, self._started[1]
+        before = self.forwarded
+        self.forwarded = self._started[1]
         if self._wanted != self._started or (self.warning and now >= self._deadline):
             self._started = self._wanted
             if not self._start(now):

@@ -21,8 +21,11 @@ from kubefort_agent.vip.codec import CodecError
 HOLDS = 0x80
 RANK = 0x7F
 _HEADER = struct.Struct("!4s4s4sBBxx")
-_PAGE, _MAX_PAGES = 960, 72
-_ID, _CLAIM, _ADDRESS = 7, 8, 16
+_PAGE = 960
+_MAX_PAGES = 72
+_ID = 7
+_CLAIM = 8
+_ADDRESS = 16
 _NO_VERSION = bytes(4)
 _MAPPED = bytes(10) + b"\xff\xff"
 
@@ -50,7 +53,8 @@ class Peer:
         self.second_address = b""
         self.expires = self.due = 0.0
         self.left = self.successor = False
-        self._name, self._own_name = identifier(address, 4), identifier(own, 4)
+        self._name = identifier(address, 4)
+        self._own_name = identifier(own, 4)
         self._body = b""
         self._version = self._acknowledged = self._known = self._collecting = _NO_VERSION
         self._pages: dict[int, bytes] = {}
@@ -58,11 +62,14 @@ class Peer:
     def tell(self, second_address: bytes, claims: dict[bytes, int], *, successor: bool = False) -> None:
         """Set this node's claims. If anything differs from the last call, an advertisement is due at once."""
         if successor != self.successor:
-            self.successor, self.due = successor, 0.0
+            self.successor = successor
+            self.due = 0.0
         second = _MAPPED + second_address if len(second_address) == 4 else second_address.ljust(_ADDRESS, b"\0")
         body = second + b"".join(name + bytes((claim,)) for name, claim in claims.items())
         if body != self._body:
-            self._body, self._version, self.due = body, identifier(body, 4), 0.0
+            self._body = body
+            self._version = identifier(body, 4)
+            self.due = 0.0
 
     def outgoing(self) -> list[tuple[bytes, ...]]:
         """Return the address list of each advertisement to send now."""
@@ -70,7 +77,8 @@ class Peer:
         if self._acknowledged != self._version and (self.expires or not self.due):
             body = self._body + bytes(-len(self._body) % _ADDRESS)
             parts = [body[at : at + _PAGE] for at in range(0, len(body), _PAGE)]
-        pages, size = len(parts) if parts[0] else 0, len(self.address)
+        pages = len(parts) if parts[0] else 0
+        size = len(self.address)
         packets = (
             _HEADER.pack(self._version, self._known, self._name, page, pages) + part for page, part in enumerate(parts)
         )
@@ -92,7 +100,8 @@ class Peer:
         if version == self._known or page >= pages:
             return False
         if version != self._collecting:
-            self._collecting, self._pages = version, {}
+            self._collecting = version
+            self._pages = {}
         self._pages[page] = data[_HEADER.size :]
         if any(number not in self._pages for number in range(pages)):
             return False
@@ -100,10 +109,14 @@ class Peer:
         second = body[:_ADDRESS]
         self.second_address = second.removeprefix(_MAPPED) if any(second) else b""
         self.claims = {body[at : at + _ID]: body[at + _ID] for at in range(_ADDRESS, len(body), _CLAIM)}
-        self._known, self._pages, self.due = version, {}, 0.0
+        self._known = version
+        self._pages = {}
+        self.due = 0.0
         return True
 
     def forget(self) -> None:
         """Treat the peer as silent."""
-        self.claims, self._pages, self.expires = {}, {}, 0.0
+        self.claims = {}
+        self._pages = {}
+        self.expires = 0.0
         self._known = self._acknowledged = _NO_VERSION

@@ -33,7 +33,7 @@ def access(kubeconfig: bytes) -> tuple[list[str], list[str]] | None:
         document = yaml.safe_load(kubeconfig)
         cas = [each["cluster"]["certificate-authority-data"] for each in document["clusters"]]
         certificates = [base64.b64decode(each["user"]["client-certificate-data"]) for each in document["users"]]
-        return cas, [_user(each.decode()) for each in certificates]
+        return cas, [_user(certificate.decode()) for certificate in certificates]
     except (yaml.YAMLError, TypeError, KeyError, ValueError, InvalidInput):
         return None
 
@@ -46,7 +46,8 @@ async def issue(config: Path, user: str | None, groups: tuple[str, ...], lifetim
     key = identity.new_key()
     async with connect(config) as client:
         answer = await client.kubeconfig(identity.new_csr(key, ADMIN), user, groups, lifetime_s)
-    name, expires = _user(answer.certificate), identity.not_after(answer.certificate)
+    name = _user(answer.certificate)
+    expires = identity.not_after(answer.certificate)
     summary = f"the certificate of {name} is valid until {clock(expires)}"
     if expires >= identity.not_after(answer.ca):
         summary += ", when the CA expires"

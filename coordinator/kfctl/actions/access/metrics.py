@@ -18,7 +18,10 @@ from kubefort.system import files, paths
 from kfctl.api import credentials
 from kfctl.api.client import Client, connect
 
-CONFIG, CLIENT, CA, TARGETS = "kfctl.json", "client.pem", "ca.crt", "targets.json"
+CONFIG = "kfctl.json"
+CLIENT = "client.pem"
+CA = "ca.crt"
+TARGETS = "targets.json"
 """CLIENT holds the certificate and its key, so that Prometheus never reads one without the other."""
 
 
@@ -34,7 +37,8 @@ class Setup:
 
 async def setup(config: Path, directory: Path, name: str, group: str, *, dry_run: bool) -> Setup:
     """Fill `directory`. `config` is used only to create the viewer. Raises Refused, InvalidInput or Unavailable."""
-    gid, own = _group_id(group), directory / CONFIG
+    gid = _group_id(group)
+    own = directory / CONFIG
     created = not os.path.exists(own)
     try:
         if created:
@@ -53,7 +57,7 @@ async def setup(config: Path, directory: Path, name: str, group: str, *, dry_run
                 raise Refused(error.message, _start_again(directory, client.operator.identity.common_name)) from error
         files.write(directory / TARGETS, json.dumps([{"targets": targets}]) + "\n")
         # After a failover or a move, the next run must find the coordinator without other credentials.
-        addresses = ",".join(f"{each.rpartition(':')[0]}:{paths.FLEET_PORT}" for each in targets)
+        addresses = ",".join(f"{target.rpartition(':')[0]}:{paths.FLEET_PORT}" for target in targets)
         if len(targets) > 1:
             credentials.save(own, credentials.admitted(addresses, credentials.read(own).identity))
     except OSError as error:
@@ -102,7 +106,7 @@ async def _create(config: Path, directory: Path, name: str, dry_run: bool) -> No
 
 async def _viewer(client: Client, config: Path) -> str:
     """Return the caller's name. Raises InvalidInput unless it is a viewer, because Prometheus gets its key."""
-    caller = next(each for each in await client.operators() if each.caller)
+    caller = next(operator for operator in await client.operators() if operator.caller)
     if caller.role != "viewer":
         raise InvalidInput(
             f"{config} belongs to {caller.name}, who has the role {caller.role}; expected viewer",
@@ -116,7 +120,7 @@ async def _targets(client: Client) -> list[str]:
     addresses = {overview.address}
     if overview.cluster is not None and overview.cluster.may_replicate and len(overview.hosts) >= MIN_CONTROL_PLANES:
         addresses |= {host.address for host in overview.hosts if host.stage == "node"}
-    return [host_port(each, paths.METRICS_PORT) for each in sorted(addresses)]
+    return [host_port(address, paths.METRICS_PORT) for address in sorted(addresses)]
 
 
 def _export(who: identity.Identity, directory: Path, gid: int | None) -> None:

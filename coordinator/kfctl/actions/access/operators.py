@@ -55,7 +55,8 @@ async def create(client: Client, name: str, role: str, csr: Path, *, dry_run: bo
 def accept(config: Path, file: Path, *, dry_run: bool) -> str:
     """Write `config` from a grant and the requested key, and return the operator's name."""
     _require_absent(config)
-    grant, path = document.decode(_read(file), Grant, str(file)), key_file(config)
+    grant = document.decode(_read(file), Grant, str(file))
+    path = key_file(config)
     if not os.path.exists(path):
         raise Refused(f"the private key {path} does not exist", "run `kfctl operator request` on this machine first")
     key = _read(path)

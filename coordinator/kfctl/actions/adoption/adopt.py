@@ -82,7 +82,8 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
     this_host.require_root("adopt")
     disks.require_data()
     bundles.require_for_this_host(options.bundles)
-    found, host = await _read_cluster(), this_host.hostname()
+    found = await _read_cluster()
+    host = this_host.hostname()
     document = cluster_file(found)
     text = kubectl_yaml.dump(document, sort_keys=False)
     if dry_run and options.cluster_file is None:
@@ -110,11 +111,12 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
         return
     restarts = False
     if options.proceed and output == "text" and sys.stdin.isatty():
-        file, restarts = _ask_for_coordinators(file), _ask_for_restart(found)
+        file = _ask_for_coordinators(file)
+        restarts = _ask_for_restart(found)
     arguments = AdoptArguments(file.cluster(), host, file.hosts, options.ignored, found.kubelet, options.proceed)
-    tags = tuple(each for each in images(found) if each[0] not in left)
+    tags = tuple(image for image in images(found) if image[0] not in left)
     arguments = msgspec.structs.replace(
-        arguments, images=tags, addons=(*found.addon_objects,), mirrored=mirrored(found)
+        arguments, images=tags, addons=tuple(found.addon_objects), mirrored=mirrored(found)
     )
     report = reporter(output)
     try:
@@ -141,7 +143,8 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
 
 def _about_founders(found: KubeadmState) -> str:
     """Say why etcd needs a restart, and what that costs. An API server uses only the member on its own host."""
-    hosts, has_quorum = ", ".join(found.founders), len(found.pods_of("etcd")) >= 3
+    hosts = ", ".join(found.founders)
+    has_quorum = len(found.pods_of("etcd")) >= 3
     cost = f"API requests that your load balancer sends to {hosts}" if has_quorum else "all API requests"
     return f"etcd on {hosts} founds an empty cluster if its data vanishes, until a restart that interrupts {cost}"
 
@@ -167,7 +170,7 @@ async def _retire_founders(
 
 def _ask_for_coordinators(file: ClusterFile) -> ClusterFile:
     """Return the file with the operator's choice between one coordinator and several, unless it has one already."""
-    planes = [each.name for each in file.hosts if each.role == CONTROL_PLANE]
+    planes = [host.name for host in file.hosts if host.role == CONTROL_PLANE]
     if file.store != "auto" or not file.cluster().may_replicate or len(planes) < coordinators.MIN_CONTROL_PLANES:
         return file
     click.echo(f"{coordinators.notice(planes)}. With one coordinator, kfctl stops if this host is lost.", err=True)
@@ -195,7 +198,7 @@ def _settings(text: str, own: Path | None) -> ClusterFile:
     if file.kubernetes_version and newest_patch(file.kubernetes_version, [found.kubernetes_version]):
         file = msgspec.structs.replace(file, kubernetes_version=found.kubernetes_version)
     free = MAY_DIFFER | {name for name, value in _LEFT_TO_OWNER if getattr(file, name) == value}
-    fixed = [each for each in msgspec.structs.fields(file) if each.name not in free]
+    fixed = [field for field in msgspec.structs.fields(file) if field.name not in free]
     if other := [each.encode_name for each in fixed if getattr(file, each.name) != getattr(found, each.name)]:
         hint = f"{EDIT}; change other settings with `kfctl apply` after the adoption"
         raise InvalidInput(f"{own}: {', '.join(other)} must match the running cluster", hint)
@@ -206,9 +209,9 @@ def _settings(text: str, own: Path | None) -> ClusterFile:
 
 def _fixed_errors(found: ClusterFile) -> list[str]:
     """Return the errors that editing cluster.yaml cannot fix, because the file must match the cluster."""
-    free = tuple(each.encode_name for each in msgspec.structs.fields(found) if each.name in MAY_DIFFER)
+    free = tuple(field.encode_name for field in msgspec.structs.fields(found) if field.name in MAY_DIFFER)
     errors = (each for each in validation.validate(found.cluster(), found.hosts) if each.severity == "error")
-    return [str(each) for each in errors if not each.path.startswith(free)]
+    return [str(error) for error in errors if not error.path.startswith(free)]
 
 
 def require_decisions(lost: Sequence[LostSetting], found: Object, file: ClusterFile, ignored: Sequence[str]) -> None:
@@ -221,7 +224,8 @@ def require_decisions(lost: Sequence[LostSetting], found: Object, file: ClusterF
         for name in CONTROL_PLANE_COMPONENTS
         for field, key in _mentioned(found.get("components", {}).get(name, {}))
     ]
-    names, decided = {name.lower() for name in ignored}, msgspec.to_builtins(file.components)
+    names = {name.lower() for name in ignored}
+    decided = msgspec.to_builtins(file.components)
     undecided = [
         loss
         for loss in (*lost, *omitted)
@@ -252,7 +256,8 @@ async def _read_cluster() -> KubeadmState:
     pods = await _list("pods", "--selector=tier=control-plane")
     servers = [pod for pod in pods if pod["metadata"]["labels"].get("component") == "kube-apiserver"]
     others = await _list("daemonsets,deployments,services")
-    addons, files = kubeadm_addons(others), {*map(str, paths.PKI.rglob("*"))}
+    addons = kubeadm_addons(others)
+    files = set(map(str, paths.PKI.rglob("*")))
     objects = [
         {"kind": each["kind"], "metadata": {"name": each["metadata"]["name"]}, "spec": each["spec"]}
         for each in others

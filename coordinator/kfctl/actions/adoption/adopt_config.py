@@ -96,19 +96,23 @@ class KubeadmState:
 
 def cluster_file(found: KubeadmState) -> Object:
     """Return the content of cluster.yaml. Raises Refused with a list of everything that prevents adoption."""
-    if too_old := [*_too_old(found)]:  # first, because the other checks know only the supported versions
+    if too_old := list(_too_old(found)):  # first, because the other checks know only the supported versions
         raise Refused(
             "\n".join((f"cannot adopt the cluster: Kubefort supports Kubernetes v1.{OLDEST} and newer", *too_old)),
             f"nothing was changed; upgrade the control plane and every kubelet to v1.{OLDEST} or newer with kubeadm "
             "first (start with `kubeadm upgrade plan`), then re-run `kfctl adopt`",
         )
-    if blockers := [*_blockers(found)]:
+    if blockers := list(_blockers(found)):
         raise Refused("\n".join(blockers), "nothing was changed; see docs/tasks/adopt-kubeadm.md")
     config = found.cluster
-    network, endpoint = config["networking"], found.endpoint
+    network = config["networking"]
+    endpoint = found.endpoint
     pod_subnets, service_subnets = _subnets(found)
     cluster = Cluster(
-        config["kubernetesVersion"], domain=network["dnsDomain"], endpoint=endpoint, service_subnets=(*service_subnets,)
+        config["kubernetesVersion"],
+        domain=network["dnsDomain"],
+        endpoint=endpoint,
+        service_subnets=tuple(service_subnets),
     )
     components = {name: each.settings for name, each in _control_plane(found).items()}
     has_proxy = runs_proxy(config, found.addons) and "kube-proxy" in found.maps
@@ -148,12 +152,13 @@ def _sans(found: KubeadmState, cluster: Cluster, prefix: str, configured: Sequen
 
     The result stays the same when a host that was taken over serves them all, so that the command can be re-run.
     """
-    names, others = {each.lower(): each for each in configured}, set[str]()
-    cluster = msgspec.structs.replace(cluster, cert_sans=(*configured,), etcd_cert_sans=(*configured,))
+    names = {each.lower(): each for each in configured}
+    others = set[str]()
+    cluster = msgspec.structs.replace(cluster, cert_sans=tuple(configured), etcd_cert_sans=tuple(configured))
     for (host, name), served in found.served.items():
         own = certificate(name, cluster, Node(host, found.control_planes[host], CONTROL_PLANE))
         if own is not None and name.startswith(prefix):
-            others |= {*served} - {*map(str.lower, own.dns_names), *own.ip_addresses}
+            others |= set(served) - {*map(str.lower, own.dns_names), *own.ip_addresses}
     return [*names.values(), *sorted(others)]
 
 
@@ -172,7 +177,8 @@ def _too_old(found: KubeadmState) -> Iterator[str]:
 def _blockers(found: KubeadmState) -> Iterator[str]:
     config = found.cluster
     for node in found.nodes:
-        host, info = _host(found, node), node["status"]["nodeInfo"]
+        host = _host(found, node)
+        info = node["status"]["nodeInfo"]
         if not _same_or_older_patch(info["kubeletVersion"], config["kubernetesVersion"]):
             yield f"{host['name']} runs kubelet {info['kubeletVersion']} (expected {config['kubernetesVersion']})"
         if not info["containerRuntimeVersion"].startswith("containerd:"):
@@ -185,7 +191,8 @@ def _blockers(found: KubeadmState) -> Iterator[str]:
 
 def _same_or_older_patch(kubelet: str, cluster: str) -> bool:
     """By default `kubeadm init` runs the newest patch version of the control plane, whichever kubelet is installed."""
-    found, expected = parse(kubelet), parse(cluster)
+    found = parse(kubelet)
+    expected = parse(cluster)
     return found.minor == expected.minor and found.patch <= expected.patch
 
 
@@ -207,7 +214,7 @@ def unseen_losses(found: KubeadmState, left: Collection[str] = ()) -> Iterator[L
                 yield LostSetting(EDITS_CHECK, f"{message}, so the edits in its manifest are unknown")
     keys = ("imageRepository", "dns.imageRepository", "etcd.local.imageRepository")
     known = (*adopt_fields.REGISTRIES, *filter(None, (adopt_fields.lookup(found.cluster, key) for key in keys)))
-    for name, image in sorted({*_running_images(found)}):
+    for name, image in sorted(set(_running_images(found))):
         if name not in left and not image.startswith(tuple(f"{each.rstrip('/')}/" for each in known)):
             yield LostSetting("Images", f"{name} runs {image}, but will run the bundle's image")
     kubeconfig = "" if PROXY in left else found.maps.get(PROXY, {}).get("kubeconfig.conf", "")
@@ -234,7 +241,7 @@ def mirrored(found: KubeadmState) -> dict[str, dict[str, str]]:
 def _running_images(found: KubeadmState) -> Iterator[tuple[str, str]]:
     pods = [(name, pod["spec"]) for name in CONTROL_PLANE_COMPONENTS for pod in found.pods_of(name)]
     workloads = (each for each in found.addon_objects if "template" in each.get("spec", {}))
-    pods += [(each["metadata"]["name"], each["spec"]["template"]["spec"]) for each in workloads]
+    pods += [(workload["metadata"]["name"], workload["spec"]["template"]["spec"]) for workload in workloads]
     return ((name, each["image"]) for name, pod in pods for each in pod["containers"] if each["name"] == name)
 
 
@@ -249,7 +256,8 @@ def images(found: KubeadmState) -> tuple[tuple[str, str], ...]:
 
 def _subnets(found: KubeadmState) -> tuple[list[str], ...]:
     """Return the pod subnets and the Service subnets."""
-    sections, network = _sections(found.cluster), found.cluster["networking"]
+    sections = _sections(found.cluster)
+    network = found.cluster["networking"]
     return tuple(
         subnets(name, flag, sections[name], found.pods_of(name), network.get(key) or "")
         for name, flag, key in (
@@ -292,7 +300,8 @@ def _host(found: KubeadmState, node: Object) -> Object:
 
 
 def _is_plane(found: KubeadmState, node: Object) -> bool:
-    name, labels = node["metadata"]["name"], node["metadata"].get("labels") or {}
+    name = node["metadata"]["name"]
+    labels = node["metadata"].get("labels") or {}
     return name in found.endpoints or ROLE_KEY in labels
 
 
@@ -316,9 +325,9 @@ def kubeadm_addons(workloads: Iterable[Object]) -> frozenset[str]:
     """Return the ADDONS among the workloads of kube-system. One that Helm manages is the operator's."""
     return frozenset(
         name
-        for each in workloads
-        if (name := f"{each['kind']}/{each['metadata']['name']}") in ADDONS
-        and (each["metadata"].get("labels") or {}).get("app.kubernetes.io/managed-by") != "Helm"
+        for workload in workloads
+        if (name := f"{workload['kind']}/{workload['metadata']['name']}") in ADDONS
+        and (workload["metadata"].get("labels") or {}).get("app.kubernetes.io/managed-by") != "Helm"
     )
 
 

@@ -92,7 +92,9 @@ def adopt_component(
 ) -> Adopted:
     """Convert a section of the ClusterConfiguration. `hosts` maps the control-plane nodes to their addresses."""
     running = {pod["spec"]["nodeName"]: pod for pod in pods}
-    addresses, found, common = [*hosts.values()], Adopted(), Settings()
+    addresses = list(hosts.values())
+    found = Adopted()
+    common = Settings()
     configured = {
         (kind, key): _for_any_host(key, value, addresses) if kind == "extraArgs" else value
         for (kind, key), value in _configured(name, section).items()
@@ -104,7 +106,8 @@ def adopt_component(
         for host, address in hosts.items()
     }
     for key in dict.fromkeys(key for settings in by_host.values() for key in settings):
-        having, what = [host for host in hosts if key in by_host[host]], " ".join(filter(None, key))
+        having = [host for host in hosts if key in by_host[host]]
+        what = " ".join(filter(None, key))
         value = by_host[having[0]][key]
         if how := _DANGEROUS.get((name, *key)):
             found.blockers.append(f"{name} on {', '.join(having)} sets {what} to {value}: {how}")
@@ -123,8 +126,8 @@ def adopt_component(
     for host, pod in running.items():
         if (binary := (_container(name, pod).get("command") or [""])[0]).rpartition("/")[2] != name:
             found.losses.append(LostSetting(EDITS_CHECK, f'{name} on {host} runs "{binary}" (expected {name})'))
-    named = {each: {key: value for (kind, key), value in common.items() if kind == each} for each in FIELDS}
-    entry = named | {"extraVolumes": [*named["extraVolumes"].values()], "patch": named["patch"].get("")}
+    named = {field: {key: value for (kind, key), value in common.items() if kind == field} for field in FIELDS}
+    entry = named | {"extraVolumes": list(named["extraVolumes"].values()), "patch": named["patch"].get("")}
     found.settings = {key: value for key, value in entry.items() if value}
     return found
 
@@ -220,7 +223,7 @@ def _without_host_bits(text: str) -> str:
 
 def _container(name: str, pod: Object) -> Object:
     containers: list[Object] = pod["spec"]["containers"]
-    return next((each for each in containers if each["name"] == name), containers[0])
+    return next((container for container in containers if container["name"] == name), containers[0])
 
 
 def _live_flags(container: Object) -> Object:
@@ -237,18 +240,25 @@ def _live_flags(container: Object) -> Object:
 
 def _environment(variables: Sequence[Object]) -> tuple[Settings, list[Object]]:
     """Return the variables with a literal value, and the others."""
-    plain = {("extraEnvs", each["name"]): each.get("value", "") for each in variables if not each.get("valueFrom")}
-    return plain, [each for each in variables if each.get("valueFrom")]
+    plain = {
+        ("extraEnvs", variable["name"]): variable.get("value", "")
+        for variable in variables
+        if not variable.get("valueFrom")
+    }
+    return plain, [variable for variable in variables if variable.get("valueFrom")]
 
 
 def _volumes(name: str, spec: Object, container: Object) -> tuple[Settings, list[Object], list[Object]]:
     """Return the pod's extra volumes, and the volumes and mounts that only a patch can express."""
     sources = {each["name"]: each for each in spec.get("volumes") or ()}
     usual = [(each.name, each.host_path, each.mount_path, each.read_only) for each in default_volumes(name)]
-    found, mounts, expressed = Settings(), [], set()
+    found = Settings()
+    mounts = []
+    expressed = set()
     for mount in container.get("volumeMounts") or ():
-        key, source = mount["name"], sources[mount["name"]].get("hostPath")
-        if source is None or key in expressed or {*mount} - {"name", "mountPath", "readOnly"}:
+        key = mount["name"]
+        source = sources[mount["name"]].get("hostPath")
+        if source is None or key in expressed or set(mount) - {"name", "mountPath", "readOnly"}:
             mounts.append(mount)
             continue
         expressed.add(key)
@@ -296,7 +306,8 @@ def _probes(name: str, container: Object, table: VersionRules, address: str) -> 
         if "httpGet" not in probe or not usual[0][kind]:  # the patch has the whole probe
             yield kind, {"httpGet": None, **probe}
             continue
-        changed, request = _changed(probe, timing, ("httpGet",)), probe["httpGet"]
+        changed = _changed(probe, timing, ("httpGet",))
+        request = probe["httpGet"]
         if kind == "startupProbe" and changed:  # Kubefort's own has other values in the remaining fields too
             changed = {} if changed == _OWN_STARTUP else {key: probe[key] for key in probe if key != "httpGet"}
         path = None if request.get("path") in (each[kind] for each in usual) else request.get("path")
@@ -310,8 +321,10 @@ def _target(name: str, container: Object, request: Object, address: str) -> Obje
     settings = ComponentSettings(extra_args=_live_flags(container))
     listener = health_listener(name, Cluster("", components={name: settings}), address)
     named = {each.get("name"): each["containerPort"] for each in container.get("ports") or ()}
-    host, port = request.get("host") or address, request.get("port", listener.port)
-    port, scheme = named.get(port, port), "HTTP" if name == "etcd" else "HTTPS"
+    host = request.get("host") or address
+    port = request.get("port", listener.port)
+    port = named.get(port, port)
+    scheme = "HTTP" if name == "etcd" else "HTTPS"
     hosts = (address, listener.host, *ANY_ADDRESS, *(() if name == "kube-apiserver" else LOOPBACKS))
     if host in hosts and port in (listener.port, PORTS[name][-1]) and request.get("scheme", scheme) == scheme:
         return {}

@@ -25,7 +25,8 @@ STDIN = 0
 async def serve(config: Path, port: int, output: Output) -> None:
     """Serve until interrupted. The page, not this function, reports a coordinator that is unavailable."""
     credentials.load(config)
-    source, sessions = DashboardSource(config), Sessions()
+    source = DashboardSource(config)
+    sessions = Sessions()
     with server.listen(port) as listener:
         port = listener.getsockname()[1]
 

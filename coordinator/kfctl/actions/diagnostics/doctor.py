@@ -34,7 +34,8 @@ from kfctl.local import damaged_files, probes
 from kfctl.local.enrolment import check_valid, lost_address, stored_spec
 from kfctl.output.status import coverage
 
-ELECTION_WAIT_S, JUST_NOW_S = 5.0, 25
+ELECTION_WAIT_S = 5.0
+JUST_NOW_S = 25
 _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vip.service")
 _PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
@@ -109,9 +110,16 @@ async def _components(*, has_quorum: bool = True) -> list[Problem]:
     except (KubefortError, OSError):
         return []  # not a member, not root, or no agent: other findings report that
     found = (
-        unhealthy(spec.node.name, each, run_modes(spec).get(each.name, ""), 0.0, connected=False, has_quorum=has_quorum)
-        for each in conditions
-        if not each.ok
+        unhealthy(
+            spec.node.name,
+            condition,
+            run_modes(spec).get(condition.name, ""),
+            0.0,
+            connected=False,
+            has_quorum=has_quorum,
+        )
+        for condition in conditions
+        if not condition.ok
     )
     return [each for each in found if has_quorum or each.subject != "kube-apiserver"]
 
@@ -151,7 +159,8 @@ async def _services() -> list[Problem]:
         state = dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)
         wanted = state.get("UnitFileState") == "enabled" and state.get("ConditionResult") != "no"
         if wanted and state.get("ActiveState") not in ("active", "activating"):
-            what, why = f"{unit} is not running on this host", f"the unit is {state.get('ActiveState')}"
+            what = f"{unit} is not running on this host"
+            why = f"the unit is {state.get('ActiveState')}"
             host = spec.node.name if (spec := stored_spec()) else ""
             todo = (fixes.journal(unit, host), fixes.run("systemctl", "start", unit, host=host))
             found.append(Problem(Reason.UNIT_NOT_RUNNING, what, why, todo, subject=unit))
@@ -178,7 +187,8 @@ def _operator_certificate(config: Path) -> list[Problem]:
     remaining = expires - datetime.datetime.now(datetime.timezone.utc)
     if not datetime.timedelta() < remaining <= datetime.timedelta(days=14):
         return []
-    what, why = "the operator certificate expires soon", f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
+    what = "the operator certificate expires soon"
+    why = f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
     line = fixes.script(f"rm {shlex.quote(str(config))} && kfctl init")
     todo = (fixes.by_hand("as root on a host that runs a coordinator", *line, destructive=True),)
     return [Problem(Reason.OPERATOR_CERTIFICATE_EXPIRING, what, why, todo, severity="warning")]

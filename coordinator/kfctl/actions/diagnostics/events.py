@@ -32,7 +32,8 @@ def line(event: Event) -> str:
 async def show_events(config: Path, host: str, follow: bool, output: Output) -> None:
     """Print events. With `follow`, continue until interrupted, without repeating events after a reconnect."""
     shown: dict[Event, None] = {}  # in arrival order; timestamps are unordered because each host has its own clock
-    pauses, received = backoff(0.5, 5.0), False
+    pauses = backoff(0.5, 5.0)
+    received = False
     while True:
         try:
             async with connect(config) as client:

@@ -58,11 +58,13 @@ async def show_logs(
 
 async def _log(client: Client, host: str, query: LogQuery, unread: list[str], *, alone: bool) -> AsyncIterator[Lines]:
     """Yield one host's log in batches, reconnecting if following. Unless `alone`, add a failed host to `unread`."""
-    pauses, started = backoff(0.5, 5.0), False
+    pauses = backoff(0.5, 5.0)
+    started = False
     while True:
         try:
             async for lines in client.log(host, query):
-                pauses, started = backoff(0.5, 5.0), True
+                pauses = backoff(0.5, 5.0)
+                started = True
                 query = msgspec.structs.replace(query, since=lines[-1].time, tail=-1)
                 yield lines
             return
@@ -89,10 +91,10 @@ async def merged(
     quiet: set[str] = set()
     try:
         while buffered or pending:
-            if not buffered or {*pending.values()} - quiet:
+            if not buffered or set(pending.values()) - quiet:
                 timeout = quiet_s if buffered else None
                 done, _ = await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-                quiet = quiet - {pending[task] for task in done} if done else {*pending.values()}
+                quiet = quiet - {pending[task] for task in done} if done else set(pending.values())
                 for task in done:
                     name, lines = pending.pop(task), task.result()
                     if lines:

@@ -77,13 +77,19 @@ class SupportArchive:
 
 def write(bundle: SupportArchive, path: Path) -> list[str]:
     """Write the archive atomically, readable only by its owner. Return the problems that its index lists."""
-    known, everything = KnownValues(bundle.secrets), KnownValues(bundle.secrets, patterns=True)
-    buffer, now, problems, hosts = io.BytesIO(), time.time(), [*bundle.problems], []
+    known = KnownValues(bundle.secrets)
+    everything = KnownValues(bundle.secrets, patterns=True)
+    buffer = io.BytesIO()
+    now = time.time()
+    problems = list(bundle.problems)
+    hosts = []
     with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=6) as archive:
 
         def add(name: str, content: bytes) -> None:
             entry = tarfile.TarInfo(f"{TOP}/{name}")
-            entry.size, entry.mode, entry.mtime = len(content), 0o600, int(now)
+            entry.size = len(content)
+            entry.mode = 0o600
+            entry.mtime = int(now)
             archive.addfile(entry, io.BytesIO(content))
 
         for name, value in bundle.documents.items():
@@ -100,7 +106,7 @@ def write(bundle: SupportArchive, path: Path) -> list[str]:
             status = "collected" if not host.error else "partial" if host.texts else "missing"
             told = everything.data({"error": host.error, "problems": host.problems})
             hosts.append({"name": host.name, "directory": directory, "source": host.source, "status": status, **told})
-        problems = [*map(everything.text, problems)]
+        problems = list(map(everything.text, problems))
         index = {"kfctlVersion": __version__, "created": now, "problems": problems, "hosts": hosts}
         add("index.json", json.dumps(index, indent=1).encode() + b"\n")
     files.write(path, buffer.getvalue(), 0o600)

@@ -69,7 +69,8 @@ async def collect(config: Path, request: SupportBundleRequest, note: Note) -> Su
 
 class _Collection:
     def __init__(self, request: SupportBundleRequest, note: Note) -> None:
-        self._request, self._note = request, note
+        self._request = request
+        self._note = note
         self._end = time.monotonic() + request.timeout_s
         self._name = socket.gethostname()
         self.bundle = SupportArchive()
@@ -88,28 +89,33 @@ class _Collection:
 
     async def choose(self, client: Client) -> Overview:
         """Return the overview with the chosen hosts."""
-        request, limit = self._request, self._request.max_hosts
+        request = self._request
+        limit = self._request.max_hosts
         if request.names or request.selector:
             overview = await client.overview(HostQuery(request.names, request.selector, limit=limit))
-            hosts, matched = overview.hosts, overview.summary.matched
-            if matched <= limit and (unknown := {*request.names} - {each.name for each in hosts}):
+            hosts = overview.hosts
+            matched = overview.summary.matched
+            if matched <= limit and (unknown := set(request.names) - {host.name for host in hosts}):
                 self.bundle.problems.append(f"no matching host is named {', '.join(sorted(unknown))}")
             elif not matched:
                 self.bundle.problems.append("no host matches the selector")
         else:
             overview = await client.overview(HostQuery(role="control-plane", limit=limit))
-            hosts, matched = overview.hosts, overview.summary.matched
+            hosts = overview.hosts
+            matched = overview.summary.matched
             # Hosts that can send their logs come first, so that many dead hosts do not take all places.
-            answering = tuple(each for each in STATES if each not in ("Ready", *DISCONNECTED))
+            answering = tuple(state for state in STATES if state not in ("Ready", *DISCONNECTED))
             for states in (answering, DISCONNECTED):
                 more = await client.overview(HostQuery(role="worker", states=states, limit=limit - len(hosts)))
-                hosts, matched = (*hosts, *more.hosts), matched + more.summary.matched
+                hosts = (*hosts, *more.hosts)
+                matched = matched + more.summary.matched
         if matched > len(hosts):
             self.bundle.problems.append(f"{matched - len(hosts)} more hosts were left out; raise --max-hosts")
         return msgspec.structs.replace(overview, hosts=hosts)
 
     async def cluster(self, client: Client, overview: Overview, config: Path) -> None:
-        documents, request = self.bundle.documents, self._request
+        documents = self.bundle.documents
+        request = self._request
         self.bundle.secrets += sources.in_settings(msgspec.to_builtins(overview.cluster))
         if os.geteuid() == 0:  # the findings can quote this host's logs
             self.bundle.secrets += sources.of_host(ROOT)
@@ -136,18 +142,18 @@ class _Collection:
                     name for each in found if each.severity == "error" for name in (each.host, *each.hosts) if name
                 )
             if not request.names and not request.selector:  # only the health check finds a frozen component at once
-                new = [name for name in named if name not in {each.name for each in hosts}]
+                new = [name for name in named if name not in {host.name for host in hosts}]
                 await from_hosts(new[: request.max_hosts - len(hosts)])
 
         async def history() -> None:
             async with self.step("the events"):
-                documents["events.json"] = [each async for each in client.events("", False)]
+                documents["events.json"] = [event async for event in client.events("", False)]
             if not overview.redacted:  # only an admin may read it
                 async with self.step("the audit log"):
                     documents["audit.json"] = (await client.audit("", 0.0, AUDIT_ENTRIES))[0]
 
         self._note(f"collecting from the coordinator and {len(hosts)} host(s)")
-        await asyncio.gather(from_hosts(each.name for each in hosts), findings(), history())
+        await asyncio.gather(from_hosts(host.name for host in hosts), findings(), history())
 
     async def _from_host(self, client: Client, host: HostFiles, query: LogQuery, slots: asyncio.Semaphore) -> None:
         try:
@@ -202,7 +208,7 @@ def stored_operations(root: Path) -> list[Any]:
     query = "SELECT json_array(name, json(CAST(body AS TEXT))) FROM documents WHERE kind = 'phase'"
     changed = dict(sources.stored(root, query))
     records = sources.stored(root, "SELECT body FROM documents WHERE kind = 'operation' ORDER BY number")
-    states = [each.get("state", {}) for each in records]
+    states = [record.get("state", {}) for record in records]
     for state in states:
         phases = enumerate(state.get("phases", ()))
         state["phases"] = [changed.get(f"{state.get('id')}/{position}", each) for position, each in phases]

@@ -41,5 +41,5 @@ async def accept_disks(
     for name in missing:
         found.forget(name)
     steps = [text.format(host=host) for name, text in _NEXT.items() if name in missing] or ["run `kfctl doctor`"]
-    text = "\n".join((f"Accepted {', '.join(directories)}.", *(f"Next, {each}." for each in steps)))
+    text = "\n".join((f"Accepted {', '.join(directories)}.", *(f"Next, {step}." for step in steps)))
     return print_result(output, text, "succeeded", directories=directories)

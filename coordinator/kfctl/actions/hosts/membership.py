@@ -63,10 +63,12 @@ async def remove(config: Path, arguments: ResetArguments, timeout: float, output
 
 async def _replace(config: Path, arguments: ResetArguments, timeout: float, output: Output) -> None:
     """Remove the failed host, then print the join command for its replacement, with a token for the same role."""
-    dead, successor = arguments.host, arguments.successor
+    dead = arguments.host
+    successor = arguments.successor
     async with connect(config) as client:
         role = await _role(client, dead)
-        operation, report = await client.start("reset", arguments), reporter(output)
+        operation = await client.start("reset", arguments)
+        report = reporter(output)
         try:
             raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
             command = await join_command(client, role, host=successor)

@@ -34,7 +34,8 @@ async def show(config: Path, host: str, output: Output) -> None:
 
 async def power_on(config: Path, arguments: PowerArguments, timeout: float, dry_run: bool, output: Output) -> None:
     """Power a host on. Without a leader, there is no operation."""
-    host, flags = arguments.host, [] if dry_run else ["--on", "--force"] if arguments.force else ["--on"]
+    host = arguments.host
+    flags = [] if dry_run else ["--on", "--force"] if arguments.force else ["--on"]
     if not await _is_leaderless(config):
         await perform(config, "node-power", arguments, timeout, dry_run, output)
     elif (await _ask_locally(host, *flags)).state == "on":

@@ -40,8 +40,10 @@ async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, ou
     if known is None:
         raise Refused("this host has not joined a cluster", "run `kfctl token create` on a control-plane host")
     member = replace(known, fleet_address=host_port(host, split_endpoint(known.fleet_address)[1]))
-    name, addresses = member.identity.common_name, [member.fleet_address]
-    status, text = "connected", f"{name} uses the coordinator at {host}."
+    name = member.identity.common_name
+    addresses = [member.fleet_address]
+    status = "connected"
+    text = f"{name} uses the coordinator at {host}."
     try:
         await when_available(
             lambda: _verify(member, host_port(host, port)), wait_s, lambda note: click.echo(note, err=True)
@@ -56,7 +58,8 @@ async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, ou
             f"Run `kfctl address relocate` on that host. If {host} is not its address, run this command again."
         )
     if dry_run:
-        status, text = "dry-run", f"would connect {name} to the coordinator at {host} and restart kubefort-agent"
+        status = "dry-run"
+        text = f"would connect {name} to the coordinator at {host} and restart kubefort-agent"
     else:
         enrolment.set_coordinator_address(*dict.fromkeys(addresses))
         point_operator_at(config, member)

@@ -49,7 +49,9 @@ class _Request:
     """One request, which is repeated with the time that is left until a coordinator has carried it out."""
 
     def __init__(self, config: Path, deadline_s: float, report: Reporter) -> None:
-        self._config, self._total_s, self._report = config, deadline_s, report
+        self._config = config
+        self._total_s = deadline_s
+        self._report = report
         self._began = self._heard = time.monotonic()
         self._last: OperationState | None = None
         self._asked_replica = False
@@ -88,7 +90,8 @@ class _Request:
                 limit.reschedule(self._began + self._total_s)
                 for warning in state.warnings if self._last is None and state.status == "running" else ():
                     self._report.note(f"warning: {warning}")
-                self._last, self._heard = state, time.monotonic()
+                self._last = state
+                self._heard = time.monotonic()
                 self._report.state(state)
 
     def _ask_replica(self) -> None:

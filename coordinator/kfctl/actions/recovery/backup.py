@@ -30,7 +30,7 @@ async def save(config: Path, file: Path, recipients: tuple[str, ...], dry_run: b
         return
     this_host.require_root("backup")
     disks.require_data("coordinator")
-    if wrong := [each for each in recipients if not each.startswith("age1")]:
+    if wrong := [recipient for recipient in recipients if not recipient.startswith("age1")]:
         found = "a private key" if wrong[0].startswith("AGE-SECRET-KEY-") else f'"{wrong[0]}"'
         raise InvalidInput(f"--recipient is {found}, expected an age public key (age1...)", "run `age-keygen -y FILE`")
     secret = " ".join(recipients) or _passphrase(new=True)

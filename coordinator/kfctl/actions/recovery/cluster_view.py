@@ -91,7 +91,8 @@ async def gather(own: Own, more: Mapping[str, str] | None = None, cas: str = "",
 
     `cas` has further CA certificates (PEM) of the cluster. Takes about 6 seconds for each round if hosts are silent.
     """
-    stored, answers = own.stored, dict[str, AddressResponse]()
+    stored = own.stored
+    answers = dict[str, AddressResponse]()
     cas = "\n".join((cas, own.ca, stored.cas if stored else ""))
 
     async def ask(name: str, address: str) -> None:
@@ -104,7 +105,7 @@ async def gather(own: Own, more: Mapping[str, str] | None = None, cas: str = "",
         return await probes.etcd_members() if own.state == "replica" else None
 
     hosts = {**(more or {}), **(stored.replica.control_planes if stored else {})}
-    hosts |= {each.name: each.address for each in own.spec.control_planes()} if own.spec else {}
+    hosts |= {plane.name: plane.address for plane in own.spec.control_planes()} if own.spec else {}
     members, _ = await asyncio.gather(etcd(), asyncio.gather(*(ask(*each) for each in hosts.items())))
     view = ClusterView(own.host, answers, is_member, own.state == "replica", members)
     known = view.copies[view.newest].control_planes if view.newest else {}

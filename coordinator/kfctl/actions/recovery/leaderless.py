@@ -53,7 +53,7 @@ async def ask_and_take_over(config: Path, without: Sequence[str], yes: bool, dry
         step = restore_decision.take_over(await cluster_view.gather(own), without)
         if isinstance(step, restore_decision.RestoreRefusal):
             raise Refused(step.message, step.hint)
-        click.echo("\n".join((f"Next: {step.title}.", *(f"Warning: {each}." for each in step.loses))), err=True)
+        click.echo("\n".join((f"Next: {step.title}.", *(f"Warning: {lose}." for lose in step.loses))), err=True)
         if dry_run:
             return print_result(output, "Dry run. Nothing was changed.", "dry-run", host=own.host, warnings=step.loses)
         if not yes:
@@ -62,7 +62,7 @@ async def ask_and_take_over(config: Path, without: Sequence[str], yes: bool, dry
         click.echo("Waiting for the agents on the control-plane hosts to connect.", err=True)
 
         def are_back(away: Overview) -> bool:
-            return all(each.name in without or each.role != CONTROL_PLANE for each in away.hosts)
+            return all(host.name in without or host.role != CONTROL_PLANE for host in away.hosts)
 
         await wait_for(config, are_back, RECONNECT_S)
     text = f"{own.host} runs the only coordinator. Run `kfctl doctor`; the others return once etcd is healthy."
@@ -107,9 +107,10 @@ def findings(view: ClusterView, error: KubefortError, said: str = "") -> list[Pr
 
     Hosts that are down come first. Only if they do not explain the missing leader, etcd is next.
     """
-    why, todo = [said], fixes.hinted(error.hint)
+    why = [said]
+    todo = fixes.hinted(error.hint)
     todo = todo or (fixes.by_hand("on the coordinator's host", "systemctl", "status", coordinator_setup.UNIT),)
-    found = [*hosts_down(view)]
+    found = list(hosts_down(view))
     if better := view.with_leader or view.rejecting:
         what = "a coordinator runs on, or is seen from" if view.with_leader else "this host is unknown to the state on"
         why.append(f"{what} {', '.join(better)}")
@@ -121,7 +122,7 @@ def findings(view: ClusterView, error: KubefortError, said: str = "") -> list[Pr
         if quorum := _lost_quorum(view):
             return [*found, quorum]
         members = [each for each in view.etcd or () if not each.healthy]
-        why += [f"etcd on {each.name}: {each.problem}" for each in members] if view.etcd else ["cannot ask etcd"]
+        why += [f"etcd on {member.name}: {member.problem}" for member in members] if view.etcd else ["cannot ask etcd"]
         todo = (fixes.wait(f"check again after an election, in {ELECTION_S:.0f} s"),)
         if members and not found:
             todo += (fixes.kfctl("etcd", "defrag", when="if a member has the alarm NOSPACE"),)
@@ -133,10 +134,12 @@ def hosts_down(view: ClusterView) -> Iterator[Problem]:
     """Yield the finding for the control-plane hosts that do not answer, and one for what cannot be known about them."""
     if not view.down or view.with_leader or view.rejecting:  # another host can tell more
         return
-    count, down = len(view.answers), tuple(view.down)
+    count = len(view.answers)
+    down = tuple(view.down)
     what = f"{len(down)} of {count} control-plane hosts are down, or cut off from this one: {', '.join(down)}"
     leave = "leave {} off: it was revoked, removed or left out of a restore, and can form a second cluster"
-    todo, why = [fixes.by_hand(leave.format(name)) for name in view.keep_off], ""
+    todo = [fixes.by_hand(leave.format(name)) for name in view.keep_off]
+    why = ""
     # A restore that no answering host knows of ran on a silent one. It takes a second silent host to be left out.
     is_known = bool(view.copies) and len(view.silent) == 1
     for name in (name for name in down if name not in view.keep_off):
@@ -171,9 +174,10 @@ def hosts_down(view: ClusterView) -> Iterator[Problem]:
 def _lost_quorum(view: ClusterView) -> Problem | None:
     """Return the finding for too few members that respond. A healthy member proves that the others are only slow."""
     voters = [each for each in view.etcd or () if not each.learner]
-    silent = [each for each in voters if not each.version]
-    running, needed = len(voters) - len(silent), len(voters) // 2 + 1
-    if not silent or running >= needed or any(each.healthy for each in voters):
+    silent = [voter for voter in voters if not voter.version]
+    running = len(voters) - len(silent)
+    needed = len(voters) // 2 + 1
+    if not silent or running >= needed or any(voter.healthy for voter in voters):
         return None
     hosts = tuple(each.host for each in silent if each.host)
     shows = "shows why etcd does not respond there"

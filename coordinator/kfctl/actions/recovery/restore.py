@@ -74,7 +74,7 @@ class RestoreCommand:
                 facts = asyncio.run(self._look())
                 step = decide(facts, self.request, [each.action for each in self._done])
                 if isinstance(step, RestoreRefusal):
-                    click.echo(_section("Found:", [*found(facts)]), err=True)
+                    click.echo(_section("Found:", list(found(facts))), err=True)
                     raise Refused(step.message, step.hint)
                 if step is None:
                     return self._conclude(facts)
@@ -182,33 +182,34 @@ class RestoreCommand:
             await self._add_bundles(client)
 
     async def _add_bundles(self, client: Client) -> None:
-        known = {each.kubernetes_version for each in await client.bundles()}
+        known = {bundle.kubernetes_version for bundle in await client.bundles()}
         for directory in self.options.bundles:
             if read_manifest(directory).kubernetes_version not in known:
                 await bundles.add(client, directory)
 
     def _agents_are_back(self, disconnected: Overview) -> bool:
         return all(
-            each.name in self.request.lost
-            or each.identity != "valid"
-            or (each.unreachable and each.role != CONTROL_PLANE)
-            for each in disconnected.hosts
+            host.name in self.request.lost
+            or host.identity != "valid"
+            or (host.unreachable and host.role != CONTROL_PLANE)
+            for host in disconnected.hosts
         )
 
     async def _operate(self, client: Client, facts: Served, step: RestoreStep) -> None:
         """Preview an operation, ask, and then start or resume it and follow it."""
         earlier = facts.unfinished
         if step.action == "resume" and earlier:
-            if self._agree(facts, step, [each.title for each in earlier.phases if each.status != "done"]):
+            if self._agree(facts, step, [phase.title for phase in earlier.phases if phase.status != "done"]):
                 await follow_queue(client, (await client.resume(earlier.id)).id, self.timeout, self.output)
             return
         kind, arguments = self._operation(facts, step)
-        phases, warnings = list[str](), list[str]()
+        phases = list[str]()
+        warnings = list[str]()
         is_running = step.action == "restore-etcd" and earlier and earlier.status == "running"
         if not is_running and not self._only_reads:  # the coordinator refuses a dry run in both cases
             preview = await client.start(kind, arguments, dry_run=True)
-            phases = [each.title for each in preview.phases]
-            warnings = [*preview.warnings, *(each.message for each in preview.losses)]
+            phases = [phase.title for phase in preview.phases]
+            warnings = [*preview.warnings, *(loss.message for loss in preview.losses)]
         if step.action == "confirm" and not self.options.bundles and not await client.bundles():
             warnings.append("the coordinator has no bundle; add --bundle DIR, or run `kfctl bundle add DIR` later")
         if not self._agree(facts, step, phases, warnings):
@@ -237,7 +238,8 @@ class RestoreCommand:
     def _announce(
         self, facts: Facts, step: RestoreStep, phases: Sequence[str] = (), warnings: Sequence[str] = ()
     ) -> None:
-        seen, loses = [*found(facts)], [*step.loses, *warnings]
+        seen = list(found(facts))
+        loses = [*step.loses, *warnings]
         loses += [facts.unverified] if isinstance(facts, Unserved) and facts.unverified else []
         if self.output == "json":
             values = {"found": seen, "action": step.action, "title": step.title, "steps": phases, "warnings": loses}
@@ -245,12 +247,13 @@ class RestoreCommand:
         if self.output == "text" or not (self.yes or self.dry_run):  # the prompt needs its context
             parts = [_section("Found:", seen), _section(f"Next: {step.title}.", phases if self.dry_run else ())]
             click.echo(
-                "\n".join((*parts, *(_section(f"Warning: {each}.", ()) for each in loses))), err=self.output != "text"
+                "\n".join((*parts, *(_section(f"Warning: {lose}.", ()) for lose in loses))), err=self.output != "text"
             )
 
     def _conclude(self, facts: Facts) -> None:
         assert isinstance(facts, Served)
-        seen, actions = [*found(facts)], [each.action for each in self._done]
+        seen = list(found(facts))
+        actions = [each.action for each in self._done]
         if actions:
             text = "The restore is complete."
         elif facts.silent or facts.with_data("lost", "disk-missing"):
@@ -259,7 +262,7 @@ class RestoreCommand:
             text = "Nothing is lost, and nothing was changed."
         if not actions and self.request.backup:
             text += " The backup was not used."
-        steps = [*_next_steps(facts, self.request, has_changed=bool(actions))]
+        steps = list(_next_steps(facts, self.request, has_changed=bool(actions)))
         text = "\n".join((_section("Found:", seen), _section(f"{text} Next:" if steps else text, steps)))
         reporter(self.output).result(text, status="restored" if actions else "unchanged", actions=actions, found=seen)
 

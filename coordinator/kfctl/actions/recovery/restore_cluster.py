@@ -57,7 +57,7 @@ class RestoreOptions:
     @property
     def trust_flags(self) -> list[str]:
         """The flags with which `kubefort-coordinator` verifies the backup."""
-        return [f"--ca-cert-hash={each}" for each in self.ca_cert_hashes]
+        return [f"--ca-cert-hash={digest}" for digest in self.ca_cert_hashes]
 
 
 def is_unfinished() -> bool:
@@ -111,7 +111,7 @@ def _require_same(plan: RestorePlan, options: RestoreOptions) -> None:
 @contextlib.contextmanager
 def workspace(purpose: str = "restore") -> Iterator[Path]:
     """Yield a new directory. Its name is unique, because the child of a killed kfctl may still write to an old one."""
-    for leftover in [*paths.INCOMING.glob(f"{purpose}-*")]:
+    for leftover in list(paths.INCOMING.glob(f"{purpose}-*")):
         staging.discard(leftover)
     files.make_directory(paths.INCOMING, 0o700)
     work = Path(tempfile.mkdtemp(dir=paths.INCOMING, prefix=f"{purpose}-"))
@@ -199,7 +199,7 @@ async def _check(plan: RestorePlan) -> None:
 
 async def _old_control_plane(plan: RestorePlan) -> list[Check]:
     facts = plan.request.facts
-    own = {*map(canonical, (facts.address, *facts.addresses))}
+    own = set(map(canonical, (facts.address, *facts.addresses)))
     targets = ((each, port) for each in plan.lost if canonical(each) not in own for port in probes.PORTS)
     found = await probes.listening(targets, probes.trusting(plan.cas))
     message = f"the old control plane still responds at {', '.join(found)}; a restore would create a second cluster"
@@ -209,14 +209,14 @@ async def _old_control_plane(plan: RestorePlan) -> list[Check]:
 
 async def _external_etcd(cluster: Cluster) -> list[Check]:
     urls = [urlsplit(each) for each in cluster.external_etcd]
-    if not urls or await probes.listening((each.hostname or "", each.port or 443) for each in urls):
+    if not urls or await probes.listening((url.hostname or "", url.port or 443) for url in urls):
         return []
     message = f"the external etcd does not respond at {', '.join(cluster.external_etcd)}"
     return [Check("ExternalEtcd", "error", message, "start or restore it first; Kubefort does not change it")]
 
 
 def _print_dry_run(plan: RestorePlan, report: Reporter) -> None:
-    steps = [f"Download Kubernetes {each}, and run the remaining checks" for each in plan.missing_bundles]
+    steps = [f"Download Kubernetes {bundle}, and run the remaining checks" for bundle in plan.missing_bundles]
     steps += [f"Set up the coordinator on {plan.request.facts.hostname}", *plan.steps]
     lines = ("\n  ".join(("Dry run. These steps would run:", *steps)), "\n  ".join(("Note that:", *plan.consequences)))
     report.result("\n".join(lines), status="dry-run", steps=steps, warnings=plan.consequences)
@@ -239,7 +239,8 @@ async def finish(plan: RestorePlan, options: RestoreOptions, timeout: float, rep
 
     Returns False, and prints no result, if the operation had already succeeded without the command that began it.
     """
-    host, address = plan.request.facts.hostname, plan.request.facts.address
+    host = plan.request.facts.hostname
+    address = plan.request.facts.address
     for directory in map(Path, plan.request.bundles):
         if directory.parent == paths.INCOMING:
             staging.discard(directory)

@@ -146,10 +146,10 @@ class Served:
 
     @property
     def silent(self) -> list[str]:
-        return [each.name for each in self.control_planes if each.agent != "connected"]
+        return [plane.name for plane in self.control_planes if plane.agent != "connected"]
 
     def with_data(self, *kinds: str) -> list[ControlPlane]:
-        return [each for each in self.control_planes if each.agent == "connected" and each.etcd in kinds]
+        return [plane for plane in self.control_planes if plane.agent == "connected" and plane.etcd in kinds]
 
 
 Facts = Unserved | Served
@@ -176,7 +176,7 @@ class RestoreRefusal:
 
 def decide(facts: Facts, request: RestoreChoices, done: Collection[Action] = ()) -> RestoreStep | RestoreRefusal | None:
     """Return the next step, or None if there is none. `done` has the actions that this command has already taken."""
-    return _without_coordinator(facts, request) if isinstance(facts, Unserved) else _with_one(facts, request, {*done})
+    return _without_coordinator(facts, request) if isinstance(facts, Unserved) else _with_one(facts, request, set(done))
 
 
 def _without_coordinator(facts: Unserved, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
@@ -267,7 +267,7 @@ def take_over(view: ClusterView, without: Collection[str]) -> RestoreStep | Rest
     if not view.has_majority:
         loses += _keep_off(view.down, "their coordinators could elect a leader, whose changes would be lost")
     return RestoreStep(
-        "take-over", f"Run the only coordinator on {view.host}, from its copy of the state", loses=(*loses,)
+        "take-over", f"Run the only coordinator on {view.host}, from its copy of the state", loses=tuple(loses)
     )
 
 
@@ -294,7 +294,7 @@ def _may_recover(view: ClusterView, request: RestoreChoices) -> RestoreRefusal |
 
 def _from_backup(facts: Unserved, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
     others = [name for name in facts.view.up if name != facts.host and name not in request.lost]
-    if copies := [*facts.view.copies]:
+    if copies := list(facts.view.copies):
         message = f"the coordinator state on {listed(copies)} is newer than any backup"
         return RestoreRefusal("ReplicaSurvives", message, "run `kfctl restore` as root there")
     if facts.replicated and others:
@@ -329,13 +329,13 @@ def _restore_coordinator(facts: Unserved, request: RestoreChoices) -> RestoreSte
         *_keep_off([name for name in request.lost if name == facts.coordinator], "a second coordinator would run"),
     ]
     return RestoreStep(
-        "coordinator", f"Restore the coordinator on {facts.host}, without changing etcd", loses=(*loses,)
+        "coordinator", f"Restore the coordinator on {facts.host}, without changing etcd", loses=tuple(loses)
     )
 
 
 def _with_one(facts: Served, request: RestoreChoices, done: set[Action]) -> RestoreStep | RestoreRefusal | None:
     if facts.unconfirmed:  # the confirmation fetches newer keys from the control-plane hosts
-        away = [each.name for each in facts.control_planes if each.agent == "disconnected"]
+        away = [plane.name for plane in facts.control_planes if plane.agent == "disconnected"]
         return _not_answering(away, request, facts.running) or RestoreStep(
             "confirm", "Confirm the restored coordinator state"
         )
@@ -345,7 +345,7 @@ def _with_one(facts: Served, request: RestoreChoices, done: set[Action]) -> Rest
         message = f"{request.sync} is not connected, or already matches the coordinator state"
         return None if done else RestoreRefusal("NotDiverged", message, "run `kfctl doctor` to list the diverged hosts")
     if not done & {"resume", "restore-etcd"} and (found := _etcd(facts, request, done)):
-        blocking = [each.name for each in facts.control_planes if each.name in facts.diverged]
+        blocking = [plane.name for plane in facts.control_planes if plane.name in facts.diverged]
         return _sync(blocking[0]) if blocking and isinstance(found, RestoreStep) else found
     # Never as a side effect, also not of a script that repeats the restore of the cluster.
     if facts.operators_unconfirmed and not done and not request.backup:
@@ -362,14 +362,15 @@ def _sync(host: str) -> RestoreStep:
 
 
 def _etcd(facts: Served, request: RestoreChoices, done: set[Action]) -> RestoreStep | RestoreRefusal | None:
-    is_chosen, earlier = bool(request.snapshot or request.from_host), facts.unfinished
+    is_chosen = bool(request.snapshot or request.from_host)
+    earlier = facts.unfinished
     if facts.external_etcd:
         if is_chosen or not (facts.has_quorum or done):
             return RestoreRefusal(
                 "ExternalEtcd", "cannot restore an external etcd", "repair or restore it with its own tools"
             )
         return None
-    needs_lost = earlier is not None and any(each.host in request.lost for each in earlier.phases)
+    needs_lost = earlier is not None and any(phase.host in request.lost for phase in earlier.phases)
     if earlier and earlier.status != "aborted" and not is_chosen and not needs_lost:
         return RestoreStep("resume", f"Continue the operation {earlier.id} ({earlier.title})")
     if refusal := _unknown_snapshot(facts, request):
@@ -382,8 +383,10 @@ def _etcd(facts: Served, request: RestoreChoices, done: set[Action]) -> RestoreS
             "etcd still has quorum: a restore would discard its current data",
             "omit --snapshot and --from-host, or add --discard-current-data to restore anyway",
         )
-    members = [each for each in facts.control_planes if each.etcd != "none"]
-    if refusal := _not_answering([each.name for each in members if each.agent != "connected"], request, facts.running):
+    members = [plane for plane in facts.control_planes if plane.etcd != "none"]
+    if refusal := _not_answering(
+        [member.name for member in members if member.agent != "connected"], request, facts.running
+    ):
         return refusal
     if len(facts.silent) == len(facts.control_planes):
         hint = f"{_ON_A_NEW_HOST}, or join one with `kfctl token create --role control-plane` and re-run the command"
@@ -405,7 +408,8 @@ def _from_host(host: str) -> RestoreStep:
 
 
 def _best_survivor(facts: Served, members: int) -> RestoreStep | RestoreRefusal:
-    survivors, usable = facts.with_data("present"), facts.with_data("present", "disk-missing")
+    survivors = facts.with_data("present")
+    usable = facts.with_data("present", "disk-missing")
     choose = "choose the data with --from-host HOST or --snapshot NAME"
     if facts.unfinished:
         id = facts.unfinished.id
@@ -419,8 +423,8 @@ def _best_survivor(facts: Served, members: int) -> RestoreStep | RestoreRefusal:
         )
     if not survivors:
         return RestoreRefusal("NeedsSnapshot", "no etcd member with intact data has survived", _snapshot_hint(facts))
-    if len(survivors) > 1 and not all(each.raft_index for each in survivors):
-        names = listed([each.name for each in survivors])
+    if len(survivors) > 1 and not all(survivor.raft_index for survivor in survivors):
+        names = listed([survivor.name for survivor in survivors])
         return RestoreRefusal("ChooseHost", f"cannot tell which of {names} has the newest data", "add --from-host HOST")
     return _from_host(max(survivors, key=lambda each: each.raft_index).name)
 
@@ -491,7 +495,7 @@ def found(facts: Facts) -> Iterator[str]:
         yield "etcd has quorum" if facts.has_quorum else "etcd has no quorum"
         for kind, what in _DATA.items():
             if hosts := facts.with_data(kind):
-                yield f"{what}: {listed([each.name for each in hosts])}"
+                yield f"{what}: {listed([host.name for host in hosts])}"
         if facts.diverged:
             yield f"these hosts are newer than the coordinator state: {listed(facts.diverged)}"
     if facts.silent:

@@ -33,29 +33,31 @@ from kfctl.output.formatting import clock
 
 async def from_coordinator(client: Client) -> Served:
     """Return what the coordinator knows. Raises Refused if it has no cluster."""
-    overview, members = await client.overview(CONTROL_PLANES), (await client.etcd_status()).members
+    overview = await client.overview(CONTROL_PLANES)
+    members = (await client.etcd_status()).members
     if overview.cluster is None:
         raise Refused(
             f"the coordinator at {overview.address} has no cluster",
             f"to restore a backup on its host, first {restore_cluster.CLEAN}",
         )
     hosts = sorted((await client.overview(BRIEF_HOSTS)).hosts, key=lambda each: (each.role != CONTROL_PLANE, each.name))
-    voters, newest = {each.host: each for each in members if not each.learner}, newest_snapshot(overview)
+    voters = {member.host: member for member in members if not member.learner}
+    newest = newest_snapshot(overview)
     planes = sorted(overview.hosts, key=lambda each: each.name)
-    away = [each for each in planes if not each.connected]
+    away = [plane for plane in planes if not plane.connected]
     are_up = await asyncio.gather(*(probes.is_up(each.address) for each in away))
     return Served(
         address=overview.address,
-        control_planes=tuple(_control_plane(each, voters.get(each.name)) for each in planes),
+        control_planes=tuple(_control_plane(plane, voters.get(plane.name)) for plane in planes),
         has_quorum=_has_quorum(members, planes),
-        connected=tuple(each.name for each in hosts if each.connected),
+        connected=tuple(host.name for host in hosts if host.connected),
         running=tuple(each.name for each, is_up in zip(away, are_up, strict=True) if is_up),
         unconfirmed=overview.unconfirmed,
         operators_unconfirmed=overview.operators_unconfirmed,
-        diverged=tuple(each.name for each in hosts if each.diverged and each.connected),
+        diverged=tuple(host.name for host in hosts if host.diverged and host.connected),
         external_etcd=bool(overview.cluster.external_etcd),
         data_problem=overview.data_problem,
-        snapshots=tuple(each.name for each in overview.snapshots),
+        snapshots=tuple(snapshot.name for snapshot in overview.snapshots),
         newest_snapshot=overview.newer_snapshot or (newest.name if newest else ""),
         unfinished=next(filter(_is_unfinished, reversed(overview.operations)), None),
     )
@@ -63,10 +65,10 @@ async def from_coordinator(client: Client) -> Served:
 
 def _has_quorum(members: Sequence[EtcdMember], planes: Sequence[HostOverview]) -> bool:
     """A full etcd has a leader, but is not healthy. If no member answers in time, the agents have probed for longer."""
-    if any(each.version for each in members):
-        return any(each.healthy or each.leader for each in members)
-    reports = (each.status.condition("etcd") for each in planes if each.connected and each.status)
-    return any(each.ok for each in reports if each)
+    if any(member.version for member in members):
+        return any(member.healthy or member.leader for member in members)
+    reports = (plane.status.condition("etcd") for plane in planes if plane.connected and plane.status)
+    return any(report.ok for report in reports if report)
 
 
 def _control_plane(host: HostOverview, member: EtcdMember | None) -> ControlPlane:
@@ -88,7 +90,7 @@ def _control_plane(host: HostOverview, member: EtcdMember | None) -> ControlPlan
 def _is_unfinished(operation: OperationState) -> bool:
     if operation.kind != "etcd-restore" or operation.status == "succeeded":
         return False
-    has_stopped_etcd = any(each.name == STOP_PHASE and each.started for each in operation.phases)
+    has_stopped_etcd = any(phase.name == STOP_PHASE and phase.started for phase in operation.phases)
     return operation.status == "running" or (has_stopped_etcd and operation.resumable and not operation.superseded_by)
 
 
@@ -98,16 +100,17 @@ async def from_hosts(problem: str, options: RestoreOptions, lost: Sequence[str],
     if own.state == "none" and not options.source:
         return Unserved(await cluster_view.gather(own, is_member=bool(own.ca)), problem)
     stored = own.stored or await (_of_backup(options, secret()) if own.state == "none" else probes.stored_state())
-    planes, replicated = stored.replica.control_planes, stored.replicated
+    planes = stored.replica.control_planes
+    replicated = stored.replicated
     if own.state == "none" and own.ca and own.spec:  # the host knows better than an old backup
-        current = {each.name: each.address for each in own.spec.control_planes()}
+        current = {plane.name: plane.address for plane in own.spec.control_planes()}
         planes = current if own.spec.is_control_plane else planes | current
         replicated = bool(own.spec.store_epoch)
     is_member = bool(own.ca) or (own.host in planes and os.path.exists(paths.ETCD_DATA / "member"))
     names = {canonical(address): name for name, address in planes.items()}
     coordinator = names.get(canonical(stored.address), "" if replicated else stored.address)
     hosts = planes | ({coordinator: stored.address} if coordinator else {})
-    if not is_member and own.state == "none" and {*hosts} <= {*lost}:
+    if not is_member and own.state == "none" and set(hosts) <= set(lost):
         hosts = {}  # the restore of a whole cluster itself refuses if they still run
     return Unserved(
         view=await cluster_view.gather(own, hosts, stored.cas, is_member),

@@ -44,7 +44,7 @@ def show(
 
     async def dry_run(client: Client) -> Plan:
         target = await _upgrade(client, file, sources, _to_stderr, directories)
-        awaited = [*target.downloads] if target else []
+        awaited = list(target.downloads) if target else []
         awaited += (read_manifest(directory).kubernetes_version for directory in directories)
         return await send(client, file, dry_run=True, flags=replace(flags, awaited_bundles=tuple(awaited)))
 
@@ -97,7 +97,7 @@ def apply(
             for part in (*_omissions(shown), *of_etcd) if output == "json" else ():
                 _to_stderr(part)
             question = f"Apply {file}, with the {what} that are listed above?"
-            if any(each.kind.startswith("upgrade") for each in shown.operations) or target:
+            if any(operation.kind.startswith("upgrade") for operation in shown.operations) or target:
                 flags = ask_once(flags, question, lost)
             else:  # only an upgrade drains
                 confirm(losses.question(question, lost, drains=False))
@@ -113,8 +113,8 @@ def apply(
             _to_stderr(part)
         if plan.operations:
             await follow_queue(client, plan.operations[0].id, timeout, output, warn_first=True)
-        if any(each.kind == "addons" for each in plan.operations):
-            waiting.extend(each.name for each in (await client.overview(NO_HOSTS)).addons if each.pending)
+        if any(operation.kind == "addons" for operation in plan.operations):
+            waiting.extend(addon.name for addon in (await client.overview(NO_HOSTS)).addons if addon.pending)
         return plan
 
     plan = call(config, run)
@@ -142,7 +142,8 @@ async def send(client: Client, file: Path, *, dry_run: bool, flags: ApplyArgumen
 
 async def _read(client: Client, file: Path) -> tuple[bytes, loader.ClusterFile, Cluster | None]:
     """Return the content of a valid file, its settings, and those of the cluster."""
-    content, overview = loader.read(file), await client.overview(NO_HOSTS)
+    content = loader.read(file)
+    overview = await client.overview(NO_HOSTS)
     if overview.redacted:  # the file would be compared with incomplete settings
         raise Refused(f"cannot compare or apply {file}: you need the role admin", "run `kfctl operator list`")
     return content, loader.parse(content, str(file), overview.cluster)[0], overview.cluster
@@ -184,7 +185,7 @@ def _omissions(plan: Plan) -> list[str]:
 def _page(plan: Plan, *, with_losses: bool = True) -> str:
     parts = ["\n".join(plan.differences)]
     for state in plan.operations:
-        lines = [*(phase.title for phase in state.phases), *(f"Warning: {each}." for each in state.warnings)]
+        lines = [*(phase.title for phase in state.phases), *(f"Warning: {warning}." for warning in state.warnings)]
         parts.append("\n  ".join([f"{state.title}:", *lines]))
     lost = losses.sections(losses.of(plan.operations)) if with_losses else []
     return "\n\n".join([*parts, *_omissions(plan), *lost])

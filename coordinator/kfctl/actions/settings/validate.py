@@ -22,7 +22,8 @@ async def validate(path: Path, bundle: Path | None) -> list[str]:
     host_files.read(file, path.parent)
     power.read(file.hosts, path.parent)
     addon_files.read(file, path.parent)
-    version, binaries = pinned(file.kubernetes_version), dict[str, BundleArtifact]()
+    version = pinned(file.kubernetes_version)
+    binaries = dict[str, BundleArtifact]()
     if bundle is not None:
         manifest = read_bundle(bundle, file.trusted_keys).manifest
         version = manifest.kubernetes_version
@@ -31,8 +32,9 @@ async def validate(path: Path, bundle: Path | None) -> list[str]:
                 f"{bundle} is a bundle for {version} (expected {file.kubernetes_version})",
                 f"pass the bundle for the version in {path}",
             )
-        binaries = {each.name: each for each in manifest.artifacts if each.kind == "binary"}
-    source, errors = strict_yaml.parse(content, str(path)), list[str]()
+        binaries = {artifact.name: artifact for artifact in manifest.artifacts if artifact.kind == "binary"}
+    source = strict_yaml.parse(content, str(path))
+    errors = list[str]()
     with tempfile.TemporaryDirectory() as private:
 
         def executable(name: str) -> Path | None:

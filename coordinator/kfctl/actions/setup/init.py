@@ -94,7 +94,7 @@ async def _init(
             report.result(f"{host} was readmitted to the cluster.", host=host, status="readmitted")
             return
         await kubectl.set_up(report)
-        listed = {each.name for each in overview.addons}
+        listed = {addon.name for addon in overview.addons}
         if options.basic_addons and (absent := " and ".join(each for each in named_addons.BASIC if each not in listed)):
             report.note(f"warning: --basic-addons is ignored; run `kfctl config edit`, and add {absent} to `addons`")
         report.result(f"The cluster already exists and was not changed.\n{_next_steps()}", status="unchanged")
@@ -114,7 +114,7 @@ async def _init(
     commands = {role: await join_command(client, role) for role in (CONTROL_PLANE, WORKER)}
     if _lacks_workload_host(overview := await client.overview(NO_HOSTS)):
         report.note(f"warning: {NO_WORKLOAD_HOST}")
-    if waiting := ", ".join(each.name for each in overview.addons if each.pending):
+    if waiting := ", ".join(addon.name for addon in overview.addons if addon.pending):
         report.note(f"warning: add-ons are not ready: {waiting}. Fix the cause above, then run:\n{named_addons.RETRY}")
     report.result(_finished(last, commands), status="created", host=host, joinCommands=commands)
 
@@ -128,7 +128,8 @@ async def invite(client: Client, address: str, others: Sequence[HostEntry], repo
     """Open the coordinator's ports at `address` for the hosts that the bootstrap waits for, and print join commands."""
     if others:
         await coordinator_setup.open_ports(address)
-        names, roles = ", ".join(entry.name for entry in others), [entry.role for entry in others]
+        names = ", ".join(entry.name for entry in others)
+        roles = [entry.role for entry in others]
         report.note(f"the bootstrap also needs {names}; on each host, run the command for its role:")
         for role in dict.fromkeys(roles):
             report.note(f"{role}: {await join_command(client, role, roles.count(role))}")
@@ -174,7 +175,7 @@ async def own_address(options: InitOptions, file: ClusterFile, host: str) -> str
 async def require_one_subnet(options: InitOptions, file: ClusterFile, own: str) -> None:
     """Raise Refused if the file puts a layer 2 virtual IP on hosts of several subnets. Each host checks again later."""
     is_layer2 = file.vip.mode == "layer2" if file.vip else bool(options.vip)
-    others = [each for each in file.hosts if each.role == CONTROL_PLANE and each.address not in ("", own)]
+    others = [host for host in file.hosts if host.role == CONTROL_PLANE and host.address not in ("", own)]
     if not is_layer2 or not others or {"all", "virtualip-subnet"} & {name.lower() for name in options.ignored}:
         return
     if not network_of(own, await this_host.networks()):  # only a probe shows whether VRRP passes the gateway of a /32
@@ -190,7 +191,9 @@ async def require_one_subnet(options: InitOptions, file: ClusterFile, own: str) 
 
 def _bootstrap(overview: Overview) -> OperationState | None:
     """Return the newest bootstrap or adopt operation, or None if no cluster exists."""
-    found = [each for each in overview.operations if each.kind in ("bootstrap", "adopt") and overview.cluster]
+    found = [
+        operation for operation in overview.operations if operation.kind in ("bootstrap", "adopt") and overview.cluster
+    ]
     return max(found, key=lambda operation: operation.created, default=None)
 
 
@@ -367,8 +370,10 @@ async def dry_init(options: InitOptions, output: Output, sources: Sources | None
     steps += [f"set up the coordinator on {host}: {host_port(address, paths.FLEET_PORT)}"] if not running else []
     steps += [f"add bundle {directory}" for directory in options.bundles]
     steps += [f"create cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}", *phases]
-    steps += [f"install add-on {each.name}" for each in cluster.addons if not phases]
-    cluster = replace(cluster, addons=tuple(replace(each, values={}) for each in cluster.addons))  # they can be secrets
+    steps += [f"install add-on {addon.name}" for addon in cluster.addons if not phases]
+    cluster = replace(
+        cluster, addons=tuple(replace(addon, values={}) for addon in cluster.addons)
+    )  # they can be secrets
     text = "\n".join(
         [*(f"warning: {w}" for w in warnings), "Dry run. These steps would run:", *(f"  {step}" for step in steps)]
     )
@@ -420,8 +425,8 @@ async def check_host(spec: NodeSpec, *more: Awaitable[list[Check]]) -> list[Chec
     ignored = {name.lower() for name in spec.ignored_checks}
     found = chain.from_iterable(await asyncio.gather(ask(), *more))
     checks = [each for each in found if not ignored & {each.name.lower(), "all"}]
-    if errors := [each for each in checks if each.severity == "error"]:
-        lines = ("  " + findings.describe(each, spec.node.name, "\n    ") for each in errors)
+    if errors := [check for check in checks if check.severity == "error"]:
+        lines = ("  " + findings.describe(error, spec.node.name, "\n    ") for error in errors)
         raise Refused(
             "\n".join((f"preflight checks failed on {spec.node.name}:", *lines)),
             "fix the errors, or pass --ignore-preflight-errors; nothing was changed",

@@ -71,7 +71,7 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
 
     `bundles` lists the available versions; the newest is the default. Raises InvalidInput if the result is invalid.
     """
-    bundles = sorted({*bundles}, key=lambda version: sort_key(parse(version)))
+    bundles = sorted(set(bundles), key=lambda version: sort_key(parse(version)))
     version = options.kubernetes_version or file.kubernetes_version or (bundles[-1] if bundles else "")
     if version and not version.startswith("v"):
         version = f"v{version}"
@@ -115,15 +115,16 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
     if errors:
         raise InvalidInput("\n".join(errors), "run `kfctl config print-defaults` to see these cluster.yaml fields")
     warnings = [str(problem) for problem in found if problem.severity == "warning"]
-    if options.cluster_file and (added := [each.name for each in cluster.addons if each not in file.addons]):
+    if options.cluster_file and (added := [addon.name for addon in cluster.addons if addon not in file.addons]):
         warnings.append(
             f"add {' and '.join(added)} to `addons` in {options.cluster_file}: a list without them removes them"
         )
-    return cluster, [*filter(None, (*warnings, outdated.warning("Kubernetes", version)))]
+    return cluster, list(filter(None, (*warnings, outdated.warning("Kubernetes", version))))
 
 
 def differences(one: Cluster, other: Cluster) -> list[str]:
     """Return the cluster.yaml fields in which two clusters differ. An empty endpoint is unknown and is ignored."""
-    left, right = msgspec.to_builtins(one), msgspec.to_builtins(other)
+    left = msgspec.to_builtins(one)
+    right = msgspec.to_builtins(other)
     names = sorted(name for name in {*left, *right} if left.get(name) != right.get(name))
     return [name for name in names if name != "endpoint" or (one.endpoint and other.endpoint)]

@@ -32,7 +32,8 @@ from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, repo
 T = TypeVar("T")
 
 _JOINING = ("bootstrap", "adopt", "join")
-PROGRESS_S, ELECTION_WAIT_S = 60.0, 30.0
+PROGRESS_S = 60.0
+ELECTION_WAIT_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -58,7 +59,8 @@ async def at_leader(options: JoinOptions, attempt: Callable[[JoinOptions], Await
 
     If the first does not answer, also try the control-plane hosts that have joined since the command was printed.
     """
-    errors, targets = list[Unavailable](), [options.target, *options.others]
+    errors = list[Unavailable]()
+    targets = [options.target, *options.others]
     for target in targets:
         try:
             return await attempt(replace(options, target=target, others=()))
@@ -70,7 +72,7 @@ async def at_leader(options: JoinOptions, attempt: Callable[[JoinOptions], Await
         if target is options.target:
             found = await enrolment.control_planes([each.host for each in targets])
             known = (*(replace(target, host=each) for each in found), *targets)
-            targets[1:] = (each for each in dict.fromkeys(known) if each != target)
+            targets[1:] = (fromkey for fromkey in dict.fromkeys(known) if fromkey != target)
     if len(errors) == 1:
         raise errors[0]
     raise NoLeader("; ".join(dict.fromkeys(each.message for each in errors)), errors[0].hint)
@@ -81,13 +83,16 @@ async def when_available(attempt: Callable[[], Awaitable[T]], wait_s: float, not
 
     An election is always waited for.
     """
-    began, pauses, next_note = time.monotonic(), backoff(1.0, 15.0), 0.0
+    began = time.monotonic()
+    pauses = backoff(1.0, 15.0)
+    next_note = 0.0
     while True:
         try:
             return await attempt()
         except Unavailable as error:
             wait_s = max(wait_s, ELECTION_WAIT_S) if isinstance(error, NoLeader) else wait_s
-            now, end = time.monotonic(), began + wait_s
+            now = time.monotonic()
+            end = began + wait_s
             if not wait_s:
                 raise
             if now >= end:
@@ -172,11 +177,13 @@ async def ensure_enrolled(
 
 async def watch_own(member: EnrolledHost, ignored: tuple[str, ...], timeout: float, report: Reporter) -> OperationState:
     """Follow this host's operation, resuming it if it failed earlier. Raises KubefortError unless it succeeds."""
-    resume, shown = member.earlier, set[str]()
+    resume = member.earlier
+    shown = set[str]()
 
     async def states() -> AsyncIterator[OperationState]:
         nonlocal resume
-        once, resume = resume, False
+        once = resume
+        resume = False
         async for state in own_states(member, once, ignored):
             for warning in (each for each in state.warnings if each not in shown and state.kind == "join"):
                 report.note(f"warning: {warning}")

@@ -22,7 +22,8 @@ def labels_of(words: Iterable[str]) -> dict[str, str | None]:
 
 def taints_of(words: Iterable[str]) -> tuple[tuple[Taint, ...], tuple[str, ...]]:
     """Return the taints to add, and the names ("key" or "key:effect") of those to remove. Raises InvalidInput."""
-    added, removed = [], []
+    added = []
+    removed = []
     for word in words:
         name, colon, effect = word.removesuffix("-").partition(":")
         key, _, value = name.partition("=")

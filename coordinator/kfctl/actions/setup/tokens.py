@@ -80,7 +80,7 @@ def _print_dry_run(token: TokenOptions, output: str) -> None:
 def _labels_and_taints(label_words: Sequence[str], words: Sequence[str]) -> tuple[dict[str, str], tuple[Taint, ...]]:
     given, (taints, removed) = labels_of(label_words), taints_of(words)
     labels = {key: value for key, value in given.items() if value is not None}
-    problems = [each.message for each in check_labels_and_taints("", labels, taints)]
+    problems = [taint.message for taint in check_labels_and_taints("", labels, taints)]
     if removed or labels != given:
         problems.append("a token cannot remove a label or a taint")
     if problems:

@@ -41,7 +41,7 @@ def require_signed(directories: Iterable[Path], keys: tuple[str, ...]) -> None:
 
 async def add(client: Client, directory: Path, initial_keys: tuple[str, ...] = ()) -> str:
     """Add a bundle and return its Kubernetes version. A bundle that `download` returned is then removed."""
-    names = [MANIFEST, SIGNATURE, *(each.file for each in read_manifest(directory).artifacts)]
+    names = [MANIFEST, SIGNATURE, *(artifact.file for artifact in read_manifest(directory).artifacts)]
     async with staging.readable(client, directory, names) as source:
         added = await client.add_bundle(str(source), initial_keys)
     if added.not_copied:

@@ -60,9 +60,11 @@ def members(overview: Overview) -> list[HostOverview]:
 
 def _newest(overview: Overview) -> OperationState | None:
     """Return the upgrade that is running, or else the one that started last. Queued upgrades have not started."""
-    upgrades = [each for each in overview.operations if each.kind in KINDS and each.status != "queued"]
-    succeeded = {each.id for each in upgrades if each.status == "succeeded"}
-    due = [each for each in upgrades if each.phases or not each.after or each.after in succeeded]
+    upgrades = [
+        operation for operation in overview.operations if operation.kind in KINDS and operation.status != "queued"
+    ]
+    succeeded = {upgrade.id for upgrade in upgrades if upgrade.status == "succeeded"}
+    due = [upgrade for upgrade in upgrades if upgrade.phases or not upgrade.after or upgrade.after in succeeded]
     return max(due, key=lambda each: (each.status == "running", each.created), default=None)
 
 
@@ -76,7 +78,7 @@ def newest(overview: Overview) -> OperationState:
 
 def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
     """Return (version, blocker) for each bundle newer than the cluster. The blocker is "" if the upgrade is allowed."""
-    newer = sorted((parse(each) for each in bundles), key=rules.sort_key)
+    newer = sorted((parse(bundle) for bundle in bundles), key=rules.sort_key)
     return [
         (str(each), rules.blocker(current, each)) for each in newer if rules.sort_key(each) > rules.sort_key(current)
     ]
@@ -84,10 +86,15 @@ def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
 
 async def _may_change_etcd(client: Client, request: UpgradeArguments, *, multi_minor: bool) -> bool:
     """Return whether this is an allowed upgrade whose bundles can bring another version of etcd."""
-    etcd = {each.kubernetes_version: each.etcd_version for each in await client.bundles()}
-    if request.rollback or len({*etcd.values()}) < 2 or (cluster := (await client.overview(NO_HOSTS)).cluster) is None:
+    etcd = {bundle.kubernetes_version: bundle.etcd_version for bundle in await client.bundles()}
+    if (
+        request.rollback
+        or len(set(etcd.values())) < 2
+        or (cluster := (await client.overview(NO_HOSTS)).cluster) is None
+    ):
         return False
-    old, new = cluster.kubernetes_version, request.version
+    old = cluster.kubernetes_version
+    new = request.version
     return multi_minor or (etcd.get(old) != etcd.get(new) and not rules.blocker(parse(old), parse(new)))
 
 
@@ -116,7 +123,7 @@ async def _start(
         planned = UpgradePlanArguments(**msgspec.structs.asdict(request), confirmed=confirmed, yes=yes)
         plan = await client.start_plan("multi-minor-upgrade", planned, dry_run)
         first, *later = plan.operations
-        warnings = (*(warning for each in plan.operations for warning in each.warnings), *plan.warnings)
+        warnings = (*(warning for operation in plan.operations for warning in operation.warnings), *plan.warnings)
         return replace(plan, operations=(replace(first, warnings=tuple(dict.fromkeys(warnings))), *later))
 
     if dry_run:
@@ -183,7 +190,8 @@ async def show_choices(config: Path, sources: Sources, output: Output) -> bool:
     current = overview.cluster.kubernetes_version
     warnings = ["; ".join(filter(None, (each.message, each.detail))) for each in outdated_releases(overview)]
     use_proxy_of(overview.cluster)
-    choices, releases = targets(parse(current), bundles), newer_releases(current, Patches(sources, _note))
+    choices = targets(parse(current), bundles)
+    releases = newer_releases(current, Patches(sources, _note))
     if output == "json":
         rows = [{"version": version, "blocker": why} for version, why in choices]
         echo_json({"current": current, "targets": rows, "newerReleases": releases, "warnings": warnings})
@@ -196,7 +204,7 @@ async def show_choices(config: Path, sources: Sources, output: Output) -> bool:
     for release in releases:
         kind = "newest patch" if parse(release).minor == parse(current).minor else "next minor version"
         click.echo(f"  {release} ({kind}): kfctl upgrade apply {release}")
-    if {*releases} - {*bundles}:
+    if set(releases) - set(bundles):
         click.echo(
             "trustedKeys is set, so pass a signed bundle with --bundle."
             if overview.cluster.trusted_keys
@@ -248,14 +256,14 @@ def _download_plan(target: UpgradeTarget, etcd_steps: Sequence[EtcdStep]) -> Pla
     """Return the steps and warnings that are known without the bundles, which the coordinator needs for a dry run."""
     require_download_allowed(replace(target.cluster, kubernetes_version=target.version))
     missing = [step for step in etcd_steps if step.missing]
-    steps = [PhaseState("download", f"Download Kubernetes {each}") for each in target.downloads]
+    steps = [PhaseState("download", f"Download Kubernetes {download}") for download in target.downloads]
     steps += (PhaseState("download", f"Download etcd {each.new}, as bundle {each.bundle}") for each in missing)
     first = f"{missing[0].bundle} --etcd {missing[0].new}" if missing else target.downloads[0]
     unchecked = (
         "the upgrade can be checked only with its bundle; to see its steps and warnings first, run "
         f"`kfctl bundle create {first}` and `kfctl bundle add`"
     )
-    warnings = (*filter(None, (outdated.warning("Kubernetes", target.version), unchecked)),)
+    warnings = tuple(filter(None, (outdated.warning("Kubernetes", target.version), unchecked)))
     title = f"Upgrade to {target.version}"
     steps += [PhaseState("upgrade-component", f"Upgrade etcd to {step.new}") for step in etcd_steps if step.is_separate]
     steps.append(PhaseState("upgrade", title))
@@ -273,7 +281,9 @@ def print_plan(
 ) -> None:
     """Print the result of a dry run. Only the first operation has phases."""
     operation, *later = plan.operations
-    took, warnings, lost = durations(overview), operation.warnings, losses.of(plan.operations)
+    took = durations(overview)
+    warnings = operation.warnings
+    lost = losses.of(plan.operations)
     if later:
         queued = ", then ".join(each.title for each in later)
         warnings += (
@@ -316,8 +326,10 @@ def _given_flags() -> list[str]:
     context = click.get_current_context(silent=True)
     if context is None:
         return []
-    options = (each for each in context.command.params if isinstance(each, click.Option))
-    given = (each for each in options if context.get_parameter_source(each.name or "") is ParameterSource.COMMANDLINE)
+    options = (param for param in context.command.params if isinstance(param, click.Option))
+    given = (
+        option for option in options if context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
+    )
     return sorted({max(each.opts, key=len) for each in given} - {"--dry-run", "--output", "--multi-minor"})
 
 
@@ -331,7 +343,9 @@ def _grouped(hosts: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:
 
 async def _with_all_phases(client: Client, overview: Overview) -> Overview:
     """Return the overview with complete upgrades instead of their summaries."""
-    operations = [await client.whole(each) if each.kind in KINDS else each for each in overview.operations]
+    operations = [
+        await client.whole(operation) if operation.kind in KINDS else operation for operation in overview.operations
+    ]
     return replace(overview, operations=tuple(operations))
 
 
@@ -371,7 +385,7 @@ async def of_component(
             await add_bundle(client, directory)
         if component != "containerd" or re.fullmatch(r"v1\.\d+", version):  # otherwise it can be a package's version
             version = Patches(None, _note).resolve(
-                version, [each.kubernetes_version for each in await client.bundles()]
+                version, [bundle.kubernetes_version for bundle in await client.bundles()]
             )
         rollout = replace(options, version=version)
     return ComponentUpgradeArguments(**msgspec.structs.asdict(rollout), component=component)
@@ -451,7 +465,9 @@ async def show_status(config: Path, output: Output) -> None:
         overview = await client.overview(BRIEF_HOSTS)
         overview = await _with_all_phases(client, overview) if output == "json" else overview
     last = _newest(overview)
-    queued = [each for each in overview.operations if each.kind in KINDS and each.status == "queued"]
+    queued = [
+        operation for operation in overview.operations if operation.kind in KINDS and operation.status == "queued"
+    ]
     hosts = members(overview)
     if output == "json":
         versions = {h.name: {"version": h.kubernetes_version, "upgradingTo": h.upgrading_to} for h in hosts}

@@ -53,7 +53,8 @@ async def choose(
 
     The download site is not used if bundles are `given` or must be signed. An unfinished upgrade keeps its patch.
     """
-    overview, stored = await client.overview(NO_HOSTS), [each.kubernetes_version for each in await client.bundles()]
+    overview = await client.overview(NO_HOSTS)
+    stored = [bundle.kubernetes_version for bundle in await client.bundles()]
     cluster = overview.cluster
     if cluster is None:
         raise Refused("no cluster exists yet", "run `kfctl init` to create one")
@@ -79,7 +80,7 @@ async def missing_etcd(client: Client, target: UpgradeTarget) -> list[EtcdStep]:
 
 async def steps_of_etcd(client: Client, target: UpgradeTarget) -> list[EtcdStep]:
     """Return all steps of etcd, with or without a bundle, if this host may have to download one."""
-    if target.can_download and len({minor_of(each.etcd_version) for each in await client.bundles()}) > 1:
+    if target.can_download and len({minor_of(bundle.etcd_version) for bundle in await client.bundles()}) > 1:
         with contextlib.suppress(Refused):  # the upgrade itself is refused too, and says why
             request = UpgradePlanArguments(target.version, etcd_only=True)
             plan = await client.start_plan("multi-minor-upgrade", request, True)
@@ -103,7 +104,9 @@ def download(config: Path, target: UpgradeTarget, sources: Sources, report: Repo
 
 def newer_releases(current: str, patches: Patches) -> list[str]:
     """Return the newest patch of this minor version and of the next, if they are newer than `current`."""
-    found, problem, now = [], "", parse(current)
+    found = []
+    problem = ""
+    now = parse(current)
     for minor in (now.minor, now.minor + 1):
         version = pinned(f"v1.{minor}") if minor in PATCHES else ""
         try:

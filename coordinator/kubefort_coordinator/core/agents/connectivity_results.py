@@ -37,7 +37,7 @@ class NodeCheckResult:
     @property
     def open(self) -> tuple[FailedStep, ...]:
         """The faults that another check may clear."""
-        return tuple(each for each in self.faults if each.kind != "refused")
+        return tuple(fault for fault in self.faults if fault.kind != "refused")
 
     def broken(self, needed: Collection[Step]) -> FailedStep | None:
         """Return the first open fault in one of these steps."""
@@ -67,10 +67,10 @@ class ConnectivityResults:
         before = self.by_node.get(node)
         if before is not None and before.at > result.at:
             return
-        is_slow = any(each.kind == "slow" for each in result.faults)
+        is_slow = any(fault.kind == "slow" for fault in result.faults)
         if before is not None and before.boot_id == result.boot_id and is_slow:
-            decided = {*result.worked, *(each.step for each in result.faults if each.kind != "slow")}
-            if kept := tuple(each for each in before.faults if each.kind == "failed" and each.step not in decided):
+            decided = {*result.worked, *(fault.step for fault in result.faults if fault.kind != "slow")}
+            if kept := tuple(fault for fault in before.faults if fault.kind == "failed" and fault.step not in decided):
                 result = NodeCheckResult(result.worked, (*kept, *result.faults), result.at, result.boot_id)
         self.by_node[node] = result
 

@@ -27,7 +27,8 @@ class NodeSample:
     def changing(self, name: str) -> None:
         """Note that a rollout has changed a node."""
         if self._batch_ended:
-            self._batch, self._batch_ended = set(), False
+            self._batch = set()
+            self._batch_ended = False
         self._changed += name not in self._batch
         self._batch.add(name)
 
@@ -43,7 +44,10 @@ class NodeSample:
         return None if max(1, self._changed) * NODES_PER_HOST >= self._nodes else names
 
     def listed(self, nodes: int, now: float) -> None:
-        self._listed_at, self._nodes, self._changed = now, nodes, 0
+        self._listed_at = now
+        self._nodes = nodes
+        self._changed = 0
 
     def found(self, not_ready: Iterable[str]) -> None:
-        self._not_ready, self._batch_ended = {*not_ready}, True
+        self._not_ready = set(not_ready)
+        self._batch_ended = True

@@ -10,10 +10,15 @@ from kubefort_coordinator.core.state.records.access import Records
 
 SMALL_FLEET = 250
 """Up to this number of workers, all agents keep their default intervals."""
-PINGS_PER_S, REPORTS_PER_S, CONNECTS_PER_S = 80.0, 15.0, 150.0
+PINGS_PER_S = 80.0
+REPORTS_PER_S = 15.0
+CONNECTS_PER_S = 150.0
 """What all workers together send, until the intervals reach their maximum."""
-MAX_PING_S, MAX_REPORT_S, MAX_SPREAD_S = 60.0, 300.0, 120.0
-DEFAULT_PING_S, PING_TIMEOUT_S = 10.0, 5.0
+MAX_PING_S = 60.0
+MAX_REPORT_S = 300.0
+MAX_SPREAD_S = 120.0
+DEFAULT_PING_S = 10.0
+PING_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True)

@@ -64,7 +64,8 @@ class AgentSession:
     _seen_at: float = 0.0
 
     def saw(self, now: float) -> None:
-        self.last_seen, self._seen_at = now, time.monotonic()
+        self.last_seen = now
+        self._seen_at = time.monotonic()
 
     def heard(self, now: float) -> None:
         """Count a ping of an agent that reports only changes as a repetition of its status.
@@ -92,7 +93,8 @@ class AgentSessions:
         clock: Callable[[], float] = time.time,
         pace: Callable[[str], AgentPace] = lambda _: AgentPace(),
     ) -> None:
-        self._changed, self._pace = changed, pace
+        self._changed = changed
+        self._pace = pace
         self._clock = clock
         self._started = time.monotonic()
         self._hosts: dict[str, AgentSession] = {}
@@ -140,7 +142,8 @@ class AgentSessions:
         return session.connections > 0 and session.kernel_overdue_s() < SILENT_S
 
     def _overdue_s(self, host: str) -> float:
-        session, pace = self.session(host), self._pace(host)
+        session = self.session(host)
+        pace = self._pace(host)
         excused = pace.spread_s + (0.0 if session.last_seen else pace.ping_s)  # it may still wait for a dead leader
         return time.monotonic() - session.disconnected_at - excused
 
@@ -148,7 +151,8 @@ class AgentSessions:
         """Count a connection. Pass the returned session to `disconnected`."""
         session = self.session(host)
         session.connections += 1
-        session.connected_at, session.is_current = time.monotonic(), False
+        session.connected_at = time.monotonic()
+        session.is_current = False
         session.saw(self._clock())
         self._notify(host)
         return session
@@ -214,7 +218,7 @@ class AgentSessions:
             return f"{name} to apply generation {generation}" + ("" if session.connections else " (not connected)")
         if status.converged:
             return ""
-        bad = [f"{each.name}: {each.message}" for each in status.conditions if not each.ok]
+        bad = [f"{condition.name}: {condition.message}" for condition in status.conditions if not condition.ok]
         pending = status.pending[: max(0, 3 - len(bad))]
         text = "; ".join((*bad[:3], *(each.message for each in pending))) or "to converge"
         has_diff = any(each.reason not in (reasons.APPLYING, reasons.COMPARING) for each in pending)

@@ -25,11 +25,14 @@ class ShutdownOrders:
     """
 
     def __init__(self, wake: Callable[[], None], monotonic: Callable[[], float]) -> None:
-        self._wake, self._monotonic = wake, monotonic
+        self._wake = wake
+        self._monotonic = monotonic
         self.countdown: Countdown | None = None
         self.state: OperationState | None = None
-        self.requested_by, self.leaderless = "", False
-        self._suspended, self._resumed = asyncio.Event(), asyncio.Event()
+        self.requested_by = ""
+        self.leaderless = False
+        self._suspended = asyncio.Event()
+        self._resumed = asyncio.Event()
         self._resumed.set()
 
     @property
@@ -44,7 +47,8 @@ class ShutdownOrders:
     def begin(self, countdown: Countdown, requested_by: str = "") -> None:
         """Begin a shutdown. If one is under way, only bring its deadline forward."""
         if self.countdown is None:
-            self.state, self.requested_by = None, requested_by
+            self.state = None
+            self.requested_by = requested_by
         self.countdown = self.countdown.merged(countdown) if self.countdown else countdown
         self._suspend()
         self._wake()

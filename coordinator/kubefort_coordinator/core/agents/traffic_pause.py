@@ -47,7 +47,7 @@ class TrafficPauses:
     async def pause(self, hosts: Iterable[str]) -> AsyncIterator[None]:
         """Pause these hosts' requests to etcd inside the block. Proceed without any host that responds too late."""
         id = secrets.token_hex(8)
-        hold = self._holds[id] = _Hold({*hosts})
+        hold = self._holds[id] = _Hold(set(hosts))
         try:
             if hold.missing:
                 await self._begin(hold)

@@ -37,7 +37,8 @@ class Auditor:
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
-        self._records, self._log = coordinator.records, coordinator.audit
+        self._records = coordinator.records
+        self._log = coordinator.audit
         self._redactor = Redactor(coordinator)
 
     def rejected(self, method: str, certificate: str, address: str) -> None:
@@ -81,13 +82,15 @@ class Auditor:
                 async with contextlib.aclosing(inner(request, context)) as responses:
                     async for response in responses:
                         self._check_role(method, request)  # it may have been lowered since
-                        before, seen = seen, self._coordinator.changed.count
+                        before = seen
+                        seen = self._coordinator.changed.count
                         yield await self._redacted(method, response, context, refresh=seen != before)
 
         return call
 
     async def _redacted(self, method: str, response: Any, context: Any, *, refresh: bool = True) -> Any:
-        caller, is_admin = CALLER.get(), self._is_admin()
+        caller = CALLER.get()
+        is_admin = self._is_admin()
         is_operator = caller.organization == identity.OPERATORS
         if is_admin:
             needed = any(tuple(each) == support.REDACT for each in context.invocation_metadata() or ())
@@ -109,7 +112,8 @@ class Auditor:
         if caller.organization != identity.OPERATORS or self._is_admin():
             return
         check_key(caller, self._records)
-        required, what = ACCESS[method].role or "admin", method.rpartition("/")[2]
+        required = ACCESS[method].role or "admin"
+        what = method.rpartition("/")[2]
         try:
             require_role(caller, required, what, self._records)
             required = role_for_request(method, request, self._coordinator)
@@ -123,7 +127,9 @@ class Auditor:
     def _call(self, method: str, request: Any) -> Iterator[dict[str, str]]:
         """Check and audit the enclosed call. The block adds what it learns to the yielded details."""
         self._check_role(method, request)
-        access, caller, details = ACCESS[method], CALLER.get(), describe_request(request)
+        access = ACCESS[method]
+        caller = CALLER.get()
+        details = describe_request(request)
         if not isinstance(request, ShutDownClusterRequest):
             self._coordinator.shutdown.admit(changes=access.audited)
         if not access.audited or (getattr(request, "dry_run", False) and not access.hosts):
@@ -192,14 +198,15 @@ def describe_request(request: Any) -> dict[str, str]:
 
 def describe_response(response: Any) -> dict[str, str]:
     """Return the details of a response for the audit log: the operations, token or certificate that it names."""
-    details, operations = dict[str, str](), tuple[OperationState, ...]()
+    details = dict[str, str]()
+    operations = tuple[OperationState, ...]()
     if data := getattr(response, "operation", b""):
         operations = (document.decode(data, OperationState, "the operation"),)
     if data := getattr(response, "plan", b""):
         operations = document.decode(data, Plan, "the plan").operations
     if operations:
-        details["operation"] = ",".join(each.id for each in operations)
-        details["title"] = printable("; ".join(each.title for each in operations), _LIMIT)
+        details["operation"] = ",".join(operation.id for operation in operations)
+        details["title"] = printable("; ".join(operation.title for operation in operations), _LIMIT)
     if token := getattr(response, "token", ""):
         details["token"] = _token_id(token)
     if pem := getattr(response, "certificate", ""):

@@ -61,7 +61,8 @@ CALLER: contextvars.ContextVar[Caller] = contextvars.ContextVar("caller")
 def identify(certificate: str, address: str) -> Caller:
     """Return the caller that a PEM client certificate names, whether or not it has any access."""
     presented = identity.load_certificate(certificate)
-    key, expires = identity.public_key_hash(presented), presented.not_valid_after_utc.timestamp()
+    key = identity.public_key_hash(presented)
+    expires = presented.not_valid_after_utc.timestamp()
     return Caller(*identity.subject_names(presented), address, key, expires)
 
 
@@ -100,7 +101,8 @@ def awaits_confirmation(caller: Caller, records: Records) -> bool:
         return False
     if caller.organization == identity.OPERATORS:
         return role_of(caller, records) != "admin"
-    record, own = records.require_cluster(), canonical(records.settings().address)
+    record = records.require_cluster()
+    own = canonical(records.settings().address)
     is_new = record.reverted_term == record.term  # the restore has replaced every record with this address
     is_local = canonical(caller.address) in (own, "127.0.0.1", "::1")
     return not (canonical(records.require_host(caller.name).address) == own and (is_new or is_local))
@@ -224,7 +226,8 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
         self.counts = RpcCounts()
 
     def _admit(self, method: str, context: Any) -> Caller:
-        certificate, address = _certificate_of(context), address_of(context.peer())
+        certificate = _certificate_of(context)
+        address = address_of(context.peer())
         try:
             return authorise(method, certificate, address, self._records)
         except Refused:

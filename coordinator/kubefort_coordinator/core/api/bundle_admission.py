@@ -54,7 +54,8 @@ async def add(coordinator: Coordinator, directory: Path, initial_keys: Sequence[
 
 def require_no_replacement(coordinator: Coordinator, manifest: Manifest) -> None:
     """Raise Refused if storing the bundle would replace or remove a file that a host runs, or that a rollback needs."""
-    record, version = coordinator.records.cluster(), manifest.kubernetes_version
+    record = coordinator.records.cluster()
+    version = manifest.kubernetes_version
     if record is None:
         return
     is_stored = coordinator.bundles.has(version)
@@ -63,7 +64,7 @@ def require_no_replacement(coordinator: Coordinator, manifest: Manifest) -> None
         for host in coordinator.records.hosts()
         if reaches(host, "prepared") and (record.bootstrapped or host.adopted)
         if is_stored or not coordinator.hosts.is_paused(host.name)
-        if (found := [*_changes_on(coordinator, host, manifest)])
+        if (found := list(_changes_on(coordinator, host, manifest)))
     }
     if changed:
         what = format_names(sorted({each for found in changed.values() for each in found}))
@@ -80,8 +81,10 @@ def require_no_replacement(coordinator: Coordinator, manifest: Manifest) -> None
     if is_stored:
         _require_planned_etcd(coordinator, manifest)
     if is_stored and record.upgrade is not None and record.upgrade.old == version:
-        new = {each.artifact for each in manifest.artifacts}
-        if lost := sorted({_title(each) for each in coordinator.bundles.artifacts(version) if each not in new}):
+        new = {artifact.artifact for artifact in manifest.artifacts}
+        if lost := sorted(
+            {_title(artifact) for artifact in coordinator.bundles.artifacts(version) if artifact not in new}
+        ):
             raise Refused(
                 f"cannot add the bundle for {version}: it would change {format_names(lost)}, "
                 "which a rollback returns to",
@@ -105,7 +108,8 @@ def _require_planned_etcd(coordinator: Coordinator, manifest: Manifest) -> None:
 
 def _changes_on(coordinator: Coordinator, host: HostRecord, manifest: Manifest) -> Iterator[str]:
     """Compare with the host's published spec, which a restored coordinator has even though it has no bundles."""
-    published, bundles = coordinator.records.spec(host.name), coordinator.bundles.with_manifest(manifest)
+    published = coordinator.records.spec(host.name)
+    bundles = coordinator.bundles.with_manifest(manifest)
     for spec in (published, published.running) if published else ():
         version = spec.cluster.kubernetes_version
         if spec.artifacts and manifest.kubernetes_version in (version, *host.overrides.values()):
@@ -117,7 +121,8 @@ def _changes_on(coordinator: Coordinator, host: HostRecord, manifest: Manifest) 
 
 
 def _changes(spec: NodeSpec, new: Sequence[Artifact]) -> Iterator[str]:
-    before, after = {*spec.artifacts}, {*new}
+    before = set(spec.artifacts)
+    after = set(new)
     yield from map(_title, before - after)
     yield from (_title(each) for each in after - before if each.kind == "binary" and each.name not in _MAY_BE_ADDED)
     for part in runtimes.PARTS if spec.cluster.container_runtime.source == "bundle" else ():

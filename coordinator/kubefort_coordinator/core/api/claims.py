@@ -52,7 +52,8 @@ def check_labels(record: ClusterRecord, token: TokenRecord, name: str) -> None:
 
 def check_passwords(record: ClusterRecord, token: TokenRecord, name: str, records: Records) -> None:
     """Raise Refused if a new host's name or labels select a BGP password, unless an admin created the token."""
-    labels, settings = {**token.labels, **record.labels_and_taints_of(name).labels}, record.cluster.bgp
+    labels = {**token.labels, **record.labels_and_taints_of(name).labels}
+    settings = record.cluster.bgp
     own, common = (
         bgp.passwords_of(settings, each) for each in (HostEntry(name, WORKER, labels=labels), HostEntry("", WORKER))
     )
@@ -90,8 +91,12 @@ async def check_no_node(coordinator: Coordinator, token: TokenRecord, name: str)
 
 async def _is_node(coordinator: Coordinator, name: str) -> bool:
     if not coordinator.records.require_cluster().bootstrapped:
-        origins = [each for each in coordinator.records.operations() if each.state.kind in ("bootstrap", "adopt")]
-        return any(each.state.kind == "adopt" and name in each.hosts for each in origins[-1:])
+        origins = [
+            operation
+            for operation in coordinator.records.operations()
+            if operation.state.kind in ("bootstrap", "adopt")
+        ]
+        return any(origin.state.kind == "adopt" and name in origin.hosts for origin in origins[-1:])
     return bool(coordinator.hosts.control_planes()) and await coordinator.kubernetes().get("Node", name) is not None
 
 
@@ -102,7 +107,7 @@ def check_addresses(record: ClusterRecord, host: HostRecord, records: Records) -
     """
     cluster = record.cluster
     owners = [(service_address(cluster, 1), "the kubernetes Service")]
-    owners += [(each.address.partition("/")[0], "the virtual IP") for each in record.vips]
+    owners += [(vip.address.partition("/")[0], "the virtual IP") for vip in record.vips]
     owners += [(each.address, each.name) for each in record.awaited if each.address and not records.host(each.name)]
     for other in records.similar_hosts(host.name, host.address, host.facts):
         owners += [(other.address, other.name), (second_address(cluster, other) or "", other.name)]

@@ -70,13 +70,15 @@ class Streams:
     """The open streams of each host, oldest first. `accept` gets each status that can be believed."""
 
     def __init__(self, coordinator: Coordinator, accept: Callable[[str, NodeStatus], None]) -> None:
-        self._coordinator, self._accept = coordinator, accept
+        self._coordinator = coordinator
+        self._accept = accept
         self._open: dict[str, list[Stream]] = {}
 
     @contextlib.contextmanager
     def track(self, host: str, ping_s: float) -> Iterator[Stream]:
         """Register the caller's stream for the duration of the block. `ping_s` is from its hello."""
-        stream, streams = Stream(CONNECTION.get(), ping_s), self._open.setdefault(host, [])
+        stream = Stream(CONNECTION.get(), ping_s)
+        streams = self._open.setdefault(host, [])
         older = [each for each in streams if not each.connection.closed]
         watch = asyncio.create_task(self._outlast(host, older[-1], stream)) if older else None
         streams.append(stream)
@@ -111,7 +113,9 @@ class Streams:
 
     def _release(self, host: str, stream: Stream) -> None:
         if self._open.get(host) == [stream]:
-            status, stream.held, stream.challenge = stream.held, None, ""
+            status = stream.held
+            stream.held = None
+            stream.challenge = ""
             record = self._coordinator.records.host(host)
             if status and record and stream.connection.key in record.key_hashes and not record.contested:
                 self._accept(host, status)

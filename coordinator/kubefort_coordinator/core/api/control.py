@@ -112,7 +112,8 @@ class Control(ControlServiceServicer):
         return wire.AbortOperationResponse(operation=document.encode(state))
 
     async def ResumeOperation(self, request: wire.ResumeOperationRequest, context: Any) -> wire.ResumeOperationResponse:
-        checks, workloads = tuple(request.ignored_checks), tuple(request.ignored_workloads)
+        checks = tuple(request.ignored_checks)
+        workloads = tuple(request.ignored_workloads)
         state = await off_loop.run(lambda: self._runner.resume(request.id, checks, workloads))
         return wire.ResumeOperationResponse(operation=document.encode(state))
 
@@ -154,7 +155,8 @@ class Control(ControlServiceServicer):
         role = cast(Role, request.role)
         if request.host:
             check_host_name(request.host)
-        labels, taints = dict(request.labels), document.decode(request.taints or b"[]", tuple[Taint, ...], "the taints")
+        labels = dict(request.labels)
+        taints = document.decode(request.taints or b"[]", tuple[Taint, ...], "the taints")
         clocks.require_undisputed(self._coordinator, "create a token")
         token = self._coordinator.tokens.create(
             role,
@@ -165,10 +167,8 @@ class Control(ControlServiceServicer):
             labels=labels,
             taints=taints,
         )
-        address, ca_cert_hash = (
-            ",".join(replication.join_addresses(self._coordinator)),
-            self._coordinator.pki.ca_cert_hash,
-        )
+        address = ",".join(replication.join_addresses(self._coordinator))
+        ca_cert_hash = self._coordinator.pki.ca_cert_hash
         command = f"kfctl join {address} --token {token} --ca-cert-hash {ca_cert_hash}"
         return wire.CreateTokenResponse(
             token=token,
@@ -182,9 +182,11 @@ class Control(ControlServiceServicer):
         now = self._coordinator.clock()
         return wire.ListTokensResponse(
             tokens=[
-                wire.Token(id=each.id, role=each.role, uses_left=each.uses_left, expires=each.expires, host=each.host)
-                for each in self._coordinator.records.tokens()
-                if each.uses_left > 0 and each.expires > now
+                wire.Token(
+                    id=token.id, role=token.role, uses_left=token.uses_left, expires=token.expires, host=token.host
+                )
+                for token in self._coordinator.records.tokens()
+                if token.uses_left > 0 and token.expires > now
             ]
         )
 
@@ -207,7 +209,9 @@ class Control(ControlServiceServicer):
         return wire.RevokeHostResponse()
 
     async def PauseHost(self, request: wire.PauseHostRequest, context: Any) -> wire.PauseHostResponse:
-        coordinator, name, who = self._coordinator, request.name, CALLER.get().name
+        coordinator = self._coordinator
+        name = request.name
+        who = CALLER.get().name
         if not coordinator.records.require_host(name).joined:
             raise Refused(f"{name} has not joined the cluster yet", "run `kfctl nodes` to see its state")
         until = coordinator.clock() + request.seconds if request.seconds > 0 else 0.0
@@ -225,9 +229,11 @@ class Control(ControlServiceServicer):
 
     async def _wait_until_observed(self, name: str) -> None:
         """Wait until a host's agent has observed its latest spec."""
-        changed, sessions = self._coordinator.changed, self._coordinator.sessions
+        changed = self._coordinator.changed
+        sessions = self._coordinator.sessions
         while True:
-            seen, session = changed.count, sessions.session(name)
+            seen = changed.count
+            session = sessions.session(name)
             newest = self._coordinator.publisher.spec(name).generation
             if session.connections and session.status is not None and session.status.observed_generation >= newest:
                 return
@@ -241,9 +247,13 @@ class Control(ControlServiceServicer):
             raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to finish")
         if request.HasField("user") or request.groups:
             users.check(request.user, request.groups)
-            user, groups, default_s = request.user, tuple(dict.fromkeys(request.groups)), USER_LIFETIME_S
+            user = request.user
+            groups = tuple(dict.fromkeys(request.groups))
+            default_s = USER_LIFETIME_S
         elif admin := certificate("admin.conf", cluster, node_of(cluster, control_planes[0])):
-            user, groups, default_s = admin.common_name, admin.organizations, CERTIFICATE_LIFETIME.total_seconds()
+            user = admin.common_name
+            groups = admin.organizations
+            default_s = CERTIFICATE_LIFETIME.total_seconds()
         else:
             raise Refused("cannot issue a kubeconfig: no certificate is defined for admin.conf")
         clocks.require_undisputed(coordinator, "issue a kubeconfig")
@@ -294,18 +304,21 @@ class Control(ControlServiceServicer):
         return wire.ListOperatorsResponse(
             operators=[
                 wire.Operator(
-                    name=each.name,
-                    keys=len(each.key_hashes),
-                    caller=each.name == own,
-                    role=each.role,
-                    created_by=each.created_by,
+                    name=operator.name,
+                    keys=len(operator.key_hashes),
+                    caller=operator.name == own,
+                    role=operator.role,
+                    created_by=operator.created_by,
                 )
-                for each in self._coordinator.records.operators()
+                for operator in self._coordinator.records.operators()
             ]
         )
 
     async def CreateOperator(self, request: wire.CreateOperatorRequest, context: Any) -> wire.CreateOperatorResponse:
-        coordinator, name, role, who = self._coordinator, request.name, operators.parse_role(request.role), CALLER.get()
+        coordinator = self._coordinator
+        name = request.name
+        role = operators.parse_role(request.role)
+        who = CALLER.get()
         operators.check_new(coordinator.records, name)
         certificate = coordinator.pki.fleet_ca.sign(request.csr, name, (identity.OPERATORS,))
         if request.dry_run:
@@ -316,7 +329,8 @@ class Control(ControlServiceServicer):
         return wire.CreateOperatorResponse(certificate=certificate)
 
     async def SetOperatorRole(self, request: wire.SetOperatorRoleRequest, context: Any) -> wire.SetOperatorRoleResponse:
-        records, role = self._coordinator.records, operators.parse_role(request.role)
+        records = self._coordinator.records
+        role = operators.parse_role(request.role)
         tokens = operators.set_role(records, request.name, role, force=request.force, dry_run=request.dry_run)
         if not request.dry_run:
             message = f"{CALLER.get().name} gave {request.name} the role {role}"
@@ -329,7 +343,7 @@ class Control(ControlServiceServicer):
         if not request.dry_run:
             message = f"{CALLER.get().name} revoked {request.name}"
             self._coordinator.events.record("", "OperatorRevoked", message, warning=True)
-        created = [each.name for each in records.operators() if each.created_by == request.name]
+        created = [operator.name for operator in records.operators() if operator.created_by == request.name]
         return wire.RevokeOperatorResponse(deleted_tokens=tokens, created_operators=created)
 
     async def ReadAudit(self, request: wire.ReadAuditRequest, context: Any) -> wire.ReadAuditResponse:

@@ -89,7 +89,8 @@ class Enrolment(EnrolmentServiceServicer):
             await self._wait_for_disconnect(facts.hostname)
         # No awaits from here on, so the state cannot change between the checks and the update.
         token, is_retry = self._authenticate(request.token, facts.hostname, key_hash)
-        cluster, known = coordinator.records.require_cluster(), self._known(facts)
+        cluster = coordinator.records.require_cluster()
+        known = self._known(facts)
         if known is not None and not is_retry:
             claims.check_replacement(token, known)
         if known is not None and (known.leaving or known.stage == "absent"):
@@ -151,7 +152,8 @@ class Enrolment(EnrolmentServiceServicer):
         return latest.state.id
 
     def _record_event(self, host: HostRecord, known: HostRecord | None) -> None:
-        who, where = f"{host.name} ({host.role}, {host.address})", f"from {CALLER.get().address}"
+        who = f"{host.name} ({host.role}, {host.address})"
+        where = f"from {CALLER.get().address}"
         if known is None or (not known.certificate_not_after and known.stage == "enrolled"):
             self._coordinator.events.record(host.name, "HostEnrolled", f"{who} enrolled {where}")
         else:
@@ -160,7 +162,8 @@ class Enrolment(EnrolmentServiceServicer):
 
     async def _wait_for_disconnect(self, name: str) -> None:
         """Wait for a host to disconnect. Raises Refused if it does not: a token cannot replace a connected host."""
-        changed, sessions = self._coordinator.changed, self._coordinator.sessions
+        changed = self._coordinator.changed
+        sessions = self._coordinator.sessions
 
         async def gone() -> None:
             while sessions.session(name).connections > 0:
@@ -177,8 +180,9 @@ class Enrolment(EnrolmentServiceServicer):
 
     def _at_running_version(self, cluster: ClusterRecord, host: HostRecord) -> HostRecord:
         """Return a new control-plane host with the version of an unfinished upgrade, if all the others run it."""
-        coordinator, upgrade = self._coordinator, cluster.upgrade
-        others = [each.name for each in coordinator.hosts.control_planes() if each.name != host.name]
+        coordinator = self._coordinator
+        upgrade = cluster.upgrade
+        others = [plane.name for plane in coordinator.hosts.control_planes() if plane.name != host.name]
         alive = [name for name in others if not coordinator.sessions.is_overdue(name)]
         if (
             upgrade
@@ -192,7 +196,7 @@ class Enrolment(EnrolmentServiceServicer):
         """Return whether a host with no cluster state must rejoin. Raises Refused if it had the only etcd data."""
         if not reaches(host, "prepared") or (not cluster.bootstrapped and cluster.entry(host.name) is not None):
             return False
-        others = [each for each in self._coordinator.hosts.control_planes("etcd") if each.name != host.name]
+        others = [plane for plane in self._coordinator.hosts.control_planes("etcd") if plane.name != host.name]
         message = f"{host.name} has lost its cluster state and will rejoin"
         if host.etcd is not None and not others:
             feature.check(self._coordinator, hooks.LostEtcd(host.name))

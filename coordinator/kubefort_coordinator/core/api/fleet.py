@@ -51,7 +51,8 @@ from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.pki.keystore import may_fetch
 from kubefort_coordinator.core.state.records.access import Records
 
-PROTOCOL, OLDEST = 1, 1
+PROTOCOL = 1
+OLDEST = 1
 """The coordinator's protocol version, and the oldest agent protocol version that it supports."""
 
 LOG = log.get("fleet")
@@ -122,10 +123,8 @@ class Fleet(FleetServiceServicer):
 
     def _check_machine_id(self, host: str, machine_id: str) -> None:
         """Raise Refused if another machine presents the host's certificate: a clone would act as the same host."""
-        session, known = (
-            self._coordinator.sessions.session(host),
-            self._coordinator.records.require_host(host).facts.machine_id,
-        )
+        session = self._coordinator.sessions.session(host)
+        known = self._coordinator.records.require_host(host).facts.machine_id
         if not machine_id or not known or machine_id == known:
             session.refused = session.refused_hint = ""
             return
@@ -136,7 +135,8 @@ class Fleet(FleetServiceServicer):
         )
         if not session.refused:
             self._coordinator.events.warn_rarely(host, "HostRefused", f"{error.message}: {error.hint}")
-        session.refused, session.refused_hint = error.message, error.hint
+        session.refused = error.message
+        session.refused_hint = error.hint
         raise error
 
     def _handshake(self, host: str, hello: wire.Hello, routes: RouteTable) -> NodeSpec | None:
@@ -195,7 +195,7 @@ class Fleet(FleetServiceServicer):
             for id, question in questions.items():
                 if id not in asked:
                     yield question
-            asked = {*questions}
+            asked = set(questions)
             await changed.wait(seen)
         if not reader.cancelled() and (error := reader.exception()) is not None:
             raise error
@@ -337,7 +337,7 @@ class Fleet(FleetServiceServicer):
         return wire.ReportHealthResponse()
 
     async def ReportKeys(self, request: wire.ReportKeysRequest, context: Any) -> wire.ReportKeysResponse:
-        found = [(each.name, each.content) for each in request.secrets]
+        found = [(secret.name, secret.content) for secret in request.secrets]
         self._coordinator.questions.keys.answer(CALLER.get().name, request.id, found)
         return wire.ReportKeysResponse()
 
@@ -354,7 +354,8 @@ class Fleet(FleetServiceServicer):
         return wire.AnnounceShutdownResponse()
 
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
-        caller, coordinator = CALLER.get(), self._coordinator
+        caller = CALLER.get()
+        coordinator = self._coordinator
         # A renewal never shortens a certificate: this clock may be behind, and an expired client cannot renew.
         signed = coordinator.pki.fleet_ca.sign(
             request.csr, caller.name, (caller.organization,), at_least_until=caller.expires
@@ -374,7 +375,8 @@ class Fleet(FleetServiceServicer):
 
     def _renew_host(self, key: str, not_after: float) -> None:
         """Record the calling host's new certificate. Raises InvalidInput for a new key that it was not asked for."""
-        caller, coordinator = CALLER.get(), self._coordinator
+        caller = CALLER.get()
+        coordinator = self._coordinator
         host = coordinator.records.require_host(caller.name)
         if key not in host.key_hashes and caller.key not in coordinator.records.fleet_ca().old_keys:
             contested.mark(coordinator, host.name, f"a client at {caller.address} asked to replace the agent's key")
@@ -396,7 +398,7 @@ class Fleet(FleetServiceServicer):
         coordinator = self._coordinator
         planes = coordinator.hosts.control_planes("node") if replication.wanted(coordinator) else ()
         own = [coordinator.records.settings().address] if planes else []  # its host may have left the cluster
-        known = dict.fromkeys((*(each.address for each in planes), *own))
+        known = dict.fromkeys((*(plane.address for plane in planes), *own))
         addresses = [host_port(each, coordinator.fleet_port) for each in known]
         return wire.GetTrustResponse(trust=fleet_ca.trust(coordinator, caller.key), coordinators=addresses)
 
@@ -420,7 +422,8 @@ class Fleet(FleetServiceServicer):
 
 def audit_call(coordinator: Coordinator, action: str, key: str, subject: str) -> None:
     """Audit the rare call of an otherwise read-only RPC that changes something or returns a secret."""
-    caller, now = CALLER.get(), coordinator.clock()
+    caller = CALLER.get()
+    now = coordinator.clock()
     entry = AuditEntry(now, f"host/{caller.name}", action, "succeeded", caller.address, {key: subject})
     coordinator.audit.record_credential(entry, subject)
 
@@ -431,7 +434,8 @@ def begin_pacing(coordinator: Coordinator, host: str, ping_s: float) -> wire.Con
     `ping_s` is from the agent's hello.
     """
     session = coordinator.sessions.session(host)
-    session.paced, session.asked = bool(ping_s and coordinator.pacing.of(host).report_s), 0
+    session.paced = bool(ping_s and coordinator.pacing.of(host).report_s)
+    session.asked = 0
     heard = (lambda: session.heard(coordinator.clock())) if session.paced else None
     if (connection := CONNECTION.get(None)) is not None:
         connection.expect(silence_limit(ping_s), heard)
@@ -467,7 +471,8 @@ async def _send_file(
 
     Each wait begins with an empty chunk. The interceptors keep the last message, which must not be a full one then.
     """
-    queue, budget = coordinator.downloads, coordinator.budgets[host].downloads
+    queue = coordinator.downloads
+    budget = coordinator.budgets[host].downloads
     rate = rate_limit(coordinator.records)
     urgent = coordinator.records.require_host(host).role == CONTROL_PLANE  # only these restore snapshots, too
     with await asyncio.to_thread(path.open, "rb", 0) as file, queue.download(host, urgent=urgent) as download:

@@ -43,7 +43,7 @@ def confirm_host(coordinator: Coordinator, name: str, key: str) -> None:
 def replace_host_keys(coordinator: Coordinator, name: str, keys: tuple[str, ...]) -> None:
     """Admit only `keys` for a host. Remember the others: an agent that still uses one did not renew it."""
     host = coordinator.records.require_host(name)
-    replaced = (*host.replaced_keys, *(each for each in host.key_hashes if each not in keys))
+    replaced = (*host.replaced_keys, *(digest for digest in host.key_hashes if digest not in keys))
     coordinator.publisher.update_host(name, key_hashes=keys, replaced_keys=replaced[-MAX_REPLACED_KEYS:])
 
 
@@ -56,10 +56,11 @@ def confirm_operator(coordinator: Coordinator, name: str, key: str) -> None:
 
 def add_operator_key(coordinator: Coordinator, name: str, key: str) -> None:
     """Admit the key that replaces an old key of an operator. Raises Refused if there are too many."""
-    operator, old = coordinator.records.operator(name), coordinator.records.fleet_ca().old_keys
+    operator = coordinator.records.operator(name)
+    old = coordinator.records.fleet_ca().old_keys
     if operator is None or key in operator.key_hashes:
         return
-    if len({*operator.key_hashes} - old) >= MAX_OPERATOR_KEYS:
+    if len(set(operator.key_hashes) - old) >= MAX_OPERATOR_KEYS:
         raise Refused(
             f"{name} has already registered {MAX_OPERATOR_KEYS} keys during this rotation of the fleet CA",
             "copy a kfctl.json that is already renewed",

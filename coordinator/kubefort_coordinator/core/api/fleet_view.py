@@ -48,15 +48,24 @@ class FleetView:
 
     def rows(self, answers: Mapping[str, HostHealth] | None = None) -> list[fleet.Row]:
         """Return the rows of all hosts in enrolment order. Agents' `answers` replace what they reported earlier."""
-        coordinator, now = self._coordinator, self._coordinator.clock()
-        cluster, holders = coordinator.records.cluster(), frozenset(by_node(coordinator.records.service_addresses()))
+        coordinator = self._coordinator
+        now = self._coordinator.clock()
+        cluster = coordinator.records.cluster()
+        holders = frozenset(by_node(coordinator.records.service_addresses()))
         if (cluster, holders) != (self._cluster, self._holders):
-            self._cluster, self._holders, self._entries, self._modes, self._traits = cluster, holders, {}, {}, {}
-        entries, rows, hosts = {}, [], coordinator.records.hosts()
+            self._cluster = cluster
+            self._holders = holders
+            self._entries = {}
+            self._modes = {}
+            self._traits = {}
+        entries = {}
+        rows = []
+        hosts = coordinator.records.hosts()
         added = _of_features(coordinator, hosts)
         for host in hosts:
             name = host.name
-            session, entry = coordinator.sessions.session(name), self._entries.get(name)
+            session = coordinator.sessions.session(name)
+            entry = self._entries.get(name)
             generation = coordinator.publisher.generation(name) if cluster and session.status else 0
             diverged = coordinator.terms.diverged_fields(name)
             reports = session.reports if session.status else None  # a ping replaces the status, but changes no row
@@ -174,7 +183,10 @@ def _of_features(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> dict[
 def _with_answer(host: HostOverview, answer: HostHealth) -> HostOverview:
     if host.status is None:
         return host
-    checked = {each.name for each in answer.conditions}
-    conditions = (*answer.conditions, *(each for each in host.status.conditions if each.name not in checked))
+    checked = {condition.name for condition in answer.conditions}
+    conditions = (
+        *answer.conditions,
+        *(condition for condition in host.status.conditions if condition.name not in checked),
+    )
     status = replace(host.status, conditions=conditions, checks=answer.checks)
     return replace(host, status=replace(status, vip=answer.vip, vip_unknown=answer.vip_unknown))

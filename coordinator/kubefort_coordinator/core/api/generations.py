@@ -44,7 +44,8 @@ class ObservedGenerations:
 
     def _is_new(self, host: str, generation: int) -> bool:
         """Return whether to store the generation. While a host joins, it changes too often to be worth storing."""
-        record, publisher = self._coordinator.records.host(host), self._coordinator.publisher
+        record = self._coordinator.records.host(host)
+        publisher = self._coordinator.publisher
         return bool(record and record.joined and record.observed_generation < generation <= publisher.generation(host))
 
     def _flush(self) -> None:

@@ -11,7 +11,9 @@ from kubefort.errors import InvalidInput
 from kubefort.model import bounds
 from kubefort.model.hosts.status import Facts
 
-MAX_TEXT, MAX_PEM, MAX_ITEMS = 512, 16 << 10, 128
+MAX_TEXT = 512
+MAX_PEM = 16 << 10
+MAX_ITEMS = 128
 _FREE_TEXT = ("error", "hint")
 """Fields that their reader shortens and makes printable."""
 
@@ -53,7 +55,9 @@ def enrolment_facts(data: bytes, peer: str) -> Facts:
             f'other hosts cannot reach the address "{facts.address}", expected a unicast address',
             "pass the host's address with --advertise-address",
         )
-    return msgspec.structs.replace(facts, addresses=tuple(each for each in facts.addresses if _is_usable(each, peer)))
+    return msgspec.structs.replace(
+        facts, addresses=tuple(address for address in facts.addresses if _is_usable(address, peer))
+    )
 
 
 def _is_usable(text: str, peer: str) -> bool:

@@ -25,7 +25,8 @@ class Overviews:
     """Builds overviews, and keeps what makes the next one cheap."""
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
-        self._coordinator, self._runner = coordinator, runner
+        self._coordinator = coordinator
+        self._runner = runner
         self._view = FleetView(coordinator)
 
     def respond(self, request: wire.GetOverviewRequest) -> wire.GetOverviewResponse:

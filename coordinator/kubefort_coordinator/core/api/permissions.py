@@ -61,7 +61,8 @@ _FORCED_DRAIN = ("deleteEmptydirData", "deleteUnmanagedPods", "ignoreAdmissionEr
 
 def role_for_request(method: str, request: Any, coordinator: Coordinator) -> OperatorRole:
     """Return the lowest role that may send this request. Raises InvalidInput if its arguments cannot be decoded."""
-    name, records = method.rpartition("/")[2], coordinator.records
+    name = method.rpartition("/")[2]
+    records = coordinator.records
     if name in ("StartOperation", "StartPlan"):
         kind = (operation_types if name == "StartOperation" else planners)(coordinator.features).get(request.kind)
         if kind is None or request.kind not in OPERATOR_TYPES:
@@ -77,7 +78,7 @@ def role_for_request(method: str, request: Any, coordinator: Coordinator) -> Ope
         first = records.require_operation(request.id)
         while first.state.status == "queued" or queue.is_blocked(records, first):
             first = records.require_operation(first.state.after)
-        affected = [*queue.starting_at(records, first.state.id)]
+        affected = list(queue.starting_at(records, first.state.id))
         if name == "ResumeOperation" and first.state.status != "running":
             affected += _aborted(first.state.kind, first.hosts, coordinator)
             # The hosts keep these ignored checks, as after a join with them.
@@ -104,7 +105,7 @@ def role_for_operation(kind: str, arguments: Mapping[str, Any], records: Records
     """Return the lowest role that may start, resume or abort an operation. `arguments` are as journalled."""
     return _operator_if(
         kind in OPERATOR_TYPES
-        and {*arguments} - _ROLLOUT <= {*OPERATOR_TYPES[kind].split()}
+        and set(arguments) - _ROLLOUT <= set(OPERATOR_TYPES[kind].split())
         and not _has_own_command(arguments, records)  # it runs on the coordinator's host
         and arguments.get("component" if kind == "upgrade-component" else "") != "containerd"  # not from a bundle
         and not _needs_admin(arguments.get("change", {}).get("labels", {}), records, arguments.get("host", ""))
@@ -116,8 +117,9 @@ def role_for_operation(kind: str, arguments: Mapping[str, Any], records: Records
 
 def _has_own_command(arguments: Mapping[str, Any], records: Records) -> bool:
     """Return whether the gate has a command other than the one that an admin gave to the reboot schedule."""
-    gate, record = arguments.get("gate", {}), records.cluster()
-    scheduled = [*record.cluster.reboot_schedule.gate_command] if record and arguments.get("scheduled") else []
+    gate = arguments.get("gate", {})
+    record = records.cluster()
+    scheduled = list(record.cluster.reboot_schedule.gate_command) if record and arguments.get("scheduled") else []
     return bool(gate.get("command")) and (gate["command"] != scheduled or bool(gate.get("script")))
 
 
@@ -135,12 +137,13 @@ def _aborted(
     """Return the running operations that starting or resuming one of this kind aborts."""
     kinds = operation_types(coordinator.features)
     return [
-        each
-        for each in coordinator.records.operations()
-        if each.state.status == "running"
+        operation
+        for operation in coordinator.records.operations()
+        if operation.state.status == "running"
         and (
-            preempts(each, coordinator)
-            or interruption(kinds, each.state.kind, kind, same_host=not {*each.hosts}.isdisjoint(hosts)) == "interrupt"
+            preempts(operation, coordinator)
+            or interruption(kinds, operation.state.kind, kind, same_host=not set(operation.hosts).isdisjoint(hosts))
+            == "interrupt"
         )
     ]
 
@@ -174,7 +177,7 @@ def _needs_admin(labels: Mapping[str, str | None], records: Records, name: str =
     clusters = [record.cluster] if labels and (record := records.cluster()) else []
     if clusters and (host := records.host(name)):  # it may be ahead of the cluster in a rollout
         clusters.append(cluster_of(clusters[0], host))
-    reveals = (bgp.reveals_password(each.bgp, *label) for each in clusters for label in labels.items())
+    reveals = (bgp.reveals_password(cluster.bgp, *label) for cluster in clusters for label in labels.items())
     return any(map(is_privileged_label, labels)) or any(reveals)
 
 

@@ -81,7 +81,8 @@ class Redactor:
     """Redacts responses. Await `refresh` first."""
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator, self._records = coordinator, coordinator.records
+        self._coordinator = coordinator
+        self._records = coordinator.records
         self._sources: object = None
         self._secrets = _Secrets.of(frozenset())
         self._collecting: asyncio.Task[None] | None = None
@@ -91,8 +92,12 @@ class Redactor:
         """Collect the secrets again if an admin may have added one. Earlier ones stay: old messages can quote them."""
         records = self._records
         record = records.cluster()
-        private = {each.state.id: each.arguments for each in records.operations() if self._is_private(each.state)}
-        current = record and record.cluster, [*private], sources.coordinator_stamp(self._coordinator.directory)
+        private = {
+            operation.state.id: operation.arguments
+            for operation in records.operations()
+            if self._is_private(operation.state)
+        }
+        current = record and record.cluster, list(private), sources.coordinator_stamp(self._coordinator.directory)
         if self._collecting is None or current != self._sources:
             data = [msgspec.to_builtins(record), *private.values()]
             self._sources, self._collecting = current, background.start(self._collect(data))
@@ -142,7 +147,7 @@ class Redactor:
             lines = document.decode(data, list[LogLine], "the log")
             response.lines = document.encode([replace(e, text=self._secrets.unguessable(e.text)) for e in lines])
         if hasattr(response, "tokens"):
-            return type(response)(tokens=[each for each in response.tokens if each.role == WORKER])
+            return type(response)(tokens=[token for token in response.tokens if token.role == WORKER])
         return response
 
     def _text(self, text: str) -> str:
@@ -166,7 +171,7 @@ class Redactor:
         )
 
     def _problem(self, problem: health.Problem) -> health.Problem:
-        fixes = tuple(replace(each, description=self._text(each.description)) for each in problem.fixes)
+        fixes = tuple(replace(fix, description=self._text(fix.description)) for fix in problem.fixes)
         return replace(problem, message=self._text(problem.message), detail=self._text(problem.detail), fixes=fixes)
 
     def _host(self, host: HostOverview) -> HostOverview:
@@ -190,7 +195,9 @@ class Redactor:
         pending = (replace(each, message=f"{each.resource or 'host'}: {each.reason}") for each in status.pending)
         status = replace(
             status,
-            conditions=tuple(replace(each, message=text(each.message), log=()) for each in status.conditions),
+            conditions=tuple(
+                replace(condition, message=text(condition.message), log=()) for condition in status.conditions
+            ),
             pending=tuple(dict.fromkeys(pending)),
             preflight=status.preflight and checks(status.preflight),
             warnings=checks(status.warnings),
@@ -213,7 +220,8 @@ class Redactor:
             own = [each for each in QUOTATION.finditer(message) if each["source"] == host and each["end"]]
             if private and phase not in public_phases:
                 return "; ".join(each[0] for each in own) or hidden
-            parts, done = list[str](), 0
+            parts = list[str]()
+            done = 0
             for each in own:
                 parts += self._text(message[done : each.start()]), each[0]
                 done = each.end()
@@ -221,27 +229,27 @@ class Redactor:
 
         phases = (
             replace(
-                each,
-                waiting_for=text(each.waiting_for, each.name, _PRIVATE_WAIT),
-                warnings=text(each.warnings, each.name),
+                phase,
+                waiting_for=text(phase.waiting_for, phase.name, _PRIVATE_WAIT),
+                warnings=text(phase.warnings, phase.name),
             )
-            if each.waiting_for or each.warnings
-            else each
-            for each in state.phases
+            if phase.waiting_for or phase.warnings
+            else phase
+            for phase in state.phases
         )
         return replace(
             state,
             phases=tuple(phases),
-            error=text(state.error, next((each.name for each in state.phases if each.status == "failed"), "")),
+            error=text(state.error, next((phase.name for phase in state.phases if phase.status == "failed"), "")),
             hint=self._text(state.hint),
             warnings=tuple(dict.fromkeys(map(text, state.warnings))),
-            losses=tuple(replace(each, message=text(each.message)) for each in state.losses),
+            losses=tuple(replace(loss, message=text(loss.message)) for loss in state.losses),
         )
 
     def _plan(self, plan: Plan) -> Plan:
         operations = tuple(map(self._operation, plan.operations))
         texts = (plan.differences, plan.warnings, plan.removals, plan.kept)
-        differences, warnings, removals, kept = (tuple(map(self._text, each)) for each in texts)
+        differences, warnings, removals, kept = (tuple(map(self._text, text)) for text in texts)
         return Plan(operations, differences, warnings, removals, kept, plan.etcd_steps)
 
     def _event(self, event: Event) -> Event:

@@ -65,7 +65,8 @@ class Bundles:
             bundle = read_bundle(source, keys)
             version = bundle.manifest.kubernetes_version
             gate(bundle, None)
-            fresh, old = self._directory / f".{version}.new", self._directory / f".{version}.old"
+            fresh = self._directory / f".{version}.new"
+            old = self._directory / f".{version}.old"
             try:
                 if self._is_stored(bundle):
                     for artifact in bundle.manifest.artifacts if keys else ():

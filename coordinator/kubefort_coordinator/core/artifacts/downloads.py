@@ -159,7 +159,7 @@ class DownloadQueue:
 def rate_limit(records: Records) -> int:
     """Return the per-host limit that the running operations request, in bytes per second, or 0 for no limit."""
     limits = (each.arguments.get("bandwidth") for each in records.running())
-    return min((each for each in limits if isinstance(each, int) and each > 0), default=0)
+    return min((limit for limit in limits if isinstance(limit, int) and limit > 0), default=0)
 
 
 class RateLimiter:

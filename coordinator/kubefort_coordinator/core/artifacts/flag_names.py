@@ -37,7 +37,8 @@ def try_flags(
 
     `etcd` is the bundle that provides etcd. `stored` reads a file. Call this within `off_loop.run`: it runs binaries.
     """
-    version, probes = cluster.kubernetes_version, flag_probe.probes(cluster, stored, kubelets)
+    version = cluster.kubernetes_version
+    probes = flag_probe.probes(cluster, stored, kubelets)
     if not probes:
         return set()
 

@@ -27,8 +27,9 @@ class Uploads:
 
     def write(self, upload: str, name: str, offset: int, data: bytes) -> Path:
         """Begin or continue a file, and return the upload's directory. Blocks. Raises InvalidInput or KubefortError."""
-        directory, parts = self._path(upload), PurePosixPath(name).parts
-        if not 0 < len(parts) <= MAX_DEPTH or {"/", ".."} & {*parts} or not name.isprintable():
+        directory = self._path(upload)
+        parts = PurePosixPath(name).parts
+        if not 0 < len(parts) <= MAX_DEPTH or {"/", ".."} & set(parts) or not name.isprintable():
             raise InvalidInput(f"invalid file name {name[:200]!r}, expected a relative path")
         file = directory.joinpath(*parts)
         try:

@@ -29,9 +29,11 @@ async def check_hosts(
     coordinator: Coordinator, settings: Bgp | None, hosts: Iterable[HostRecord], changes: Mapping[str, NodeChange]
 ) -> str:
     """Ask the hosts that get other peers whether they can run BIRD. Return the warnings, or raise Refused."""
-    cluster, asked = coordinator.records.require_cluster().cluster, dict[str, Bgp]()
+    cluster = coordinator.records.require_cluster().cluster
+    asked = dict[str, Bgp]()
     for host in hosts if settings else ():
-        new, old = of_host(settings, _after(host, changes)), of_host(cluster_of(cluster, host).bgp, host)
+        new = of_host(settings, _after(host, changes))
+        old = of_host(cluster_of(cluster, host).bgp, host)
         if new and new.peers and new != old:
             asked[host.name] = new
     found = await preflight.of_settings(coordinator, "BGP", asked)
@@ -48,7 +50,8 @@ def _after(host: HostRecord, changes: Mapping[str, NodeChange]) -> HostEntry:
 
 def not_established(coordinator: Coordinator, name: str) -> str:
     """Return what to wait for until the host has a session with each peer in its spec, or ""."""
-    spec, status = coordinator.publisher.spec(name), coordinator.sessions.session(name).status
+    spec = coordinator.publisher.spec(name)
+    status = coordinator.sessions.session(name).status
     sessions = status.bgp.sessions if status and status.bgp and not status.bgp.unknown else ()
     reported = {canonical(each.peer): each for each in sessions}
     for peer in peers_of(spec.cluster.bgp, spec.node):

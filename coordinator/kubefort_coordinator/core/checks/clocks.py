@@ -40,7 +40,8 @@ class Comparison(NamedTuple):
 
 def compare(coordinator: Coordinator) -> Comparison:
     """Compare the clocks, as of each host's last report."""
-    hosts, address = coordinator.records.hosts(), coordinator.records.settings().address
+    hosts = coordinator.records.hosts()
+    address = coordinator.records.settings().address
     found = Comparison([], [], next((host.name for host in hosts if host.address == address and len(hosts) > 1), ""))
     for host in hosts:
         session = coordinator.sessions.session(host.name)

@@ -34,13 +34,14 @@ def member_of(members: Sequence[EtcdClusterMember], host: HostRecord) -> EtcdClu
 
 async def list_members(etcd: EtcdClient, records: Records) -> tuple[EtcdClusterMember, ...]:
     """Return the members, each with the client URL of its host. The list itself can lack a member's name and URL."""
-    members, external = await etcd.members(), records.require_cluster().cluster.external_etcd
+    members = await etcd.members()
+    external = records.require_cluster().cluster.external_etcd
     known = {
         own.id: replace(own, name=own.name or host.name, client_urls=(f"https://{host_port(host.address, 2379)}",))
         for host in (() if external else records.control_plane_hosts())
         if (own := member_of(members, host)) and (own.started or (host.etcd is not None and not own.is_learner))
     }
-    return tuple(known.get(each.id, each) for each in members)
+    return tuple(known.get(member.id, member) for member in members)
 
 
 def failure(coordinator: Coordinator, host: str, component: str = "etcd") -> Condition | None:

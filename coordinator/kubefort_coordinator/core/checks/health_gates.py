@@ -43,7 +43,7 @@ TOLERATED_FAILURES = 3
 
 def _skipped(coordinator: Coordinator) -> set[str]:
     upgrade = coordinator.records.require_cluster().upgrade
-    skipped = {*upgrade.skipped} if upgrade else set()
+    skipped = set(upgrade.skipped) if upgrade else set()
     for each in coordinator.records.operations():
         if each.state.status == "running":
             skipped.update(msgspec.convert(each.arguments.get("skipped", ()), tuple[str, ...]))
@@ -58,7 +58,9 @@ def participants(coordinator: Coordinator) -> list[HostRecord]:
 
 async def _readiness(coordinator: Coordinator) -> dict[str, tuple[bool, str] | None]:
     """Return whether each node that the sample chooses is Ready, or None if it has not registered."""
-    sample, kubernetes, skipped = coordinator.node_sample, coordinator.kubernetes(), _skipped(coordinator)
+    sample = coordinator.node_sample
+    kubernetes = coordinator.kubernetes()
+    skipped = _skipped(coordinator)
     planes = [host.name for host in coordinator.hosts.control_planes()]
     if sample.has_changed(planes):  # a change to a control-plane host can break any node
         sample.reset()
@@ -96,7 +98,7 @@ async def _unhealthy_members(coordinator: Coordinator) -> list[str]:
 
 async def nodes_blocker(coordinator: Coordinator, baseline: HealthBaseline) -> str:
     """Check that the nodes and all API servers are ready. In a large cluster, not every call reads every node."""
-    known = {*baseline.nodes}
+    known = set(baseline.nodes)
     waits = {name: wait for name, wait in (await _unready_nodes(coordinator)).items() if name not in known}
     coordinator.node_sample.found(waits)
     if waits:

@@ -63,14 +63,15 @@ def _switched_off(coordinator: Coordinator, host: str) -> str:
 def settled_blocker(coordinator: Coordinator, host: str) -> str:
     """Check that the host has converged and that its agent last reported all components as healthy."""
     status = coordinator.sessions.session(host).status
-    bad = [each for each in status.conditions if not each.ok] if status else []
+    bad = [condition for condition in status.conditions if not condition.ok] if status else []
     unhealthy = f"{bad[0].name} on {host} to be healthy ({bad[0].message})" if bad else ""
     return not_converged(coordinator, host) or unhealthy
 
 
 def certificates_blocker(coordinator: Coordinator, host: str) -> str:
     """Check that the host's certificates are signed by the current CAs, are recent enough, and are being served."""
-    record, status = coordinator.records.require_host(host), coordinator.sessions.session(host).status
+    record = coordinator.records.require_host(host)
+    status = coordinator.sessions.session(host).status
     # An external CA may omit the key identifier from the certificates that it signs.
     signers = {"", *(key_id(coordinator.credentials.ca(name, host).certificate) for name in CA_FILES)}
     reported = status.certificates if status else ()
@@ -86,7 +87,7 @@ def certificates_blocker(coordinator: Coordinator, host: str) -> str:
 
 def other_control_plane_blocker(coordinator: Coordinator, host: str) -> str:
     """Check that at least one other control-plane host is healthy, or that there is no other."""
-    others = [each.name for each in coordinator.hosts.control_planes() if each.name != host]
+    others = [plane.name for plane in coordinator.hosts.control_planes() if plane.name != host]
     waits = [
         f"{name}, which is paused" if coordinator.hosts.is_paused(name) else health_blocker(coordinator, name)
         for name in others

@@ -14,13 +14,13 @@ NO_POD_CIDR = "further nodes get no pod CIDR, so their pods start only if the ne
 
 def capacities(cluster: Cluster) -> dict[str, int]:
     """Return pod subnet → the number of hosts that it holds. The result is empty if nodes get no pod CIDRs."""
-    subnets = [ipaddress.ip_network(each) for each in cluster.pod_subnets]
+    subnets = [ipaddress.ip_network(subnet) for subnet in cluster.pod_subnets]
     if cluster.pod_network == "routed":
-        return {str(each): host_capacity(cluster, each) for each in subnets}
+        return {str(subnet): host_capacity(cluster, subnet) for subnet in subnets}
     if not allocates_pod_cidrs(cluster.component("kube-controller-manager")):
         return {}
     prefixes = node_prefixes(cluster)
-    return {str(each): 1 << max(prefixes[each.version] - each.prefixlen, 0) for each in subnets}
+    return {str(subnet): 1 << max(prefixes[subnet.version] - subnet.prefixlen, 0) for subnet in subnets}
 
 
 def checks(cluster: Cluster, hosts: int) -> list[Check]:

@@ -81,7 +81,7 @@ def subnet_mask(coordinator: Coordinator, host: str) -> list[Check]:
     def subnet(record: HostRecord) -> str:
         status = coordinator.sessions.session(record.name).status
         networks = status.facts.networks if status else ()
-        return next((each for each in networks if _is_in(record.address, each)), "")
+        return next((network for network in networks if _is_in(record.address, network)), "")
 
     record = coordinator.records.require_host(host)
     own = subnet(record) if coordinator.records.require_cluster().cluster.pod_network == "routed" else ""
@@ -107,7 +107,8 @@ COMPARISONS: dict[str, Callable[[Coordinator, str], list[Check]]] = {
 
 def checks(coordinator: Coordinator, host: str) -> list[Check] | None:
     """Return the findings for a host's latest spec, with ignored errors as warnings; None if not yet reported."""
-    spec, status = coordinator.publisher.spec(host), coordinator.sessions.session(host).status
+    spec = coordinator.publisher.spec(host)
+    status = coordinator.sessions.session(host).status
     if status is None or status.observed_generation < spec.generation or status.preflight is None:
         return None
     compared = [check for compare in COMPARISONS.values() for check in compare(coordinator, host)]
@@ -141,10 +142,12 @@ async def of_members(
     for error in answers.failures.values():
         if not isinstance(error, TimeoutError):
             raise error
-    message, hint = "the agent did not finish the checks in time", "run `journalctl -u kubefort-agent` on the host"
+    message = "the agent did not finish the checks in time"
+    hint = "run `journalctl -u kubefort-agent` on the host"
     found: list[Found] = []
     for name, host in due.items():
-        status, silence = coordinator.sessions.session(name).status, Check("Preflight", "error", message, hint)
+        status = coordinator.sessions.session(name).status
+        silence = Check("Preflight", "error", message, hint)
         answer = answers.results.get(name, (silence if name in required else UNANSWERED,))
         own = dict.fromkeys((*(status.warnings if status else ()), *clock(coordinator, name), *answer))
         skipped = (*coordinator.publisher.spec(host.name).ignored_checks, *ignored) if own else ()
@@ -205,7 +208,8 @@ def by_check(found: Iterable[Found]) -> dict[Check, list[str]]:
 
 def report(found: Iterable[Found]) -> str:
     """Format errors, then warnings. Each finding appears once, with its hosts and with its hint below it."""
-    hosts, lines = by_check(found), []
+    hosts = by_check(found)
+    lines = []
     for severity in ("error", "warning"):
         matching = {check: names for check, names in hosts.items() if check.severity == severity}
         if matching:

@@ -57,7 +57,7 @@ def warnings(cluster: Cluster, planes: Mapping[str, str]) -> Iterator[str]:
     if len(planes) > 1 and (depends := on_one_host(cluster, planes)):
         yield f"{depends}; to survive its loss, set `vip`, or `loadBalancer: external`, with `kfctl apply`"
     if len(planes) >= MIN_CONTROL_PLANES and cluster.may_replicate:
-        yield f"{notice([*planes.values()])}; to keep one coordinator, set `store: sqlite` with `kfctl config edit`"
+        yield f"{notice(list(planes.values()))}; to keep one coordinator, set `store: sqlite` with `kfctl config edit`"
 
 
 def join_addresses(coordinator: Coordinator) -> list[str]:
@@ -65,21 +65,24 @@ def join_addresses(coordinator: Coordinator) -> list[str]:
 
     Until the other control-plane hosts are known, the API's address stands for them: `kfctl join` asks there.
     """
-    record, found = coordinator.records.cluster(), [coordinator.records.settings().address]
+    record = coordinator.records.cluster()
+    found = [coordinator.records.settings().address]
     if record is not None and record.bootstrapped and record.cluster.may_replicate:
-        planes = [each.address for each in coordinator.hosts.control_planes("node")]
+        planes = [plane.address for plane in coordinator.hosts.control_planes("node")]
         found += planes
         host, port = split_endpoint(record.cluster.endpoint)
         shared = record.cluster.vip.address if record.cluster.vip else host if port == API_PORT else ""
         found += [shared] if shared and len(planes) < MIN_CONTROL_PLANES else []
-    return [*dict.fromkeys(found)]
+    return list(dict.fromkeys(found))
 
 
 async def copied(coordinator: Coordinator) -> list[str]:
     """Wait until the other coordinators have the bundles. Return the hosts that may not have them, and copy later."""
-    record, own = coordinator.records.cluster(), coordinator.records.settings().address
+    record = coordinator.records.cluster()
+    own = coordinator.records.settings().address
     planes = coordinator.hosts.control_planes("node") if record is not None and record.store_epoch else []
-    names, sessions = [each.name for each in planes if each.address != own], coordinator.sessions
+    names = [plane.name for plane in planes if plane.address != own]
+    sessions = coordinator.sessions
 
     def is_copying(name: str) -> bool:
         status = sessions.session(name).status

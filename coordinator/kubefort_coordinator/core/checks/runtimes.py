@@ -80,9 +80,11 @@ def support_warnings(coordinator: Coordinator, version: str) -> list[str]:
 
 def require_for_upgrade(coordinator: Coordinator, arguments: UpgradeArguments, settings: Cluster | None = None) -> None:
     """Raise Refused if the preflight check ContainerdVersion would stop the upgrade, with these `settings` by then."""
-    version, ignored, left_out = arguments.version, arguments.ignored_checks, {*arguments.skipped}
+    version = arguments.version
+    ignored = arguments.ignored_checks
+    left_out = set(arguments.skipped)
     failing: dict[str, list[str]] = {}
-    for host in (each for each in coordinator.hosts.members() if each.name not in left_out):
+    for host in (member for member in coordinator.hosts.members() if member.name not in left_out):
         runtime = reported(coordinator, host.name)
         skipped = {each.lower() for each in (*ignored, *coordinator.publisher.spec(host.name).ignored_checks)}
         if runtime is None or skipped & {"containerdversion", "all"}:

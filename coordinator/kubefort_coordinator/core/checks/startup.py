@@ -40,12 +40,13 @@ class StartupWatch:
         if status is None:
             self._progress = None
             return ""
-        unhealthy = sorted((each for each in status.conditions if not each.ok), key=_rank)
+        unhealthy = sorted((condition for condition in status.conditions if not condition.ok), key=_rank)
         causes = [each for each in unhealthy if _rank(each) == _rank(unhealthy[0])]
-        if causes and all(each.unknown for each in causes):  # the agent reports a failure if the timeouts persist
+        if causes and all(cause.unknown for cause in causes):  # the agent reports a failure if the timeouts persist
             self._progress = None
             return ""
-        counts, self._counts = self._counts, {k: v for k, v in self._counts.items() if _is_ok(status, k)}
+        counts = self._counts
+        self._counts = {k: v for k, v in self._counts.items() if _is_ok(status, k)}
         for each in causes:
             signature = explain(each.name, each.log)
             if each.restarts is None or (signature is not None and signature.indirect):
@@ -75,7 +76,7 @@ def _rank(condition: Condition) -> int:
 
 def _is_ok(status: NodeStatus, name: str) -> bool:
     """Return whether the component is healthy now. One that crashes soon after it starts can be, briefly."""
-    return any(each.name == name and each.ok for each in status.conditions)
+    return any(condition.name == name and condition.ok for condition in status.conditions)
 
 
 def _explanation(condition: Condition) -> str:

@@ -17,7 +17,8 @@ SKIP_HINT = "to continue without unreachable workers, re-run the command with --
 
 def offline_workers(coordinator: Coordinator, hosts: Iterable[HostRecord]) -> set[str]:
     """Return the workers that the running upgrade does not wait for yet. Other operations wait for all hosts."""
-    plan, sessions = coordinator.records.require_cluster().upgrade, coordinator.sessions
+    plan = coordinator.records.require_cluster().upgrade
+    sessions = coordinator.sessions
     if plan is None or plan.done or plan.rollback:
         return set()
     workers = (host.name for host in hosts if host.role != CONTROL_PLANE)
@@ -26,7 +27,8 @@ def offline_workers(coordinator: Coordinator, hosts: Iterable[HostRecord]) -> se
 
 def defer(coordinator: Coordinator, names: Iterable[str]) -> str:
     """Record that these workers must be checked before their own step. Return a warning, or "" if there are none."""
-    plan, late = coordinator.records.require_cluster().upgrade, sorted(names)
+    plan = coordinator.records.require_cluster().upgrade
+    late = sorted(names)
     if plan is None or not late:
         return ""
     coordinator.publisher.update_cluster(upgrade=replace(plan, unchecked=tuple(sorted({*plan.unchecked, *late}))))
@@ -36,5 +38,5 @@ def defer(coordinator: Coordinator, names: Iterable[str]) -> str:
 def among(coordinator: Coordinator, names: Iterable[str]) -> list[str]:
     """Return those of `names` whose check was deferred."""
     plan = coordinator.records.require_cluster().upgrade
-    deferred = {*plan.unchecked} if plan else set()
+    deferred = set(plan.unchecked) if plan else set()
     return [name for name in names if name in deferred]

@@ -29,22 +29,27 @@ def reported(coordinator: Coordinator, name: str) -> VipStatus | None:
 
 def holders(coordinator: Coordinator) -> list[str]:
     """Return the hosts that report holding the virtual IP."""
-    return [each.name for each in candidates(coordinator) if (s := reported(coordinator, each.name)) and s.holder]
+    return [
+        candidate.name
+        for candidate in candidates(coordinator)
+        if (s := reported(coordinator, candidate.name)) and s.holder
+    ]
 
 
 def not_serving(coordinator: Coordinator) -> str:
     """Return what to wait for until every kubefort-vip uses the recorded virtual IPs and they are served, or ""."""
-    record, held = coordinator.records.require_cluster(), []
+    record = coordinator.records.require_cluster()
+    held = []
     if not (vips := record.vips):
         return ""
-    wanted = {each.address for each in vips}, {each.vrid for each in vips}, vips[0].vrid, vips[0].interval_ms
+    wanted = {vip.address for vip in vips}, {vip.vrid for vip in vips}, vips[0].vrid, vips[0].interval_ms
     if record.announces_vip:
-        wanted = {canonical(each.address) for each in vips}, {0}, 0, 0
+        wanted = {canonical(vip.address) for vip in vips}, {0}, 0, 0
     reason = ""
     for host in coordinator.hosts.control_planes("node"):
         if (status := reported(coordinator, host.name)) is None:
             return f"kubefort-vip on {host.name} to respond"
-        addresses = {each.partition("/")[0] for each in status.addresses}
+        addresses = {address.partition("/")[0] for address in status.addresses}
         if (addresses, {status.vrid, *status.other_vrids}, status.vrid, status.interval_ms) != wanted:
             return f"kubefort-vip on {host.name} to load its new configuration"
         held += [host.name] if status.holder else []
@@ -63,8 +68,9 @@ def unannounced(coordinator: Coordinator) -> str:
 
 def exports(coordinator: Coordinator, name: str) -> bool:
     """Return whether a host last reported that its BGP peers get the virtual IPs, with any preference."""
-    status, vips = coordinator.sessions.session(name).status, coordinator.records.require_cluster().vips
-    return status is not None and status.bgp is not None and all(status.bgp.announces(each.address) for each in vips)
+    status = coordinator.sessions.session(name).status
+    vips = coordinator.records.require_cluster().vips
+    return status is not None and status.bgp is not None and all(status.bgp.announces(vip.address) for vip in vips)
 
 
 def not_announcing(coordinator: Coordinator, name: str) -> str:
@@ -98,7 +104,7 @@ def blocker(coordinator: Coordinator, name: str) -> str:
 def successor(coordinator: Coordinator) -> str:
     """Return the first host that could take over the virtual IP, or "" if there is none."""
     held = holders(coordinator)
-    others = [each.name for each in candidates(coordinator) if each.name not in held]
+    others = [candidate.name for candidate in candidates(coordinator) if candidate.name not in held]
     return next((name for name in others if not blocker(coordinator, name)), "")
 
 

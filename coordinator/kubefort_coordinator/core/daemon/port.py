@@ -90,7 +90,8 @@ def listen_on(listen: str, port: int) -> socket.socket:
     host = listen.strip("[]")
     everywhere = host == "::"
     if everywhere and not socket.has_dualstack_ipv6():
-        host, everywhere = "", False
+        host = ""
+        everywhere = False
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         return socket.create_server((host, port), family=family, backlog=4096, dualstack_ipv6=everywhere)

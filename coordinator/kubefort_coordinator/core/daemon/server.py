@@ -40,10 +40,12 @@ class ServerCertificate:
 
     def refresh(self, coordinator: Coordinator) -> None:
         """Issue the certificate, unless it is current."""
-        trusted, address = coordinator.pki.fleet_bundle, coordinator.records.settings().address
+        trusted = coordinator.pki.fleet_bundle
+        address = coordinator.records.settings().address
         if (trusted, address) != self._issued_for:
             key, chain = coordinator.pki.server(address)
-            self._issued_for, self._current = (trusted, address), (key.encode(), chain.encode(), trusted.encode())
+            self._issued_for = (trusted, address)
+            self._current = (key.encode(), chain.encode(), trusted.encode())
 
     def credentials(self, *, mutual: bool) -> grpc.ServerCredentials:
         """Return the credentials for one port. With `mutual`, clients must present a certificate."""
@@ -87,7 +89,7 @@ class Server:
     def __init__(self, coordinator: Coordinator, limits: Limits | None = None) -> None:
         self._coordinator = coordinator
         self.runner = Runner(coordinator, operation_types(coordinator.features))
-        of_features = (kind for each in coordinator.features for kind in each.controllers)
+        of_features = (kind for feature in coordinator.features for kind in feature.controllers)
         self.controllers = {kind.name: kind for kind in (*CONTROLLERS, *of_features)}
         gate = AuthorizationInterceptor(coordinator.records, Auditor(coordinator))
         self.rpcs = gate.counts

@@ -42,7 +42,11 @@ class HostQueries:
 
     def are_busy(self) -> bool:
         """Return whether automatic repairs must wait. Unlike `are_changing`, ignore drains and rollouts that wait."""
-        running = (each for each in self._records.operations() if each.state.status == "running" and not each.deferred)
+        running = (
+            operation
+            for operation in self._records.operations()
+            if operation.state.status == "running" and not operation.deferred
+        )
         return not all(
             each.gave_way
             or self.is_worker_join(each)

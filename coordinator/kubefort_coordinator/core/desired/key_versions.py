@@ -11,7 +11,8 @@ KEY_OF: dict[str, Key] = {secret: key for key, secrets in SECRETS.items() for se
 
 def versions(record: ClusterRecord, key: Key, host: HostRecord | None = None) -> tuple[int, ...]:
     """Return a key's valid versions, the active one first, on `host` or (None) for a client of all hosts."""
-    current, rotation = record.key_versions.get(key, 1), record.rotation
+    current = record.key_versions.get(key, 1)
+    rotation = record.rotation
     if rotation is None or key not in rotation.keys:
         return (current,)
     new = current + 1

@@ -20,7 +20,7 @@ def balanced(record: ClusterRecord | None) -> bool:
 
 def kind_of(kind: LoadBalancer) -> BalancerKind | None:
     """Return the load balancer to run, or None. `local` uses haproxy, because it can probe /readyz."""
-    return "haproxy" if kind == "local" else next((each for each in BALANCERS if each == kind), None)
+    return "haproxy" if kind == "local" else next((balancer for balancer in BALANCERS if balancer == kind), None)
 
 
 def kind_for(kind: LoadBalancer, role: Role) -> BalancerKind | None:
@@ -33,7 +33,7 @@ def require_image(cluster: Cluster, artifacts: Iterable[Artifact]) -> None:
     balancer = kind_of(cluster.load_balancer)
     if balancer is None or cluster.component(balancer).run_mode == "systemd":
         return
-    if not any(each.kind == "image" and each.name == balancer for each in artifacts):
+    if not any(artifact.kind == "image" and artifact.name == balancer for artifact in artifacts):
         version = cluster.kubernetes_version
         raise Refused(
             f"the bundle for {version} has no {balancer} image",
@@ -47,7 +47,7 @@ def default_endpoint(cluster: Cluster, hosts: Iterable[HostRecord]) -> str:
 
     That is the host at which `cluster.endpoint` is, if there is one, and otherwise the first by name.
     """
-    planes = [each.address for each in sorted(hosts, key=lambda each: each.name) if each.role == CONTROL_PLANE]
+    planes = [host.address for host in sorted(hosts, key=lambda each: each.name) if host.role == CONTROL_PLANE]
     current = split_endpoint(cluster.endpoint)[0]
     address = cluster.vip.address if cluster.vip else current if current in planes or not planes else planes[0]
     return host_port(address, public_port(cluster))
@@ -89,9 +89,9 @@ def api_servers(record: ClusterRecord, hosts: Iterable[HostRecord]) -> tuple[str
 
     A joining host is added when its node is Ready. Until any host has joined, the first host is the only backend.
     """
-    planes = [each for each in hosts if each.role == CONTROL_PLANE]
-    serving = [each for each in planes if each.joined and STAGES.index(each.stage) >= STAGES.index("control-plane")]
-    chosen = serving or [each for each in planes if each.name == record.first] or planes
+    planes = [host for host in hosts if host.role == CONTROL_PLANE]
+    serving = [plane for plane in planes if plane.joined and STAGES.index(plane.stage) >= STAGES.index("control-plane")]
+    chosen = serving or [plane for plane in planes if plane.name == record.first] or planes
     undrained = [each for each in chosen if each.name != record.drained_api_server]
     return tuple(sorted(each.address for each in undrained or chosen))
 

@@ -183,9 +183,12 @@ class Publisher:
         """Return the named hosts and those whose spec may have changed since the last call."""
         shared = [(peer_of(record.cluster, each), each.stage, each.joined) for each in known]
         for_workers = self._records.rollbacks, msgspec.structs.replace(record, **_NOT_FOR_WORKERS), shared
-        wanted, self._written = self._written | dict.fromkeys(names), {}
+        wanted = self._written | dict.fromkeys(names)
+        self._written = {}
         if (services := self._records.service_addresses()) is not self._services:
-            before, self._services, self._addresses = self._addresses, services, by_node(services)
+            before = self._addresses
+            self._services = services
+            self._addresses = by_node(services)
             moved = {each for each in {*before, *self._addresses} if before.get(each) != self._addresses.get(each)}
             wanted |= {host.name: None for host in self._records.hosts() if host.address in moved}
         if record != self._control_plane_inputs:
@@ -201,7 +204,8 @@ class Publisher:
     ) -> list[NodeSpec]:
         """Render the specs of `hosts`, and store and return those that changed."""
         has_copies = record.store_epoch and any(host.role == CONTROL_PLANE for host in hosts)
-        copies, listed = self._bundles.copies() if has_copies else {}, {each.name for each in known}
+        copies = self._bundles.copies() if has_copies else {}
+        listed = {each.name for each in known}
         alike: dict[bytes, NodeSpec] = {}
         changed = []
         for host in hosts:

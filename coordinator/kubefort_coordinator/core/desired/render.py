@@ -40,7 +40,7 @@ MAX_CANDIDATES = 16
 
 _network = functools.lru_cache(8)(ipaddress.ip_network)
 
-_FIELDS = [(each, SETTINGS[each.name]) for each in msgspec.structs.fields(Cluster)]
+_FIELDS = [(field, SETTINGS[field.name]) for field in msgspec.structs.fields(Cluster)]
 _TYPES = {each.name: each.type for each, setting in _FIELDS if setting.change in ("at-once", "rollout")}
 _COORDINATOR_ONLY = {
     each.name: each.default if each.default_factory is msgspec.NODEFAULT else each.default_factory()
@@ -124,7 +124,9 @@ def second_address(cluster: Cluster, host: HostRecord) -> str | None:
     if len({":" in subnet for subnet in cluster.pod_subnets}) < 2:
         return ""
     virtual = cluster.vip.address if cluster.vip else ""
-    others = (each for each in host.facts.addresses if (":" in each) != (":" in host.address) and each != virtual)
+    others = (
+        address for address in host.facts.addresses if (":" in address) != (":" in host.address) and address != virtual
+    )
     return next(others, None)
 
 
@@ -233,7 +235,8 @@ def render(
     record = msgspec.structs.replace(
         record, cluster=in_version(cluster, version_of(record, host), record.removed_gates)
     )
-    hosts, node_upgrade = tuple(hosts), host.node_upgrade
+    hosts = tuple(hosts)
+    node_upgrade = host.node_upgrade
     peers = sorted(
         (
             other
@@ -306,7 +309,7 @@ def _worker_settings(cluster: Cluster, balancer: Balancer | None) -> Cluster:
 
 def _candidates(record: ClusterRecord, hosts: Iterable[HostRecord], host: HostRecord) -> tuple[Node, ...]:
     """Return the hosts that are checked together with `host`, and so are not its peers yet."""
-    names = {*bootstrap_sample(record)} - {host.name} if host.stage == "enrolled" else ()
+    names = set(bootstrap_sample(record)) - {host.name} if host.stage == "enrolled" else ()
     return tuple(node_of(record.cluster, each) for each in hosts if each.name in names and each.stage == "enrolled")
 
 

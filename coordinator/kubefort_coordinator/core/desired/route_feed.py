@@ -15,13 +15,17 @@ from kubefort.model.network.routes import RouteTable, RouteUpdate, difference, d
 from kubefort_coordinator.core.desired.routes import PodRouteSource
 from kubefort_coordinator.core.state.records.access import Records
 
-MIN_DELAY_S, DELAY_PER_AGENT_S = 0.05, 0.002
+MIN_DELAY_S = 0.05
+DELAY_PER_AGENT_S = 0.002
 """Changes are collected for this long. Sending then takes the same share of the processor in a fleet of any size."""
-WAKE_COUNT, WAKE_INTERVAL_S = 50, 0.02
+WAKE_COUNT = 50
+WAKE_INTERVAL_S = 0.02
 """Streams are woken in groups, so that other calls are served in between."""
 HISTORY = 256
 """The number of earlier tables from which an agent gets a difference."""
-MAX_IN_FLIGHT, IN_FLIGHT_S, LARGE_BYTES = 32, 2.0, 4096
+MAX_IN_FLIGHT = 32
+IN_FLIGHT_S = 2.0
+LARGE_BYTES = 4096
 """How many large updates are written at a time. An agent that does not read loses its place after IN_FLIGHT_S."""
 CONFIRM_S = 10.0
 """Seconds for which a join waits for other hosts to confirm its routes."""
@@ -55,7 +59,8 @@ class RouteFeed:
     """The table that agents are offered. It follows the records with a delay, so a burst of joins is one update."""
 
     def __init__(self, records: Records, routes: PodRouteSource) -> None:
-        self._records, self._routes = records, routes
+        self._records = records
+        self._routes = routes
         self._table: RouteTable | None = None
         self._is_stale = True
         self._timer: asyncio.TimerHandle | None = None
@@ -101,13 +106,14 @@ class RouteFeed:
 
         An agent that does not confirm them within CONFIRM_S is not waited for.
         """
-        routes, table = self._routes.to_host(host), self.table
+        routes = self._routes.to_host(host)
+        table = self.table
         if any(table.routes.get(cidr) != via for cidr, via in routes):
             return f"the routes to the pods on {host} to be sent"
         step = next((each for each in reversed(self._steps) if routes and routes[0][0] in each.routes), None)
         if step is None or time.monotonic() - step.at > CONFIRM_S:
             return ""
-        if any(each.confirmed < step.version for each in self._subscribers):
+        if any(subscriber.confirmed < step.version for subscriber in self._subscribers):
             return f"the other hosts to add their routes to the pods on {host}"
         return ""
 
@@ -132,11 +138,13 @@ class RouteFeed:
 
     def _advance(self) -> RouteTable:
         """Offer the table of the current records."""
-        old, routes = self._table, self._routes.table()
+        old = self._table
+        routes = self._routes.table()
         self._is_stale = False
         if old is not None and old.routes == routes:
             return old
-        self._table, self._encoded = RouteTable(self._records.routes().version, digest_of(routes), routes), {}
+        self._table = RouteTable(self._records.routes().version, digest_of(routes), routes)
+        self._encoded = {}
         if old is not None:
             self._steps.append(_Step(old.digest, self._table.version, difference(old.routes, routes), time.monotonic()))
         return self._table

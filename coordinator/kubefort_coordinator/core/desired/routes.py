@@ -47,7 +47,8 @@ class PodRouteSource:
         source = self._records.rollbacks, cluster and (cluster.pod_subnets, cluster.vip)
         if source != self._derived_from:
             found = ((host.name, _routes(cluster, host)) for host in (self._records.hosts() if cluster else ()))
-            self._by_host, self._derived_from = {name: routes for name, routes in found if routes}, source
+            self._by_host = {name: routes for name, routes in found if routes}
+            self._derived_from = source
         return cluster
 
     def _written(self, kind: str, name: str) -> None:

@@ -30,14 +30,17 @@ def by_node(addresses: Iterable[ServiceAddress]) -> dict[str, list[ServiceAddres
 
 def _alone(entry: ServiceAddress, node: str) -> ServiceAddress:
     candidates, draining = ((node,), ()) if node in entry.candidates else ((), (node,))
-    peers = tuple(each for each in dict.fromkeys((*entry.candidates, *entry.draining, *entry.peers)) if each != node)
+    peers = tuple(
+        fromkey for fromkey in dict.fromkeys((*entry.candidates, *entry.draining, *entry.peers)) if fromkey != node
+    )
     return msgspec.structs.replace(entry, candidates=candidates, draining=draining, peers=peers[: 2 * MAX_ANNOUNCERS])
 
 
 def with_addresses(spec: NodeSpec, record: ClusterRecord, addresses: Iterable[ServiceAddress]) -> NodeSpec:
     """Return the spec with those of the addresses that are still in the pool, and with their keys."""
-    pool, keys = record.cluster.service_load_balancer, record.service_keys
-    own = tuple(each for each in addresses if in_pool(pool, each.address))
+    pool = record.cluster.service_load_balancer
+    keys = record.service_keys
+    own = tuple(address for address in addresses if in_pool(pool, address.address))
     if not own or not spec.reaches("node"):
         return spec
     others = (_key(keys.other),) if keys.other else ()

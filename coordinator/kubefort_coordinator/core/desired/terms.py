@@ -36,7 +36,8 @@ class Terms:
         self._clock = clock
         self._records = records
         self._publisher = publisher
-        self._feed, self._events = feed, events
+        self._feed = feed
+        self._events = events
         # Host name → the generation and spec in its hello.
         self._diverged: dict[str, tuple[int, NodeSpec | None]] = {}
         # Host name → the digest of its route table, if that is newer than the backup.
@@ -54,7 +55,8 @@ class Terms:
         A host that rejoins after a forced reset gets a higher generation, because agents refuse a lower one. A host
         that changed after the backup from which this coordinator was restored is marked as diverged, and gets no spec.
         """
-        spec, host = self._publisher.spec(name), self._records.require_host(name)
+        spec = self._publisher.spec(name)
+        host = self._records.require_host(name)
         self._diverged.pop(name, None)
         self._newer_routes.pop(name, None)
         if term > spec.term:
@@ -85,7 +87,8 @@ class Terms:
         would revert its versions or keys.
         """
         if name in self._diverged:
-            fields, record = {*self.diverged_fields(name)}, self._records.require_cluster()
+            fields = set(self.diverged_fields(name))
+            record = self._records.require_cluster()
             if not fields or (record.reverted_term == record.term and not fields & _NEVER_REVERTED):
                 self.force_sync(name)
         return name not in self._diverged

@@ -54,7 +54,7 @@ def artifacts(bundles: Bundles, version: str, overrides: Mapping[str, str]) -> t
     found = bundles.artifacts(version)
     for component, names in PARTS.items():
         if (other := source(bundles, version, overrides, component)) != version:
-            replacements = (each for each in bundles.artifacts(other) if each.name in names)
+            replacements = (artifact for artifact in bundles.artifacts(other) if artifact.name in names)
             found = (*(each for each in found if each.name not in names), *replacements)
     return found
 

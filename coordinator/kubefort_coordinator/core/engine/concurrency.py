@@ -68,7 +68,9 @@ RESTORE = Needs("restore", ("cluster", "members"), urgency=Urgency.RESTORE, yiel
 
 def interruption(running: Needs, new: Needs, *, same_host: bool) -> Interruption:
     """Return what happens to a new operation. `same_host`: the two have a host in common."""
-    contested = {*running.exclusive} & {*new.exclusive, *new.shared, *new.after} | {*running.shared} & {*new.exclusive}
+    contested = set(running.exclusive) & {*new.exclusive, *new.shared, *new.after} | set(running.shared) & set(
+        new.exclusive
+    )
     if not any(same_host or not each.startswith("host") for each in contested):
         return "concurrent"
     replaces = same_host or new != running  # the removal of one host does not abort that of another

@@ -34,7 +34,8 @@ class Controller(Watcher):
     essential: ClassVar[bool] = False
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
-        self._coordinator, self._runner = coordinator, runner
+        self._coordinator = coordinator
+        self._runner = runner
         self._supervisor = coordinator.memory(Supervisor)
         self._started: set[str] = set()
         self.tasks: dict[str, asyncio.Task[object]] = {}

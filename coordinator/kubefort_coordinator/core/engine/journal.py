@@ -17,7 +17,8 @@ from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 ENDED_KEPT = 100
-LARGE, LARGE_KEPT = 1000, 2
+LARGE = 1000
+LARGE_KEPT = 2
 """Of the ended operations with more than LARGE hosts and phases, only the newest LARGE_KEPT of each kind are kept."""
 
 CONSENT = ("confirmed", "downtime", "answered")
@@ -37,7 +38,7 @@ OVERRIDES = {
 
 def new_id(records: Records, kind: str) -> str:
     """Return the ID for the next operation, such as "upgrade-7". All kinds share one sequence of numbers."""
-    return f"{kind}-{max((_number(each) for each in records.operations()), default=0) + 1}"
+    return f"{kind}-{max((_number(operation) for operation in records.operations()), default=0) + 1}"
 
 
 def stored(arguments: Document) -> dict[str, object]:
@@ -92,10 +93,10 @@ def superseded_by(record: OperationRecord, operations: Iterable[OperationRecord]
 
     Resetting some of its hosts does not: its work on the others is still unfinished.
     """
-    left = {*record.hosts}
+    left = set(record.hosts)
     for later in operations:
         if _supersedes(later, record):
-            left -= {*later.hosts} if later.state.kind == "reset" else {*left}
+            left -= set(later.hosts) if later.state.kind == "reset" else set(left)
             if not left:
                 return later.state.id
     return ""
@@ -106,7 +107,7 @@ def _supersedes(later: OperationRecord, record: OperationRecord) -> bool:
         return False
     same_kind = later.state.kind == record.state.kind
     overrides = record.state.kind in OVERRIDES.get(later.state.kind, ())
-    common = later.hosts == record.hosts or bool({*later.hosts} & {*record.hosts})
+    common = later.hosts == record.hosts or bool(set(later.hosts) & set(record.hosts))
     if (same_kind and record.deferred) or (overrides and not record.hosts):
         return True
     return common and (same_kind or overrides or later.state.kind == "reset")
@@ -115,25 +116,28 @@ def _supersedes(later: OperationRecord, record: OperationRecord) -> bool:
 def prune(records: Records) -> None:
     """Delete old operations, except those that created the cluster, hold up a queue, or left a host unfinished."""
     operations = records.operations()
-    ended = [each for each in operations if each.state.status != "running" and not each.deferred]
-    old, large = {each.state.id for each in ended[:-ENDED_KEPT]}, Counter[str]()
+    ended = [operation for operation in operations if operation.state.status != "running" and not operation.deferred]
+    old = {each.state.id for each in ended[:-ENDED_KEPT]}
+    large = Counter[str]()
     for each in reversed(ended):
         if len(each.hosts) + len(each.state.phases) > LARGE:
             large[each.state.kind] += 1
             if large[each.state.kind] > LARGE_KEPT:
                 old.add(each.state.id)
-    old -= {*[each.state.id for each in operations if each.state.kind in ("bootstrap", "adopt")][-1:]}
-    old -= {each.state.after for each in operations if each.deferred}
+    old -= set([operation.state.id for operation in operations if operation.state.kind in ("bootstrap", "adopt")][-1:])
+    old -= {operation.state.after for operation in operations if operation.deferred}
     if not old:
         return
-    newest_for, seen = dict[str, set[str]](), set[str]()
+    newest_for = dict[str, set[str]]()
+    seen = set[str]()
     for each in reversed(operations):
         if each.state.id in old:
-            newest_for[each.state.id] = {*each.hosts} - seen
+            newest_for[each.state.id] = set(each.hosts) - seen
         seen.update(each.hosts)
     stopped = set[str]()  # a success must stay for as long as an earlier failure on the same host does
     for each in operations:
-        id, succeeded = each.state.id, each.state.status == "succeeded"
+        id = each.state.id
+        succeeded = each.state.status == "succeeded"
         hosts = filter(None, map(records.host, newest_for.get(id, ())))
         if id in old and all(succeeded and host.joined and host.name not in stopped for host in hosts):
             records.delete_operation(id)
@@ -152,7 +156,7 @@ def after_split(old: Sequence[PhaseState], new: Sequence[PhaseState]) -> tuple[P
     """Return the `new` phases. One continues the `old` one in its place if that runs, or is done for its hosts."""
 
     def continued(before: PhaseState, after: PhaseState) -> PhaseState:
-        is_part = before.name == after.name and {*(after.batch or (after.host,))} < {*before.batch}
+        is_part = before.name == after.name and set(after.batch or (after.host,)) < set(before.batch)
         is_done = before.status == "done" and (is_part or before.title == after.title)
         if is_done or (before.status, before.name) == ("running", after.name):
             return msgspec.structs.replace(before, title=after.title, host=after.host, batch=after.batch)

@@ -14,7 +14,8 @@ from kubefort.model.operations.operation import Split
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.fan_out import fan_out
 
-MIN_STEP_REST_S, MAX_STEP_REST_S = 0.001, 0.01
+MIN_STEP_REST_S = 0.001
+MAX_STEP_REST_S = 0.01
 """A step of a batch waits as long as the previous one took, within these limits, so that other calls are served."""
 AT_ONCE = 32
 """How many hosts of a batch may have a request open to the API server. The hosts themselves all work at once."""
@@ -164,7 +165,8 @@ async def wait_concurrently(
     `finished` collects the hosts whose step returned "", which later calls skip. It is emptied when all have finished.
     """
     names = [name for name in hosts if name not in finished]
-    turn, clock = asyncio.Lock(), asyncio.get_running_loop().time
+    turn = asyncio.Lock()
+    clock = asyncio.get_running_loop().time
     began = clock()
 
     async def step_in_turn(name: str) -> str:

@@ -77,10 +77,10 @@ async def preview(planner: Planner[A], arguments: A, runner: Runner, coordinator
             if planner.predictable:
                 resolved = kind.resolve(step, coordinator)
                 listed = (
-                    PhaseState(each.name, each.title, host=each.host) for each in kind.phases(resolved, coordinator)
+                    PhaseState(phase.name, phase.title, host=phase.host) for phase in kind.phases(resolved, coordinator)
                 )
                 warnings = await off_loop.run(partial(kind.warnings, resolved, coordinator))
-                state = msgspec.structs.replace(state, phases=(*listed,), warnings=warnings)
+                state = msgspec.structs.replace(state, phases=tuple(listed), warnings=warnings)
         else:
             state = await off_loop.run(partial(runner.begin, name, step, dry_run=True))
         # The first operation that drains may be queued, and its losses are confirmed now.
@@ -95,12 +95,15 @@ async def preview(planner: Planner[A], arguments: A, runner: Runner, coordinator
 
 async def require_consent(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator) -> None:
     """Raise Refused if the plan has a loss that the request does not confirm. A running request has been confirmed."""
-    confirmed, request = planner.confirmed(arguments), _request(planner, arguments)
+    confirmed = planner.confirmed(arguments)
+    request = _request(planner, arguments)
     if confirmed is None or any(each.request == request for each in coordinator.records.running()):
         return
     steps = await off_loop.run(lambda: planner.plan(arguments, coordinator))
     found = [
-        each for name, step in steps.operations for each in await runner.kind(name).consequences(step, coordinator)
+        consequence
+        for name, step in steps.operations
+        for consequence in await runner.kind(name).consequences(step, coordinator)
     ]
     _refuse([each.message for each in found if isinstance(each, Loss) and each.message not in confirmed])
 
@@ -115,8 +118,9 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
     If the same request is running, return its unfinished operations. If it has stopped, plan again, because the cluster
     may have changed: the runner resumes the first operation if it is the same, and the rest of the queue is replaced.
     """
-    records, request = coordinator.records, _request(planner, arguments)
-    earlier = [each for each in records.operations() if each.request.partition(":")[0] == planner.name]
+    records = coordinator.records
+    request = _request(planner, arguments)
+    earlier = [operation for operation in records.operations() if operation.request.partition(":")[0] == planner.name]
     if running := next((each for each in earlier if each.state.status == "running"), None):
         id = running.state.id
         if running.request != request:
@@ -156,11 +160,11 @@ def _start_concurrently(
 ) -> Plan | None:
     """Start the first operations, such as turning fencing off, as far as they do not conflict with a waiting one."""
     needs = runner.kind(running.state.kind).needs
-    free = (
-        *takewhile(
+    free = tuple(
+        takewhile(
             lambda step: interruption(needs, runner.kind(step[0]).needs, same_host=True) == "concurrent",
             steps.operations,
-        ),
+        )
     )
     if not free:
         return None
@@ -179,7 +183,8 @@ def _journal(steps: Steps, request: str, requested_by: str, runner: Runner, coor
     last = msgspec.structs.replace(records.require_operation(first), request=request)
     records.put_operation(last)
     for name, step in later:
-        id, title = journal.new_id(records, name), printable_lines(runner.kind(name).title(step))
+        id = journal.new_id(records, name)
+        title = printable_lines(runner.kind(name).title(step))
         journal.update(records, last, next=id)
         state = OperationState(
             id, name, title, "queued", (), created=coordinator.clock(), requested_by=requested_by, after=last.state.id

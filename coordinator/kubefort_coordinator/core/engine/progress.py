@@ -40,7 +40,7 @@ class Progress:
             if at >= len(state.phases) or state.phases[at].status != "running":
                 at = current_position(state)
             queued = self._queued.get(state.id, False)
-            changes = ((at, replace(each, waiting_for=waiting, queued=queued)) for each in state.phases[at : at + 1])
+            changes = ((at, replace(phase, waiting_for=waiting, queued=queued)) for phase in state.phases[at : at + 1])
             shown = state, waiting, with_phases(state, changes)
             if state.id in self.position:
                 self._shown[state.id] = shown

@@ -45,7 +45,8 @@ def is_blocked(records: Records, record: OperationRecord) -> bool:
 
 def advance(coordinator: Coordinator, succeeded: OperationRecord) -> None:
     """Start the operation after `succeeded`, or pause it if the pause was requested during the last phase."""
-    records, now = coordinator.records, coordinator.clock()
+    records = coordinator.records
+    now = coordinator.clock()
     record = records.operation(succeeded.state.next) if succeeded.state.next else None
     if record is None or record.state.status != "queued":
         return
@@ -96,7 +97,7 @@ def drop_after(coordinator: Coordinator, id: str, replanned: Collection[tuple[st
 def drop_outdated(coordinator: Coordinator) -> None:
     """Delete deferred operations that a newer operation replaced, or that wait for one that cannot be resumed."""
     records = coordinator.records
-    for id in [each.state.id for each in records.operations() if each.deferred]:
+    for id in [operation.state.id for operation in records.operations() if operation.deferred]:
         record = records.operation(id)
         if record is None or record.state.status == "running":
             continue

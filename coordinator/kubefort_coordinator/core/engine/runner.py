@@ -34,7 +34,8 @@ _RESUMABLE = ("failed", "aborted", "paused")
 JOURNALLED_WAIT_S = 60.0
 DEADLINE = "deadline"
 """The phase's own entry in OperationRecord.timers."""
-REST_FACTOR, MAX_REST_S = 4, 2.0
+REST_FACTOR = 4
+MAX_REST_S = 2.0
 """A waiting phase rests this multiple of the processor time that its last run took. Every status of every host is a
 change, so a phase that looks at all hosts would otherwise look at each of them once for every other host."""
 
@@ -288,7 +289,8 @@ class Runner:
 
     def _gives_way(self, running: OperationRecord, kind_name: str) -> bool:
         """Return whether `running` is a rollout that only waits, and an operation of this kind may go first."""
-        own, new = self._kinds.get(running.state.kind), self._kinds.get(kind_name)
+        own = self._kinds.get(running.state.kind)
+        new = self._kinds.get(kind_name)
         if not own or not new or own is new or own.needs.lasts < Time.HOURS or own.needs.yields_to is None:
             return False
         if (new.needs.lasts == Time.HOURS and not new.repairs) or (kind_name == "join" and not own.follows_joins):
@@ -354,9 +356,10 @@ class Runner:
         Traffic may have shifted since the operation stopped, so these include all phases of the host at which it did.
         A batch passes its gate again, unless its change is under way: the gate may be waiting for the rest of that.
         """
-        phases, position = record.state.phases, current_position(record.state)
+        phases = record.state.phases
+        position = current_position(record.state)
         at = phases[position] if position < len(phases) else PhaseState("", "")
-        gate = next((each for each in reversed(phases[: position + 1]) if each.name == GATE), None)
+        gate = next((phase for phase in reversed(phases[: position + 1]) if phase.name == GATE), None)
         rechecks = kind.rechecks if (kind := self._kinds.get(record.state.kind)) else ()
         batch = at.batch or (at.host,)
         is_under_way = any(host and (host.attempt or host.cordon) for host in map(self._records.host, batch))
@@ -366,7 +369,8 @@ class Runner:
             return phase.status != "done" or phase.host == (at.host or None) or phase.name in rechecks or is_own_gate
 
         return tuple(
-            msgspec.structs.replace(each, status="pending", ended=0.0) if is_repeated(each) else each for each in phases
+            msgspec.structs.replace(phase, status="pending", ended=0.0) if is_repeated(phase) else phase
+            for phase in phases
         )
 
     def _start(self, kind: OperationType[Any], arguments: Document, state: OperationState, request: str = "") -> None:
@@ -491,21 +495,27 @@ class Runner:
         arguments = msgspec.structs.replace(arguments, splits=(*arguments.splits, split))
         phases = kind.phases(arguments, self._coordinator)
         states = journal.after_split(record.state.phases, journal.of_phases(phases))
-        if [(each.host, each.batch) for each in states] != [(each.host, each.batch) for each in record.state.phases]:
+        if [(state.host, state.batch) for state in states] != [
+            (phase.host, phase.batch) for phase in record.state.phases
+        ]:
             record = msgspec.structs.replace(record, arguments=journal.stored(arguments))
         journal.update(self._records, record, phases=states)
         return phases
 
     async def _until_done(self, id: str, phase: Phase) -> Done | Pause | None:
         """Run the phase until it ends. Return None if a pause has stopped it (see Phase.guards)."""
-        changed, timers = self._coordinator.changed, self._coordinator.timers
-        record, own_hosts = self._records.require_operation(id), phase.batch or (phase.host,)
-        before, least = self._coordinator.monotonic(), None
+        changed = self._coordinator.changed
+        timers = self._coordinator.timers
+        record = self._records.require_operation(id)
+        own_hosts = phase.batch or (phase.host,)
+        before = self._coordinator.monotonic()
+        least = None
         end = before + max(phase.deadline - record.timers.get(DEADLINE, 0.0), min(phase.deadline, JOURNALLED_WAIT_S))
         timers.continue_bounds(own_hosts, record.timers)
         self._progress.since[id] = record.waiting_since
         while True:
-            seen, used = changed.count, time.thread_time()
+            seen = changed.count
+            used = time.thread_time()
             outcome = await self._once(phase, end)
             if phase.guards and self._records.require_operation(id).pausing:
                 return None
@@ -514,8 +524,10 @@ class Runner:
                 self._note_wait(id, 0.0)
                 self._note_timers(id, {})
                 return outcome
-            now, queued = self._coordinator.monotonic(), self._coordinator.downloads.delays(record.hosts)
-            end, before = end + (now - before if queued else 0), now
+            now = self._coordinator.monotonic()
+            queued = self._coordinator.downloads.delays(record.hosts)
+            end = end + (now - before if queued else 0)
+            before = now
             if outcome.left is not None and (least is None or outcome.left < least):
                 if least is not None:  # the first count is no progress, or each new leader would start again
                     end = now + phase.deadline

@@ -36,8 +36,8 @@ NEEDED = ("kubelet", *CONTROL_PLANE_COMPONENTS, "kube-proxy", "coredns", "pause"
 
 def entries(arguments: BootstrapArguments) -> tuple[HostEntry, ...]:
     """Return all expected hosts, starting with the first control-plane host."""
-    first = next((each for each in arguments.hosts if each.name == arguments.first), None)
-    others = tuple(each for each in arguments.hosts if each.name != arguments.first)
+    first = next((host for host in arguments.hosts if host.name == arguments.first), None)
+    others = tuple(host for host in arguments.hosts if host.name != arguments.first)
     return (first or HostEntry(arguments.first, CONTROL_PLANE), *others)
 
 
@@ -76,7 +76,7 @@ def phases(arguments: BootstrapArguments, coordinator: Coordinator) -> tuple[Pha
 
 def check(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the hosts already run a cluster. See `check_settings` for further errors."""
-    used = [each.name for each in coordinator.records.hosts() if reaches(each, "etcd")]
+    used = [host.name for host in coordinator.records.hosts() if reaches(host, "etcd")]
     if used:
         raise Refused(
             f"a cluster already exists on {', '.join(used)}",
@@ -106,7 +106,11 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator, *, n
     if new:
         try_flags(arguments.cluster, coordinator.bundles, version, coordinator.pki.stored_file)
     artifacts = coordinator.bundles.artifacts(version)
-    found = {each.name for each in artifacts if each.kind == "image" or each.name not in components_of(CONTROL_PLANE)}
+    found = {
+        artifact.name
+        for artifact in artifacts
+        if artifact.kind == "image" or artifact.name not in components_of(CONTROL_PLANE)
+    }
     missing = [name for name in NEEDED if name not in found]
     if missing:
         raise Refused(f"bundle {version} is missing {', '.join(missing)}", "recreate it with `kfctl bundle create`")
@@ -119,9 +123,9 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator, *, n
 
 def warnings(arguments: BootstrapArguments, coordinator: Coordinator) -> tuple[str, ...]:
     known = {arguments.first: coordinator.records.settings().address}
-    planes = (each for each in entries(arguments) if each.role == CONTROL_PLANE)
-    by_address = {each.address or known.get(each.name, each.name): each.name for each in planes}
-    return (*replication.warnings(arguments.cluster, by_address),)
+    planes = (entry for entry in entries(arguments) if entry.role == CONTROL_PLANE)
+    by_address = {plane.address or known.get(plane.name, plane.name): plane.name for plane in planes}
+    return tuple(replication.warnings(arguments.cluster, by_address))
 
 
 def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
@@ -166,7 +170,7 @@ OPERATION_TYPE = OperationType(
     arguments=BootstrapArguments,
     needs=concurrency.BOOTSTRAP,
     title=lambda arguments: f"Bootstrap {arguments.cluster.name} ({arguments.cluster.kubernetes_version})",
-    hosts=lambda arguments: tuple(each.name for each in entries(arguments)),
+    hosts=lambda arguments: tuple(entry.name for entry in entries(arguments)),
     phases=phases,
     check=check,
     begin=begin,

@@ -22,13 +22,15 @@ YIELDS_AFTER_S = 300.0
 
 
 def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    host, record = arguments.host, coordinator.records.cluster()
+    host = arguments.host
+    record = coordinator.records.cluster()
     if coordinator.records.require_host(host).role == CONTROL_PLANE:
         member = () if coordinator.records.require_cluster().cluster.external_etcd else (JoinEtcd(host),)
         start: tuple[Phase, ...] = (RegisterNode(host), *member, StartControlPlane(host))
         finish: tuple[Phase, ...] = (ApplyObjects(is_repair=True),)  # the host may replace a lost one
     else:
-        start, finish = (), ()
+        start = ()
+        finish = ()
     return (
         *feature.phases(coordinator, hooks.BeforeJoin(host)),
         PrepareHosts(hosts=(host,)),
@@ -49,10 +51,11 @@ def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
 
 
 def warnings(arguments: JoinArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    record, planes = coordinator.records.cluster(), coordinator.hosts.control_planes("enrolled")
-    if record is None or arguments.host not in [each.name for each in planes]:
+    record = coordinator.records.cluster()
+    planes = coordinator.hosts.control_planes("enrolled")
+    if record is None or arguments.host not in [plane.name for plane in planes]:
         return ()
-    return (*replication.warnings(record.cluster, {each.address: each.name for each in planes}),)
+    return tuple(replication.warnings(record.cluster, {plane.address: plane.name for plane in planes}))
 
 
 def preemptible(running: OperationRecord, coordinator: Coordinator) -> bool:

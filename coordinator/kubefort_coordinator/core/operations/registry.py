@@ -19,8 +19,8 @@ def operation_types(features: Iterable[Feature]) -> Kinds:
         reset.OPERATION_TYPE,
         cluster.OPERATION_TYPE,
     )
-    return {kind.name: kind for kind in (*own, *(kind for each in features for kind in each.operations))}
+    return {kind.name: kind for kind in (*own, *(kind for feature in features for kind in feature.operations))}
 
 
 def planners(features: Iterable[Feature]) -> Mapping[str, Planner[Any]]:
-    return {kind.name: kind for each in features for kind in each.planners}
+    return {kind.name: kind for feature in features for kind in feature.planners}

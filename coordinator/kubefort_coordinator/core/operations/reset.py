@@ -81,7 +81,7 @@ class DrainHost(Phase):
             or (self.force and coordinator.sessions.disconnected_for(self.host) > OFFLINE_AFTER_S)
         ):
             return DONE
-        others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != self.host]
+        others = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != self.host]
         if host.cordon is None and host.etcd is not None and others:  # evict nothing for a removal that is refused
             async with coordinator.etcd(*others) as etcd:
                 members = await list_members(etcd, coordinator.records)
@@ -115,11 +115,11 @@ class RemoveEtcdMember(Phase):
         host = coordinator.records.host(self.host)
         if host is not None and self.force:  # also after a drain or a resume
             coordinator.publisher.update_host(self.host, leaving=True)
-        others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != self.host]
+        others = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != self.host]
         if host is None or (host.etcd is None and not (others and _may_have_member(coordinator, host))):
             return DONE
         if not others:
-            remaining = [each.name for each in coordinator.hosts.members() if each.name != self.host]
+            remaining = [member.name for member in coordinator.hosts.members() if member.name != self.host]
             if remaining and not self.force:
                 raise Refused(
                     f"cannot reset {self.host}: it runs the last etcd member, so the cluster would be lost",
@@ -128,7 +128,8 @@ class RemoveEtcdMember(Phase):
             return DONE
         async with coordinator.etcd(*others) as etcd:
             members = await list_members(etcd, coordinator.records)
-            own, health = member_of(members, host), await member_health(etcd, members)
+            own = member_of(members, host)
+            health = await member_health(etcd, members)
             if own is not None:
                 _require_removable(self.host, own.id, health, force=self.force)
                 # The host's API server cannot serve requests without its etcd member.
@@ -212,7 +213,9 @@ class DeleteNode(Phase):
         return f"Delete node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if any(reaches(each, "control-plane") for each in coordinator.hosts.control_planes() if each.name != self.host):
+        if any(
+            reaches(plane, "control-plane") for plane in coordinator.hosts.control_planes() if plane.name != self.host
+        ):
             await _node_deletion(self.host).send(coordinator.kubernetes())
         return DONE
 
@@ -253,14 +256,13 @@ class DeleteHost(Phase):
         return DONE
 
     def _keep_labels_and_taints(self, coordinator: Coordinator, host: HostRecord) -> None:
-        record, recipient = coordinator.records.cluster(), self.successor or self.host
+        record = coordinator.records.cluster()
+        recipient = self.successor or self.host
         if record is None:
             return
         remaining = {name: metadata for name, metadata in record.node_metadata.items() if name != recipient}
-        record, metadata = (
-            msgspec.structs.replace(record, node_metadata=remaining),
-            LabelsAndTaints(host.labels, host.taints, host.untainted),
-        )
+        record = msgspec.structs.replace(record, node_metadata=remaining)
+        metadata = LabelsAndTaints(host.labels, host.taints, host.untainted)
         coordinator.publisher.update_cluster(
             node_metadata=remaining
             if record.labels_and_taints_of(recipient) == metadata
@@ -269,7 +271,8 @@ class DeleteHost(Phase):
 
 
 def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    host, force = arguments.host, arguments.force
+    host = arguments.host
+    force = arguments.force
     gone = force or bool(arguments.successor)
     record = coordinator.records.cluster()
     withdraws = record is not None and record.announces_vip and not gone
@@ -299,7 +302,7 @@ def _node_deletion(name: str) -> writes.Write:
 def _cluster_remains(name: str, coordinator: Coordinator) -> bool:
     """Return whether other API servers remain, whose objects may name the host. Deleting it keeps the result."""
     record = coordinator.records.cluster()
-    others = any(each.name != name for each in coordinator.hosts.control_planes())
+    others = any(plane.name != name for plane in coordinator.hosts.control_planes())
     return record is not None and record.bootstrapped and others
 
 
@@ -308,7 +311,7 @@ def _is_endpoint(host: HostRecord, coordinator: Coordinator) -> bool:
     record = coordinator.records.cluster()
     if record is None or not record.cluster.endpoint or split_endpoint(record.cluster.endpoint)[0] != host.address:
         return False
-    return any(each.name != host.name for each in coordinator.hosts.members())
+    return any(member.name != host.name for member in coordinator.hosts.members())
 
 
 def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
@@ -338,7 +341,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
 
 def _check_etcd(host: HostRecord, coordinator: Coordinator) -> None:
     """Refuse early, from the stored state, so that no operation is started. RemoveEtcdMember queries etcd itself."""
-    rest = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
+    rest = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != host.name]
     condition = coordinator.sessions.condition_of(host.name, "etcd")
     unhealthy = condition is None or condition.failed
     if host.etcd is None or not rest or unhealthy or len(rest) > quorum(len(rest)):
@@ -362,7 +365,7 @@ def _check_successor(host: HostRecord, successor: str, coordinator: Coordinator)
 
 def _check_last(host: HostRecord, coordinator: Coordinator, *, force: bool) -> None:
     """Refuse to remove the last control-plane host or worker. Only a removal without a drain tears down a cluster."""
-    others = [each for each in coordinator.hosts.members() if each.name != host.name]
+    others = [member for member in coordinator.hosts.members() if member.name != host.name]
     if host.joined and not any(each.role == CONTROL_PLANE for each in others):
         raise Refused(
             f"cannot remove {host.name}: it is the last control-plane host",
@@ -385,7 +388,7 @@ def _is_immediate(arguments: ResetArguments) -> bool:
 
 def preempts(arguments: ResetArguments, running: OperationRecord, coordinator: Coordinator) -> bool:
     """Return whether the reset aborts a rollout. Any host can stall one, which must not prevent its removal."""
-    kinds = (kind for each in coordinator.features for kind in each.operations)
+    kinds = (kind for feature in coordinator.features for kind in feature.operations)
     rollouts = (kind.name for kind in kinds if kind.needs in (concurrency.ROLLING, concurrency.UPGRADE))
     return _is_immediate(arguments) and running.state.kind in ("upgrade", *rollouts)
 
@@ -401,14 +404,15 @@ def warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, 
     loses_bmc = arguments.successor and host and host.bmc
     lost = (f"{arguments.successor} gets no BMC: set it with `kfctl apply` after the join",) if loses_bmc else ()
     return lost + tuple(
-        f"the reset aborts {each.state.id} ({each.state.title}); to finish that, run its command again afterwards"
-        for each in coordinator.records.operations()
-        if each.state.status == "running" and preempts(arguments, each, coordinator)
+        f"the reset aborts {operation.state.id} ({operation.state.title}); to finish that, run its command again afterwards"
+        for operation in coordinator.records.operations()
+        if operation.state.status == "running" and preempts(arguments, operation, coordinator)
     )
 
 
 async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
-    host, settings = arguments.host, arguments.drain
+    host = arguments.host
+    settings = arguments.drain
     lost: tuple[str | Loss, ...] = await _stranded(host, coordinator)
     if _cluster_remains(host, coordinator):
         lost += tuple(await writes.plan_warnings(coordinator, [_node_deletion(host)]))
@@ -451,7 +455,7 @@ def ended(coordinator: Coordinator) -> None:
 def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
     """Let a removal finish once the host has lost something. Until then, a host that has returned must be kept."""
     host = coordinator.records.host(stopped.hosts[0])
-    removed = any(each.name == RemoveEtcdMember.name and each.status == "done" for each in stopped.state.phases)
+    removed = any(phase.name == RemoveEtcdMember.name and phase.status == "done" for phase in stopped.state.phases)
     if host is None or host.stage == "absent" or (removed and host.etcd is not None):
         return "none"
     was_given_up = stopped.arguments.get("force") or stopped.arguments.get("successor")

@@ -19,7 +19,7 @@ from kubefort_coordinator.core.state.records.access import FEATURE, Records
 
 def require(coordinator: Coordinator, cluster: Cluster) -> None:
     """Raise InvalidInput unless the coordinator has every file that the settings name."""
-    files = (*host_files.sources(cluster), *(source for each in cluster.all_addons for source in each.files))
+    files = (*host_files.sources(cluster), *(source for addon in cluster.all_addons for source in addon.files))
     _require(coordinator, (*files, *host_files.references(document.encode(cluster).decode())))
 
 
@@ -45,7 +45,9 @@ def prune(coordinator: Coordinator) -> None:
 
 def in_use(records: Records) -> set[str]:
     """Return the secret names of the files that the cluster, a host, a feature or an unfinished operation refers to."""
-    unfinished = (each for each in records.operations() if each.state.status not in ("succeeded", "aborted"))
+    unfinished = (
+        operation for operation in records.operations() if operation.state.status not in ("succeeded", "aborted")
+    )
     texts = (
         records.cluster(),
         [msgspec.Raw(body) for _, body in records.store.items(FEATURE)],

@@ -102,7 +102,7 @@ class ChangeHosts(BatchPhase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         attempts = (self._attempt(coordinator.records.require_host(name)) for name in self.hosts)
-        self.progress.reverting = any(each and each.failure for each in attempts)
+        self.progress.reverting = any(attempt and attempt.failure for attempt in attempts)
         step = partial(self._step, coordinator)
         outcome = await wait_concurrently(self.hosts, step, self.progress.finished, self.poll_interval_s)
         failures = self.progress.failures
@@ -159,9 +159,11 @@ class ChangeHosts(BatchPhase):
     async def _watch(self, coordinator: Coordinator, name: str, *, reverted: bool) -> tuple[str, str]:
         """Return what to wait for, and why the host has failed if it has."""
         try:
-            wait, unavailable = await self.health_blocker(coordinator, name), False
+            wait = await self.health_blocker(coordinator, name)
+            unavailable = False
         except Unavailable as error:
-            wait, unavailable = error.message, True
+            wait = error.message
+            unavailable = True
         if not wait:
             return "", ""
         session = coordinator.sessions.session(name)
@@ -188,7 +190,7 @@ class ChangeHosts(BatchPhase):
         in_quorum = self.stops_etcd and member is not None and not member.failed
         if in_quorum and (wait := await etcd_members.prepare_stop(coordinator, host)):
             return f"{wait}, to revert {name} ({failure})"
-        fields = {each.name: each.type for each in msgspec.structs.fields(HostRecord)}
+        fields = {field.name: field.type for field in msgspec.structs.fields(HostRecord)}
         changes = {key: msgspec.convert(value, fields[key]) for key, value in attempt.previous.items()}
         changes["attempt"] = msgspec.structs.replace(attempt, failure=failure)
         coordinator.publisher.update_host(name, **cast(HostChanges, changes))
@@ -214,7 +216,7 @@ def _absent_control_plane(coordinator: Coordinator, host: HostRecord) -> str:
 
 
 def _waits_for_external_ca(coordinator: Coordinator, name: str) -> bool:
-    return any(each.host == name and not each.certificate for each in coordinator.records.csrs())
+    return any(csr.host == name and not csr.certificate for csr in coordinator.records.csrs())
 
 
 def ended(coordinator: Coordinator) -> None:

@@ -78,7 +78,7 @@ class JoinEtcd(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.require_host(self.host)
-        others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
+        others = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != host.name]
         if not others and coordinator.records.require_cluster().bootstrapped:
             return Wait("the lost etcd data to be restored (run `kfctl restore`)")
         if not others:
@@ -89,7 +89,8 @@ class JoinEtcd(Phase):
             if own is not None and host.etcd is None and await _is_stale(etcd, members, own):
                 await etcd.remove(own.id)
                 coordinator.events.record(host.name, "EtcdMemberRemoved", f"removed the stale etcd member {host.name}")
-                members, own = await list_members(etcd, coordinator.records), None
+                members = await list_members(etcd, coordinator.records)
+                own = None
             if own is None:
                 blocker = add_blocker(await member_health(etcd, members))
                 if blocker:
@@ -100,7 +101,7 @@ class JoinEtcd(Phase):
                 named = [(member.name, url) for member in members for url in member.peer_urls if member.id != own.id]
                 first = coordinator.records.require_cluster().first
                 initial = sorted((*named, (host.name, peer_url(host))), key=lambda each: each[0] != first)
-                membership = EtcdMembership((*initial,), "existing", f"{own.id:x}")
+                membership = EtcdMembership(tuple(initial), "existing", f"{own.id:x}")
                 overrides = _overrides(coordinator, host, others)
                 coordinator.publisher.update_host(host.name, etcd=membership, overrides=overrides)
             coordinator.publisher.advance_stage(host.name, "etcd")

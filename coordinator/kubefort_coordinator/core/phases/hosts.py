@@ -53,7 +53,8 @@ class Preflight(Phase):
             return wait_for_all(waits)
         found = [(name, check) for name, results in checks.items() for check in results or ()]
         if unchanged:
-            cluster, enrolled = coordinator.records.require_cluster().cluster, len(coordinator.records.hosts())
+            cluster = coordinator.records.require_cluster().cluster
+            enrolled = len(coordinator.records.hosts())
             found += ((unchanged[-1], check) for check in pod_subnets.checks(cluster, enrolled))
         done = _require_no_errors(found)
         for name, check in found:

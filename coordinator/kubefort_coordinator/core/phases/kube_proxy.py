@@ -63,8 +63,10 @@ class DaemonSetPace:
         if (left := pods_left(daemon_set)) is None:
             return
         self.down = await _down(coordinator) if left else set()
-        status, count = daemon_set.get("status") or {}, 1
-        wanted, updated = status.get("desiredNumberScheduled", 0), status.get("updatedNumberScheduled", 0)
+        status = daemon_set.get("status") or {}
+        count = 1
+        wanted = status.get("desiredNumberScheduled", 0)
+        updated = status.get("updatedNumberScheduled", 0)
         if updated < wanted - len(self.down):
             possible = min(_limit(coordinator, max_unavailable), wanted + len(self.down) - left)
             if possible > max(1, len(self.synced)):

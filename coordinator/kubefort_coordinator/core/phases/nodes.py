@@ -128,7 +128,8 @@ class RegisterNodes(Phase):
             wait = not_converged(coordinator, host.name) or unannounced(coordinator)
             return wait or f"the kubelet on {host.name} to register"
         status = coordinator.sessions.session(host.name).status
-        node, own = labelled_node_of(cluster, host), coordinator.publisher.spec(host.name).cluster
+        node = labelled_node_of(cluster, host)
+        own = coordinator.publisher.spec(host.name).cluster
         patch_for = partial(node_patch, node=node, cluster=own, status=status, registering=not self.keep_taints)
         if patch_for(current) and host.name not in self._warnings:
             done = await writes.send(coordinator, [writes.of_node(host.name, patch_for)], is_repair=self.is_repair)

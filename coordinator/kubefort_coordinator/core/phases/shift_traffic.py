@@ -27,7 +27,8 @@ def shift_traffic_phases(
 
 def downtime_warning(coordinator: Coordinator) -> list[str]:
     """Return warnings about the downtime that a rolling restart of the control plane will cause."""
-    record, planes = coordinator.records.require_cluster(), coordinator.hosts.control_planes()
+    record = coordinator.records.require_cluster()
+    planes = coordinator.hosts.control_planes()
     if len(planes) == 1:
         return [f"{planes[0].name} is the only control-plane host: the API will be unavailable for up to a minute"]
     found = []
@@ -55,12 +56,13 @@ class HandOverVirtualIP(Phase):
         return f"Move the virtual IP off {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        others = [each.name for each in vip.candidates(coordinator) if each.name != self.host]
+        others = [candidate.name for candidate in vip.candidates(coordinator) if candidate.name != self.host]
         if not others or self.done(self.host):
             return DONE
         if coordinator.records.require_cluster().announces_vip:
             return self._withdraw(coordinator, others)
-        held, chosen = vip.holders(coordinator), coordinator.records.require_cluster().vip_holder
+        held = vip.holders(coordinator)
+        chosen = coordinator.records.require_cluster().vip_holder
         blockers = {name: vip.blocker(coordinator, name) for name in others}
         eligible = [name for name in others if not blockers[name]]
         target = next((name for name in (*held, chosen, *eligible) if name in eligible), "")
@@ -72,7 +74,7 @@ class HandOverVirtualIP(Phase):
         return DONE if held == [target] else Wait(f"{target} to take over the virtual IP from {self.host}", 0.5)
 
     def _withdraw(self, coordinator: Coordinator, others: list[str]) -> Outcome:
-        if self.host not in (each.name for each in vip.candidates(coordinator)):
+        if self.host not in (candidate.name for candidate in vip.candidates(coordinator)):
             return DONE
         if coordinator.records.require_cluster().drained_api_server != self.host:
             coordinator.publisher.update_cluster(drained_api_server="")  # the previous host may be the only other one

@@ -74,23 +74,25 @@ def pending_csrs(records: Records) -> tuple[SigningRequest, ...]:
     A host sends a new CSR in the last third of a certificate's lifetime. The coordinator reuses its stored CSR.
     """
     return tuple(
-        each.request
-        for each in records.csrs()
-        if not each.certificate
-        or (not each.host and identity.Identity("", each.certificate, "").lifetime_remaining < 1 / 3)
+        csr.request
+        for csr in records.csrs()
+        if not csr.certificate
+        or (not csr.host and identity.Identity("", csr.certificate, "").lifetime_remaining < 1 / 3)
     )
 
 
 def validation_error(found: x509.Certificate, request: str, ca: str, now: float) -> str:
     """Return why a certificate does not satisfy the CSR for its key, or "" if it does."""
-    csr, signer = load_csr(request), identity.load_certificate(ca)
-    start, end = found.not_valid_before_utc, found.not_valid_after_utc
+    csr = load_csr(request)
+    signer = identity.load_certificate(ca)
+    start = found.not_valid_before_utc
+    end = found.not_valid_after_utc
     if not _signed_by(found, signer):
         return f"is not signed by {signer.subject.rfc4514_string()}"
     if identity.subject_names(found) != identity.subject_names(csr):
         return f"has the subject {found.subject.rfc4514_string()} (expected {csr.subject.rfc4514_string()})"
     names, usages = (
-        [{*(_extension(each, kind) or ())} for each in (found, csr)]
+        [set(_extension(each, kind) or ()) for each in (found, csr)]
         for kind in (x509.SubjectAlternativeName, x509.ExtendedKeyUsage)
     )
     if names[0] != names[1] or not usages[0] >= usages[1]:
@@ -109,4 +111,4 @@ def _signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> bool:
 
 
 def _extension(holder: Any, kind: type[x509.ExtensionType]) -> Any:
-    return next((each.value for each in holder.extensions if isinstance(each.value, kind)), None)
+    return next((extension.value for extension in holder.extensions if isinstance(extension.value, kind)), None)

@@ -65,7 +65,8 @@ class Pki:
     """
 
     def __init__(self, directory: Path, fleet: Callable[[], FleetCARecord] = FleetCARecord) -> None:
-        self._directory, self._fleet = directory, fleet
+        self._directory = directory
+        self._fleet = fleet
         self._fleet_cas: dict[int, CertificateAuthority] = {}
         self._previewed: dict[str, bytes] = {}  # the latest files of dry runs, by reference
 
@@ -129,7 +130,7 @@ class Pki:
         """Return the fleet CA that signs the server certificate, followed by its successor during a rotation."""
         record = self._fleet()
         versions = (record.version, record.version + 1) if record.step == "use" else (record.version,)
-        for version in {*versions} - self._fleet_cas.keys():
+        for version in set(versions) - self._fleet_cas.keys():
             self._fleet_cas[version] = dataclasses.replace(self._ca(_versioned(_FLEET, version)), from_epoch=True)
         return [self._fleet_cas[version] for version in versions]
 
@@ -189,7 +190,8 @@ class Pki:
 
         The certificate is valid for as long as its CA, whose key is in the same directory, whatever the clock shows.
         """
-        ca, name = self._trusted()[0], f"{_versioned('pki/server', self._fleet().version)}.key"
+        ca = self._trusted()[0]
+        name = f"{_versioned('pki/server', self._fleet().version)}.key"
         if not key:
             if (path := self._directory / name).exists() and files.is_torn(path.read_bytes()):
                 files.remove(path)  # clients trust the CA, so any key will do
@@ -274,7 +276,8 @@ class Pki:
             return None
         name = f"{_versioned('pki/operator', self._fleet().version + 1)}.key"
         self._make(name, identity.new_key)
-        key, operator = self._read(name).decode(), current.common_name
+        key = self._read(name).decode()
+        operator = current.common_name
         request = identity.new_csr(key, operator)
         certificate = self.fleet_ca.sign(request, operator, (identity.OPERATORS,), lifetime=CA_LIFETIME)
         return identity.Identity(key, certificate, self.fleet_bundle)

@@ -67,7 +67,7 @@ def set_role(records: Records, name: str, role: OperatorRole | None, *, force: b
             f"{name} is the last admin",
             "create another admin first; or pass --force, and run `kfctl init` as root on the coordinator's host",
         )
-    tokens = [each.id for each in records.tokens() if lowered and each.created_by == name]
+    tokens = [token.id for token in records.tokens() if lowered and token.created_by == name]
     if not dry_run:
         with records.transaction():
             for id in tokens:

@@ -92,12 +92,13 @@ class Tokens:
         labels = dict(labels or {})
         if len(labels) + len(taints) > _MAX_LABELS:
             raise InvalidInput(f"a token can have at most {_MAX_LABELS} labels and taints")
-        if problems := [each.message for each in check_labels_and_taints("", labels, taints)]:
+        if problems := [taint.message for taint in check_labels_and_taints("", labels, taints)]:
             raise InvalidInput("; ".join(problems))
         for old in self._records.tokens():
             if old.expires < self._clock() - TOKEN_LIFETIME_S:
                 self._records.delete_token(old.id)
-        id, secret = _random(6), _random(16)
+        id = _random(6)
+        secret = _random(16)
         now = self._clock()
         expires = now + (lifetime_s or TOKEN_LIFETIME_S)
         self._records.put_token(

@@ -35,7 +35,7 @@ def check(user: str, groups: Sequence[str]) -> None:
     """Raise InvalidInput for a malformed name, and Refused for one that belongs to the cluster."""
     if len(groups) > MAX_GROUPS:
         raise InvalidInput(f"found {len(groups)} groups, expected at most {MAX_GROUPS}")
-    for kind, name in (("user", user), *(("group", each) for each in groups)):
+    for kind, name in (("user", user), *(("group", group) for group in groups)):
         if not name.isprintable() or not 0 < len(name.encode()) <= MAX_NAME or name != name.strip() or "," in name:
             raise InvalidInput(
                 f'invalid {kind} name "{printable(name, 2 * MAX_NAME)}": expected 1 to {MAX_NAME} bytes of printable '

@@ -28,7 +28,8 @@ from kubefort_coordinator.core.rules.placement import Placement
 from kubefort_coordinator.core.rules.view import View
 from kubefort_coordinator.core.state.records.documents import HealthBaseline
 
-POLL_INTERVAL_S, POLL_REST_FACTOR = 2.0, 2
+POLL_INTERVAL_S = 2.0
+POLL_REST_FACTOR = 2
 """In a large cluster, a gate rests this multiple of the time that its last poll took."""
 INITIAL_POLL_INTERVAL_S = 0.5
 """The initial poll interval while the cluster is unhealthy, usually because a pod is still starting."""
@@ -140,7 +141,7 @@ class RecordProblems(Phase):
         found, (done, unmeasured) = await asyncio.gather(
             health_gates.measure_problems(coordinator, self.ignored), self._record_pods(coordinator)
         )
-        found = replace(found, unmeasured=(*sorted((*found.unmeasured, *unmeasured)),))
+        found = replace(found, unmeasured=tuple(sorted((*found.unmeasured, *unmeasured))))
         _update(coordinator, tolerated_problems=found)
         skipped = ", ".join(found.unmeasured)
         return Done(skipped and f"these health checks got no answer, so the gates skip them: {skipped}", done.split)

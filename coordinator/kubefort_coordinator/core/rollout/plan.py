@@ -163,7 +163,8 @@ def batches(options: RolloutOptions, coordinator: Coordinator, hosts: Iterable[s
 
     `hosts` replaces `options.hosts`, which then only gives the order.
     """
-    skipped, planes = {*options.skipped}, {host.name for host in coordinator.hosts.control_planes()}
+    skipped = set(options.skipped)
+    planes = {host.name for host in coordinator.hosts.control_planes()}
     ordered = options.hosts if hosts is None else in_journalled_order(hosts, options.hosts)
     workers = dict.fromkeys(name for name in ordered if name not in planes and name not in skipped)
     most = upgrades.max_unavailable_count(options.max_unavailable, len(workers))
@@ -227,9 +228,9 @@ def _regroup(order: list[Batch], split: Split, group_of: Callable[[str], int], s
 
 def _gate_settings(options: RolloutOptions, order: Sequence[Batch]) -> list[GateSettings]:
     """Return the settings of the gate before each batch, and of the final gate. The one after the canaries soaks."""
-    first = {*options.groups[0]} if options.groups else set()
+    first = set(options.groups[0]) if options.groups else set()
     soaked = msgspec.structs.replace(options.gate, settle_s=max(options.gate.settle_s, options.gate.soak_s))
-    in_first = [False, *({*batch} <= first for batch in order), False]
+    in_first = [False, *(set(batch) <= first for batch in order), False]
     return [soaked if before and not after else options.gate for before, after in pairwise(in_first)]
 
 
@@ -256,9 +257,9 @@ def resolve(options: A, coordinator: Coordinator, hosts: Iterable[str] | None = 
 def replan(options: A, coordinator: Coordinator) -> A:
     """Follow joins and removals, for a change of all hosts. One that is left out would change without a gate."""
     members = dict.fromkeys(host.name for host in coordinator.hosts.members())
-    if not options.hosts or members.keys() == {*options.hosts}:
+    if not options.hosts or members.keys() == set(options.hosts):
         return options
-    return msgspec.structs.replace(without_removed(options, coordinator), hosts=(*members,))
+    return msgspec.structs.replace(without_removed(options, coordinator), hosts=tuple(members))
 
 
 def without_removed(options: A, coordinator: Coordinator) -> A:
@@ -268,12 +269,13 @@ def without_removed(options: A, coordinator: Coordinator) -> A:
         tuple(name for name in each if name in members or fnmatch.filter(members, name))
         for each in (options.hosts, options.skipped, *options.groups)
     )
-    return msgspec.structs.replace(options, hosts=hosts, skipped=skipped, groups=(*filter(None, groups),))
+    return msgspec.structs.replace(options, hosts=hosts, skipped=skipped, groups=tuple(filter(None, groups)))
 
 
 def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tuple[str, ...], ...]:
     """Put each worker into the first group that has a matching pattern."""
-    remaining, found = list(workers), []
+    remaining = list(workers)
+    found = []
     for patterns in groups:
         for pattern in patterns:
             if not fnmatch.filter(workers, pattern):
@@ -282,7 +284,7 @@ def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tu
                 )
         group = [name for pattern in patterns for name in fnmatch.filter(remaining, pattern)]
         found.append(tuple(dict.fromkeys(group)))
-        taken = {*group}
+        taken = set(group)
         remaining = [name for name in remaining if name not in taken]
     return tuple(group for group in found if group)
 
@@ -290,7 +292,7 @@ def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tu
 def check(options: RolloutOptions, coordinator: Coordinator) -> None:
     """Raise InvalidInput if the options are invalid, and Refused if a host has not joined or is paused."""
     members = coordinator.hosts.members()
-    if outside := sorted({*options.hosts} - {host.name for host in members}):
+    if outside := sorted(set(options.hosts) - {host.name for host in members}):
         raise Refused(f"{format_names(outside)} has not joined the cluster yet", "run `kfctl nodes` to check its state")
     upgrades.max_unavailable_count(options.max_unavailable, len(members))
     workers = {host.name for host in members if host.role != CONTROL_PLANE}
@@ -312,12 +314,13 @@ def check(options: RolloutOptions, coordinator: Coordinator) -> None:
             f"executable {options.gate.command[0]} not found on {coordinator.records.settings().address}",
             "pass an executable script to --gate-command, or install the binary on every control-plane host",
         )
-    coordinator.hosts.require_unpaused(*sorted({*options.hosts} - {*options.skipped}))
+    coordinator.hosts.require_unpaused(*sorted(set(options.hosts) - set(options.skipped)))
 
 
 def warnings(options: RolloutOptions, coordinator: Coordinator) -> tuple[str, ...]:
     """Name the workers that the rollout skips, and the unreachable hosts that it will wait for."""
-    skipped, session = {*options.skipped}, coordinator.sessions.session
+    skipped = set(options.skipped)
+    session = coordinator.sessions.session
     found = [f"unreachable and skipped: {format_names(options.skipped)}"] if skipped else []
     absent = [name for name in options.hosts if name not in skipped and not session(name).connections]
     if off := [name for name in absent if coordinator.records.require_host(name).power.off_at]:

@@ -48,7 +48,8 @@ class AuditLog:
     """Writes and reads the audit log. It uses the store directly, because an entry must not wake waiting phases."""
 
     def __init__(self, store: Store, directory: Path) -> None:
-        self._store, self._spool = store, directory / SPOOL
+        self._store = store
+        self._spool = directory / SPOOL
         self._batch: dict[str, dict[str, AuditEntry]] = {}
         self._new_buckets = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
@@ -65,7 +66,8 @@ class AuditLog:
 
         Each address has its own entry, so that the owner of a stolen key does not overwrite the thief's.
         """
-        bucket, key = f"calls/{entry.user}", f"{entry.action} {entry.outcome} {subject} {entry.address}"
+        bucket = f"calls/{entry.user}"
+        key = f"{entry.action} {entry.outcome} {subject} {entry.address}"
         stored = self._get(bucket, key)
         if stored is not None and 0 <= entry.time - stored.time < BATCH_S:
             self._add_to_batch(bucket, key, entry)
@@ -79,14 +81,17 @@ class AuditLog:
         if not anonymous:
             self._add_to_batch(f"calls/{entry.user}", f"{key} {entry.details.get('required', '')}", entry)
             return
-        key, batch = f"{key} {entry.user} {entry.address}", self._batch.get(ANONYMOUS, {})
+        key = f"{key} {entry.user} {entry.address}"
+        batch = self._batch.get(ANONYMOUS, {})
         if key not in batch and len(batch) >= BATCH_ENTRIES:
-            key, entry = "", AuditEntry(entry.time, "anonymous", "OtherCalls", "refused")
+            key = ""
+            entry = AuditEntry(entry.time, "anonymous", "OtherCalls", "refused")
         self._add_to_batch(ANONYMOUS, key, entry)
 
     def flush(self) -> None:
         """Store the counted calls and the entries of local commands. If the store fails, the journal has the calls."""
-        batch, self._batch = self._batch, {}
+        batch = self._batch
+        self._batch = {}
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -122,7 +127,8 @@ class AuditLog:
 
     def _collect_spool(self) -> None:
         """Store the newest entry of each local command. Its files stay until a call finds the entry durable."""
-        paths, newest = sorted(self._spool.glob("*.json")), dict[str, AuditEntry]()
+        paths = sorted(self._spool.glob("*.json"))
+        newest = dict[str, AuditEntry]()
         for path in paths:
             with contextlib.suppress(InvalidInput):
                 entry = decode(path.read_bytes(), AuditEntry, path.name)
@@ -143,7 +149,8 @@ class AuditLog:
         return None if body is None else decode(body, AuditEntry, "an audit entry")
 
     def _put(self, bucket: str, key: str, entry: AuditEntry) -> None:
-        store, kind = self._store, f"{_BUCKETS}/{bucket}"
+        store = self._store
+        kind = f"{_BUCKETS}/{bucket}"
         with store.transaction():
             if store.get(_BUCKETS, bucket) is None:
                 if next(self._new_buckets) % 10 == 0:  # pruning reads the names of all buckets
@@ -154,7 +161,8 @@ class AuditLog:
                 store.delete(kind, name)
 
     def _prune_removed_hosts(self) -> None:
-        store, prefix = self._store, "calls/host/"
+        store = self._store
+        prefix = "calls/host/"
         buckets = [name for name, _ in store.items(_BUCKETS) if name.startswith(prefix)]
         if len(buckets) > REMOVED_HOSTS_KEPT:
             removed = [each for each in buckets if store.get("host", each.removeprefix(prefix)) is None]

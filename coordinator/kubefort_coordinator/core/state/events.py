@@ -23,9 +23,11 @@ BATCH_S = 0.1
 MAX_BATCH_BYTES = 128 << 10
 """A larger batch is stored at once, because a write to the local file blocks the event loop."""
 MAX_MESSAGE = 4000
-MAX_AGE_S, MAX_AHEAD_S = 30 * 86400.0, 60.0
+MAX_AGE_S = 30 * 86400.0
+MAX_AHEAD_S = 60.0
 """An agent's event with a time outside these limits gets the time of its arrival."""
-REPEATS, REPEAT_INTERVAL_S = 3, 600.0
+REPEATS = 3
+REPEAT_INTERVAL_S = 600.0
 
 
 class EventRecorder:
@@ -47,7 +49,8 @@ class EventRecorder:
 
     def warn_rarely(self, host: str, reason: str, message: str) -> None:
         """Record a warning that a host can cause at will, at most REPEATS times in REPEAT_INTERVAL_S seconds."""
-        times, now = self._warned.setdefault((host, reason), deque(maxlen=REPEATS)), self._clock()
+        times = self._warned.setdefault((host, reason), deque(maxlen=REPEATS))
+        now = self._clock()
         if len(times) < REPEATS or abs(now - times[0]) > REPEAT_INTERVAL_S:
             times.append(now)
             self.record(host, reason, message, warning=True)
@@ -67,7 +70,9 @@ class EventRecorder:
 
     def flush(self) -> None:
         """Store the buffered events in one transaction. If the store fails, log the error and drop them."""
-        events, self._buffered, self._buffered_bytes = self._buffered, [], 0
+        events = self._buffered
+        self._buffered = []
+        self._buffered_bytes = 0
         if events:
             try:
                 with self._records.transaction():

@@ -41,7 +41,8 @@ class Latest(Generic[T]):
             began = time.monotonic()
             result = await work()
             if began >= self._began:
-                self.result, self._began = result, began
+                self.result = result
+                self._began = began
             return result
 
         if not share or self._task is None or self._task.done():

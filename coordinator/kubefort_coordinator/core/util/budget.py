@@ -17,15 +17,19 @@ class TokenBucket:
     """Holds `burst` units and gains `rate` units per second. It can go into debt, for at most MAX_DEBT_S seconds."""
 
     def __init__(self, rate: float, burst: float, monotonic: Callable[[], float] = time.monotonic) -> None:
-        self._rate, self._burst, self._monotonic = rate, burst, monotonic
-        self._left, self._updated = burst, monotonic()
+        self._rate = rate
+        self._burst = burst
+        self._monotonic = monotonic
+        self._left = burst
+        self._updated = monotonic()
         self._turn = asyncio.Lock()
 
     def charge(self, cost: float) -> None:
         """Spend `cost` without waiting. The cost of received bytes is known only afterwards."""
         now = self._monotonic()
         gained = (now - self._updated) * self._rate if now > self._updated else 0.0  # the rate can be infinite
-        self._left, self._updated = max(min(self._burst, self._left + gained) - cost, -MAX_DEBT_S * self._rate), now
+        self._left = max(min(self._burst, self._left + gained) - cost, -MAX_DEBT_S * self._rate)
+        self._updated = now
 
     def delay(self) -> float:
         """Return the seconds until the debt is paid."""
@@ -53,6 +57,8 @@ class TokenBucket:
             finally:
                 self.charge(time.perf_counter() - began)
             try:
-                resume, value = work.send, (yield awaited)
+                resume = work.send
+                value = yield awaited
             except BaseException as error:  # noqa: BLE001 - it is raised inside `work`
-                resume, value = work.throw, error
+                resume = work.throw
+                value = error

@@ -95,8 +95,10 @@ class _CompressingReader(io.RawIOBase):
     """A stream that reads a file and returns its content compressed."""
 
     def __init__(self, source: BinaryIO) -> None:
-        self._source, self._packer = source, zlib.compressobj(1, wbits=_GZIP)
-        self._pending, self._ended = memoryview(b""), False
+        self._source = source
+        self._packer = zlib.compressobj(1, wbits=_GZIP)
+        self._pending = memoryview(b"")
+        self._ended = False
 
     def readable(self) -> bool:
         return True
@@ -107,7 +109,8 @@ class _CompressingReader(io.RawIOBase):
             self._ended = not chunk
             self._pending = memoryview(self._packer.compress(chunk) if chunk else self._packer.flush())
         size = min(len(buffer), len(self._pending))
-        buffer[:size], self._pending = self._pending[:size], self._pending[size:]
+        buffer[:size] = self._pending[:size]
+        self._pending = self._pending[size:]
         return size
 
 
@@ -115,7 +118,8 @@ class _DecompressingWriter(io.BufferedIOBase):
     """A stream that decompresses its input and writes it to a file."""
 
     def __init__(self, target: BinaryIO) -> None:
-        self._target, self._unpacker = target, zlib.decompressobj(_GZIP)
+        self._target = target
+        self._unpacker = zlib.decompressobj(_GZIP)
 
     def writable(self) -> bool:
         return True

@@ -56,7 +56,7 @@ async def fan_out(
         while (end is None or clock() < end) and (host := next(remaining, None)) is not None:
             limits = (end, None if timeout is None else clock() + timeout)
             try:
-                async with asyncio.timeout_at(min((each for each in limits if each is not None), default=None)):
+                async with asyncio.timeout_at(min((limit for limit in limits if limit is not None), default=None)):
                     results[host] = await work(host)
             except (KubefortError, OSError) as error:
                 failures[host] = error

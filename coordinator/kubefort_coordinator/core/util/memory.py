@@ -33,7 +33,8 @@ class Trimmer:
     """Trims soon after a request, but spends at most 1% of the time on it."""
 
     def __init__(self) -> None:
-        self._not_before, self._due = 0.0, False
+        self._not_before = 0.0
+        self._due = False
 
     def request(self) -> None:
         if not self._due:
@@ -43,4 +44,5 @@ class Trimmer:
     def _trim(self) -> None:
         used = time.thread_time()
         trim()
-        self._not_before, self._due = time.monotonic() + 100 * (time.thread_time() - used), False
+        self._not_before = time.monotonic() + 100 * (time.thread_time() - used)
+        self._due = False

@@ -19,7 +19,8 @@ class SampledLog:
     """
 
     def __init__(self, logger: Any, clock: Callable[[], float] = time.monotonic) -> None:
-        self._logger, self._clock = logger, clock
+        self._logger = logger
+        self._clock = clock
         self._since = clock()
         self._logged: collections.Counter[str] = collections.Counter()
         self._omitted = 0

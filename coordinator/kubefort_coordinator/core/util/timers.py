@@ -88,7 +88,9 @@ class Activity:
     """Tells for how long no work has been in progress. Use it as a context manager around each piece of work."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
-        self._monotonic, self._running, self._ended = monotonic, 0, float("-inf")
+        self._monotonic = monotonic
+        self._running = 0
+        self._ended = float("-inf")
 
     def __enter__(self) -> None:
         self._running += 1

@@ -74,7 +74,7 @@ def _stored(cluster: Cluster) -> Path:
 def _from_bundles(coordinator: Coordinator, cluster: Cluster, kind: str, name: str) -> Path | None:
     bundles = coordinator.bundles
     for manifest in sorted(bundles.all(), key=lambda each: each.kubernetes_version != cluster.kubernetes_version):
-        for line in (each for each in manifest.artifacts if (each.kind, each.name) == (kind, name)):
+        for line in (artifact for artifact in manifest.artifacts if (artifact.kind, artifact.name) == (kind, name)):
             with contextlib.suppress(Refused):
                 bundles.require_signed(manifest.kubernetes_version, cluster.trusted_keys)
                 return bundles.path(manifest.kubernetes_version, line)
@@ -86,7 +86,8 @@ async def archive(coordinator: Coordinator, addon: Addon) -> bytes:
 
     Raises NotFetched.
     """
-    cluster, record = coordinator.records.require_cluster().cluster, content.record_of(coordinator, addon)
+    cluster = coordinator.records.require_cluster().cluster
+    record = content.record_of(coordinator, addon)
     try:
         require_installable(coordinator, cluster, addon)
     except Refused as error:
@@ -123,14 +124,16 @@ async def archive(coordinator: Coordinator, addon: Addon) -> bytes:
 
 async def _download(coordinator: Coordinator, cluster: Cluster, addon: Addon) -> bytes:
     """Return a chart or a manifest from upstream. Stop reading after MAX_BYTES."""
-    proxy, found = proxy_variables(coordinator, cluster), b""
+    proxy = proxy_variables(coordinator, cluster)
+    found = b""
     if addon.chart:
         with helm.session(binary(coordinator, cluster), coordinator.directory) as session:
             return _read(await session.pull(addon.chart, proxy))
     import httpx  # after the Kubernetes client, which imports less of it
 
     assert isinstance(addon, Named)
-    through, plain = proxy_for(addon.url, proxy) or None, {"Accept-Encoding": "identity"}
+    through = proxy_for(addon.url, proxy) or None
+    plain = {"Accept-Encoding": "identity"}
     try:
         async with (
             httpx.AsyncClient(proxy=through, verify=tls.client_context(), trust_env=False) as web,
@@ -164,16 +167,16 @@ async def install(coordinator: Coordinator, addon: Addon) -> None:
     If the release already has this content, helm does not run: it would run hooks, and may generate new passwords.
     """
     assert addon.chart is not None
-    api, records, chart = coordinator.kubernetes(), coordinator.records, await archive(coordinator, addon)
+    api = coordinator.kubernetes()
+    records = coordinator.records
+    chart = await archive(coordinator, addon)
     record = content.record_of(coordinator, addon)
     history = await own_history(api, record)
     is_unchanged = await is_current(coordinator, api, addon, history)
     if not is_unchanged:
         await _upgrade(coordinator, api, addon, await _observed(api, record, history), history, chart)
-        history, record = (
-            await releases.history(api, record.namespace, record.name),
-            content.record_of(coordinator, addon),
-        )
+        history = await releases.history(api, record.namespace, record.name)
+        record = content.record_of(coordinator, addon)
     record = await _observed(api, record, history)
     await _unshield_kept(api, record, history[-1])
     record = replace(record, release=record.release and replace(record.release, revision=history[-1].uid))
@@ -277,7 +280,7 @@ async def _require_no_other_default_class(api: KubernetesClient, objects: Sequen
     """Raise Refused if these objects would take new claims from the default StorageClass: the newest default wins."""
 
     def defaults(classes: Sequence[Object]) -> set[str]:
-        marks = {each["metadata"]["name"]: inventory.annotations_of(each["metadata"]) for each in classes}
+        marks = {class_["metadata"]["name"]: inventory.annotations_of(class_["metadata"]) for class_ in classes}
         return {name for name, found in marks.items() if any(found.get(key) == "true" for key in _DEFAULT_CLASS)}
 
     new = defaults([each for each in objects if each["kind"] == "StorageClass"])
@@ -296,7 +299,7 @@ def _type(found: Object) -> tuple[str, str]:
 async def _unserved(api: KubernetesClient, objects: Sequence[Object]) -> set[tuple[str, str]]:
     """Return the API versions and kinds of these objects that the API server does not have."""
     found = set()
-    for each in {*map(_type, objects)}:
+    for each in set(map(_type, objects)):
         try:
             await api.is_namespaced(*each)
         except NotServed:
@@ -314,7 +317,7 @@ async def _forget_removed_apis(
     """
     manifest = (await releases.content(api, revision)).manifest
     documents = await _parse(manifest)
-    removed = await _unserved(api, [each for _, each in documents]) - {*needed}
+    removed = await _unserved(api, [each for _, each in documents]) - set(needed)
     versions = {(each["kind"], each["metadata"]["name"]): each["apiVersion"] for each in wanted}
     for text in {text for text, each in documents if _type(each) in removed}:
         kept = []
@@ -346,7 +349,8 @@ async def replacements(
     found = {}
     for each, ref in await _located(api, record, [each for each in objects if each["kind"] in inventory.TRANSIENT]):
         if await inventory.metadata(api, ref):
-            wanted, manager = inventory.with_annotations(each, ref, {}), inventory.field_manager(record.name)
+            wanted = inventory.with_annotations(each, ref, {})
+            manager = inventory.field_manager(record.name)
             if uid := await inventory.must_replace(coordinator.records, api, ref, wanted, manager):
                 found[ref] = uid
     return found
@@ -453,10 +457,10 @@ async def delete_hooks(api: KubernetesClient, record: AddonRecord) -> list[str]:
     history = await releases.history(api, record.namespace, record.name) if record.release else []
     hooks = (await releases.content(api, history[-1])).hooks or () if history else ()
     return [
-        f"{event} hook {each.kind} {each.name}"
+        f"{event} hook {hook.kind} {hook.name}"
         for event in ("pre-delete", "post-delete")
-        for each in hooks
-        if event in (each.events or ())
+        for hook in hooks
+        if event in (hook.events or ())
     ]
 
 

@@ -35,13 +35,14 @@ def record_of(coordinator: Coordinator, addon: Addon) -> AddonRecord:
 def may_wait(coordinator: Coordinator, addon: Addon) -> bool:
     """Return whether an operation goes on if it cannot download the add-on: one by name that replaces nothing."""
     records = ADDON_TABLE.all(coordinator.records)
-    return isinstance(addon, Named) and not any(each.name == addon.name and each.objects for each in records)
+    return isinstance(addon, Named) and not any(record.name == addon.name and record.objects for record in records)
 
 
 def using_endpoint(coordinator: Coordinator) -> list[Addon]:
     """Return the add-ons that were installed with the API endpoint in them."""
-    listed, names = coordinator.records.require_cluster().cluster.all_addons, {addons.API_HOST, addons.API_PORT}
-    return [each for each in listed if names & {*record_of(coordinator, each).variables}]
+    listed = coordinator.records.require_cluster().cluster.all_addons
+    names = {addons.API_HOST, addons.API_PORT}
+    return [each for each in listed if names & set(record_of(coordinator, each).variables)]
 
 
 def removed(coordinator: Coordinator, wanted: Iterable[Addon]) -> list[AddonRecord]:
@@ -99,7 +100,7 @@ def objects(coordinator: Coordinator, addon: Addon, *, skipped: bool = False) ->
     """
     for text in texts(coordinator, addon):
         events = hook_events(found := document.decode(text, Object, f"add-on {addon.name}"))
-        if skipped == (bool(events) and all(each.endswith(("-delete", "-rollback")) for each in events)):
+        if skipped == (bool(events) and all(event.endswith(("-delete", "-rollback")) for event in events)):
             yield found
 
 
@@ -129,7 +130,7 @@ def without_secrets(coordinator: Coordinator, addon: Addon, message: str) -> str
     for text in texts(coordinator, addon) if addon.chart else ():
         with contextlib.suppress(ValueError):
             private += kubectl_yaml.documents(text)
-    for secret in sorted({*_strings(msgspec.to_builtins(private))} - {addon.name, addon.namespace}, key=len)[::-1]:
+    for secret in sorted(set(_strings(msgspec.to_builtins(private))) - {addon.name, addon.namespace}, key=len)[::-1]:
         message = re.sub(rf"(?<![A-Za-z]){re.escape(secret)}(?![A-Za-z])", "(hidden)", message)
     return one_line(abridged(message, 2000), 4000)
 

@@ -27,7 +27,8 @@ REPAIR = "repair-addons"
 MIN_INTERVAL_S = 25.0
 SECONDS_PER_OBJECT = 1.0
 """The background check runs at most this often, so that its cost does not grow with the add-ons."""
-CHECK_TIMEOUT_S, CORE_TIMEOUT_S = 10.0, 5.0
+CHECK_TIMEOUT_S = 10.0
+CORE_TIMEOUT_S = 5.0
 RETRY_AFTER_S = 300.0
 MAX_REPAIRS = 3
 """Within RETRY_AFTER_S. If something keeps deleting an object, repairs do not help."""
@@ -90,12 +91,13 @@ async def compare(api: KubernetesClient, record: AddonRecord) -> Drift:
             return Drift(Problem(Reason.ADDON_FAILED, f"{name} is not deployed", detail, _APPLY))
         if history[-1].uid != record.release.revision:
             return modified
-    lives, key = await inventory.lasting(api, record), inventory.digest_annotation(record.name)
+    lives = await inventory.lasting(api, record)
+    key = inventory.digest_annotation(record.name)
     digests = {inventory.annotations_of(each).get(key, record.applied) for each in lives.values()}
     if not record.namespace and digests - {record.applied}:
         return modified
     if missing := tuple(ref for ref, live in lives.items() if live is None):
-        detail = f"missing: {format_names([*map(str, missing)])}"
+        detail = f"missing: {format_names(list(map(str, missing)))}"
         return Drift(Problem(Reason.ADDON_MISSING, f"{name} is incomplete", detail, _APPLY), missing)
     return Drift()
 
@@ -172,12 +174,14 @@ def problems(coordinator: Coordinator) -> Iterator[Problem]:
 async def repair_due(coordinator: Coordinator) -> AddonArguments | None:
     """Return the arguments to recreate deleted objects. What a person or a restore changed is left to `kfctl apply`."""
     records = ADDON_TABLE.all(coordinator.records)
-    interval = max(MIN_INTERVAL_S, SECONDS_PER_OBJECT * sum(len(each.objects) for each in records))
+    interval = max(MIN_INTERVAL_S, SECONDS_PER_OBJECT * sum(len(record.objects) for record in records))
     lacks_core = bool(own_objects.repairable(coordinator))  # from the health checks
     if not lacks_core and (not records or coordinator.timers.elapsed("addon-check", "") < interval):
         return None
-    states = [each.state for each in coordinator.records.operations()]
-    recent = [each for each in states if each.kind == REPAIR and 0 <= coordinator.clock() - each.ended < RETRY_AFTER_S]
+    states = [operation.state for operation in coordinator.records.operations()]
+    recent = [
+        state for state in states if state.kind == REPAIR and 0 <= coordinator.clock() - state.ended < RETRY_AFTER_S
+    ]
     if coordinator.hosts.are_busy():
         return None
     coordinator.timers.reset("addon-check", "")
@@ -185,10 +189,8 @@ async def repair_due(coordinator: Coordinator) -> AddonArguments | None:
     await refresh(coordinator)
     if len(recent) >= MAX_REPAIRS or any(phase.warnings for each in recent for phase in each.phases):
         return None
-    api, drifted = (
-        coordinator.kubernetes(),
-        [each for each in _wanted(coordinator) if each.name in coordinator.memory(LastCheck).by_addon],
-    )
+    api = coordinator.kubernetes()
+    drifted = [each for each in _wanted(coordinator) if each.name in coordinator.memory(LastCheck).by_addon]
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):  # look again: `addon_drift` is old if the API has not responded
             names = [each.name for each in drifted if await repairable(coordinator, api, each)]

@@ -32,7 +32,8 @@ class Helm:
     """helm with an empty home directory, so that it uses no plugins, repositories or credentials of the host."""
 
     def __init__(self, binary: Path, directory: Path) -> None:
-        self._binary, self._directory = binary, directory
+        self._binary = binary
+        self._directory = directory
         self._chart: list[str] = []
 
     def connect(self, server: str, ca: bytes, certificate: bytes, key: bytes) -> None:
@@ -54,7 +55,7 @@ class Helm:
 
     async def template(self, name: str, namespace: str, version: str, apis: Sequence[str], *, upgrade: bool) -> str:
         """Return the chart's objects and hooks for a Kubernetes version, rendered without the cluster."""
-        known = (f"--kube-version={version}", *(f"--api-versions={each}" for each in apis))
+        known = (f"--kube-version={version}", *(f"--api-versions={api}" for api in apis))
         command = ("template", name, *self._chart, f"--namespace={namespace}", *known)
         if upgrade:
             with contextlib.suppress(HelmFailed):  # some charts need their secrets from the cluster for an upgrade

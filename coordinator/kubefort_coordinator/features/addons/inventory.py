@@ -20,7 +20,8 @@ from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectRef
 
 CREATED = "kubefort.io/created-by-addon"
-RELEASE_NAME, RELEASE_NAMESPACE = "meta.helm.sh/release-name", "meta.helm.sh/release-namespace"
+RELEASE_NAME = "meta.helm.sh/release-name"
+RELEASE_NAMESPACE = "meta.helm.sh/release-namespace"
 POLICY = "helm.sh/resource-policy"
 SHIELDED = "kubefort.io/kept-for-pruning"
 """Says that Kubefort set POLICY, so that helm leaves the decision about deleting the object to pruning."""

@@ -42,7 +42,8 @@ async def recreate(coordinator: Coordinator, addon: Addon, missing: Collection[O
 
 async def replacements(coordinator: Coordinator, api: KubernetesClient, addon: Addon) -> dict[ObjectRef, str]:
     """Return the objects that must be deleted and created again, with their UIDs. See `inventory.must_replace`."""
-    defined, found = dict(_defined_kinds(coordinator, addon)), {}
+    defined = dict(_defined_kinds(coordinator, addon))
+    found = {}
     for each in content.objects(coordinator, addon):
         if (each["apiVersion"].rpartition("/")[0], each["kind"]) in defined:
             continue  # its schema is about to change
@@ -56,7 +57,8 @@ async def replacements(coordinator: Coordinator, api: KubernetesClient, addon: A
 
 
 async def _refs(coordinator: Coordinator, api: KubernetesClient, addon: Addon) -> list[ObjectRef]:
-    defined, refs = dict(_defined_kinds(coordinator, addon)), []
+    defined = dict(_defined_kinds(coordinator, addon))
+    refs = []
     for each in content.objects(coordinator, addon):
         namespaced = defined.get((each["apiVersion"].rpartition("/")[0], each["kind"]))
         if namespaced is None:
@@ -109,7 +111,8 @@ async def _apply(
 ) -> None:
     is_ours = live is None or inventory.is_ours(coordinator.records, live)
     marks = {inventory.digest_annotation(addon.name): content.digest(addon)} | ({CREATED: "true"} if is_ours else {})
-    wanted, manager = inventory.with_annotations(wanted, ref, marks), inventory.field_manager(addon.name)
+    wanted = inventory.with_annotations(wanted, ref, marks)
+    manager = inventory.field_manager(addon.name)
     try:
         await api.apply(wanted, manager)
     except Unexplained as error:
@@ -117,7 +120,7 @@ async def _apply(
         raise Unavailable(error.message) from error
     obsolete = [RELEASE_NAME, RELEASE_NAMESPACE] if is_ours else []  # if it has moved here from a chart
     obsolete += [SHIELDED] if POLICY in wanted["metadata"]["annotations"] else []
-    if found := {*obsolete} & {*inventory.annotations_of(live)}:
+    if found := set(obsolete) & set(inventory.annotations_of(live)):
         await inventory.annotate(api, ref, dict.fromkeys(found))
 
 

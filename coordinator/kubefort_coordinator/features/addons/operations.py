@@ -38,7 +38,9 @@ def changes(
     `missing` are those of Kubefort's own objects that are to be put back.
     """
     before = coordinator.records.require_cluster().cluster.all_addons
-    old, lines, install = {each.name: each for each in before}, [], []
+    old = {each.name: each for each in before}
+    lines = []
+    install = []
     for addon in new.all_addons:
         change = _change(old.get(addon.name), addon) or drift.pending(coordinator, addon)
         if change:
@@ -46,8 +48,11 @@ def changes(
         elif old[addon.name] != addon:
             change = "change wait, timeoutSeconds or images"
         lines += [f"addons.{addon.name}: {change}"] if change else []
-    names, gone = [each.name for each in new.all_addons], content.removed(coordinator, new.all_addons)
-    remove = tuple(name for name in dict.fromkeys((*(each.name for each in gone), *[*old][::-1])) if name not in names)
+    names = [each.name for each in new.all_addons]
+    gone = content.removed(coordinator, new.all_addons)
+    remove = tuple(
+        name for name in dict.fromkeys((*(each.name for each in gone), *list(old)[::-1])) if name not in names
+    )
     lines += [f"addons.{name}: remove" for name in remove]
     lines += [f"addons.{each.name}: remove its earlier installation" for each in gone if each.name in names]
     if [name for name in old if name in names] != [name for name in names if name in old]:
@@ -89,7 +94,7 @@ def _check(arguments: AddonArguments, coordinator: Coordinator) -> None:
             charts.require_installable(coordinator, cluster, addon)
     if releases := [each.name for each in content.removed(coordinator, cluster.all_addons) if each.release]:
         charts.binary(coordinator, cluster)
-        for name in (each for each in arguments.skip_delete_hooks if each not in releases):
+        for name in (hook for hook in arguments.skip_delete_hooks if hook not in releases):
             raise InvalidInput(
                 f"cannot skip the delete hooks of {name}: the file removes no chart with that name",
                 f"pass --skip-delete-hooks with one of: {', '.join(releases)}",
@@ -105,7 +110,7 @@ def _begin(arguments: AddonArguments, coordinator: Coordinator) -> None:
 
 
 def _modules(arguments: AddonArguments) -> tuple[str, ...]:
-    return named_addons.modules(each for each in arguments.addons if each.name in arguments.install)
+    return named_addons.modules(addon for addon in arguments.addons if addon.name in arguments.install)
 
 
 @dataclass(frozen=True)
@@ -138,7 +143,7 @@ def _record(arguments: AddonArguments, coordinator: Coordinator) -> None:
 
 
 def _phases(arguments: AddonArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    installed = (each for each in _cluster(arguments, coordinator).all_addons if each.name in arguments.install)
+    installed = (addon for addon in _cluster(arguments, coordinator).all_addons if addon.name in arguments.install)
     prune = PruneAddons(
         removed=arguments.remove,
         remove_pod_network=arguments.remove_pod_network,

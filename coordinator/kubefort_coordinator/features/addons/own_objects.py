@@ -64,7 +64,8 @@ def component_of(ref: ObjectRef) -> str:
 
 def wanted(coordinator: Coordinator, cluster: Cluster | None = None) -> dict[ObjectRef, Object]:
     """Return the objects that cluster.yaml asks for, except those that one of its add-ons has taken over."""
-    cluster, found = cluster or coordinator.records.require_cluster().in_effect, list[Object]()
+    cluster = cluster or coordinator.records.require_cluster().in_effect
+    found = list[Object]()
     with contextlib.suppress(InvalidInput):  # the bundle is missing
         found = addon_objects(cluster, coordinator.publisher.artifacts())
     found += rbac()
@@ -91,12 +92,13 @@ def displaces(coordinator: Coordinator, addon: Addon, components: Collection[str
 def remember(coordinator: Coordinator, present: Iterable[ObjectRef]) -> None:
     """Record that the cluster has these objects, and forget those that it no longer needs."""
     known = {*coordinator.records.require_cluster().core_objects, *map(str, present)}
-    coordinator.publisher.update_cluster(core_objects=tuple(sorted(known & {*map(str, wanted(coordinator))})))
+    coordinator.publisher.update_cluster(core_objects=tuple(sorted(known & set(map(str, wanted(coordinator))))))
 
 
 async def check(coordinator: Coordinator, api: KubernetesClient, *, permissions: bool = True) -> None:
     """Update CoreObjects. Without `permissions`, read only the missing ones. Raises the client's errors."""
-    state, limit = coordinator.memory(CoreObjects), asyncio.Semaphore(_AT_ONCE)
+    state = coordinator.memory(CoreObjects)
+    limit = asyncio.Semaphore(_AT_ONCE)
     refs = [ref for ref in wanted(coordinator) if permissions or not inventory.grants(ref) or ref in state.missing]
 
     async def read(ref: ObjectRef) -> Object | None:
@@ -125,7 +127,7 @@ async def put_back(coordinator: Coordinator, refs: Collection[ObjectRef]) -> Non
     statuses = (coordinator.sessions.session(host.name).status for host in coordinator.hosts.control_planes())
     dns_fails = any(each.name in _DNS_FAILURES for status in statuses if status for each in status.checks or ())
     faults = (fault for each in coordinator.connectivity.by_node.values() for fault in each.faults)
-    dns_fails |= any((each.step, each.kind) == ("dns", "failed") for each in faults)
+    dns_fails |= any((fault.step, fault.kind) == ("dns", "failed") for fault in faults)
     starts_again = dns_fails and [ref for ref in refs if component_of(ref) == DNS] == [COREFILE]
     for ref, found in wanted(coordinator).items():
         if ref == COREFILE and coordinator.memory(CoreObjects).corefile and not starts_again:
@@ -151,18 +153,20 @@ def problems(missing: Sequence[ObjectRef]) -> Iterator[Problem]:
             ref
         )
     for (effect, is_error), refs in effects.items():
-        component, line = component_of(refs[0]), APPLY
+        component = component_of(refs[0])
+        line = APPLY
         if is_error:  # the pods have tokens of the old ServiceAccount, or wait long before they try again
             line += f" && {_restart(component)}"
         grant = fixes.run(*fixes.script(line), when="grants the permissions again")
-        what = f"{effect} without {format_names([*map(str, refs)])}"
+        what = f"{effect} without {format_names(list(map(str, refs)))}"
         why = "it was deleted, and Kubefort never grants permissions again by itself"
         yield Problem(Reason.PERMISSION_MISSING, what, why, (grant,), (), "error" if is_error else "warning", component)
 
 
 async def with_edits(coordinator: Coordinator, api: KubernetesClient, found: Sequence[Problem]) -> list[Problem]:
     """Add to each failure of DNS or Services the edited objects that may explain it. Raises the client's errors."""
-    is_alone, edits = len(coordinator.hosts.members()) == 1, dict[str, dict[ObjectRef, list[str]]]()
+    is_alone = len(coordinator.hosts.members()) == 1
+    edits = dict[str, dict[ObjectRef, list[str]]]()
 
     async def explained(problem: Problem) -> Problem:
         is_of_dns = problem.reason in _DNS_FAILURES and (is_alone or len(problem.hosts) > 1)
@@ -198,7 +202,7 @@ async def _edits(coordinator: Coordinator, api: KubernetesClient, component: str
             live := await api.get(ref.kind, ref.name, ref.namespace, ref.api_version)
         ):
             owned = PLACEMENT if component == DNS else ("resources",) if ref.kind == "DaemonSet" else ()
-            found[ref] = [*differences(own, live, ("metadata", "replicas", *owned))]
+            found[ref] = list(differences(own, live, ("metadata", "replicas", *owned)))
     return {ref: paths for ref, paths in found.items() if paths}
 
 

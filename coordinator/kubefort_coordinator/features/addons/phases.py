@@ -78,7 +78,8 @@ class InstallAddon(_AddonPhase):
             if isinstance(error, Unavailable) and not is_final and self._elapsed(coordinator) < addon.timeout_seconds:
                 return Wait(message, POLL_INTERVAL_S)
             raise KubefortError(f"cannot install the add-on {addon.name}: {message}", error.hint or _HINT) from None
-        record, variables = content.record_of(coordinator, addon), content.used_variables(coordinator, addon)
+        record = content.record_of(coordinator, addon)
+        variables = content.used_variables(coordinator, addon)
         applied = replace(record, applied=content.digest(addon), ready=not addon.wait, variables=variables)
         ADDON_TABLE.put(coordinator.records, applied)
         coordinator.memory(LastCheck).by_addon.pop(addon.name, None)
@@ -119,7 +120,7 @@ class RepairAddon(_AddonPhase):
             coordinator.events.record("", "AddonRepairFailed", f"cannot repair the add-on {self.addon}", warning=True)
             return Done(f"cannot repair the add-on {self.addon}: {_describe(coordinator, addon, error)}")
         coordinator.memory(LastCheck).by_addon.pop(addon.name, None)
-        names = format_names([*map(str, missing)])
+        names = format_names(list(map(str, missing)))
         coordinator.events.record("", "AddonRepaired", f"recreated objects of add-on {self.addon}: {names}")
         return DONE
 
@@ -150,7 +151,9 @@ class WaitForAddon(_AddonPhase):
         addon = self._find(coordinator)
         if addon is None or content.record_of(coordinator, addon).ready:
             return DONE
-        record, api, warnings = content.record_of(coordinator, addon), coordinator.kubernetes(), []
+        record = content.record_of(coordinator, addon)
+        api = coordinator.kubernetes()
+        warnings = []
         if record.unfetched:
             return Done(f"add-on {addon.name} is not installed")
         elapsed = self._elapsed(coordinator)
@@ -243,5 +246,5 @@ class PutBackObjects(Phase):
             )
             return Done(f"cannot put back the objects: {error.message}")
         if refs:
-            coordinator.events.record("", "AddonRepaired", f"put back {format_names([*map(str, refs)])}")
+            coordinator.events.record("", "AddonRepaired", f"put back {format_names(list(map(str, refs)))}")
         return DONE

@@ -87,7 +87,8 @@ class _Preview:
 
     async def _install(self, addon: Addon, record: AddonRecord) -> bool:
         """Note what an installation does. Return False if the add-on keeps its objects."""
-        coordinator, api = self.coordinator, self.api
+        coordinator = self.coordinator
+        api = self.api
         if addon.name not in self.arguments.install or await drift.only_missing(coordinator, api, addon) is not None:
             return False
         if content.may_wait(coordinator, addon):  # it replaces nothing, so a plan does not wait for its download
@@ -106,7 +107,8 @@ class _Preview:
         history = await charts.own_history(api, record)
         if await charts.is_current(coordinator, api, addon, history):
             return False
-        chart, upgrade = await charts.archive(coordinator, addon), charts.is_upgrade(history)
+        chart = await charts.archive(coordinator, addon)
+        upgrade = charts.is_upgrade(history)
         apis = [*await api.api_versions(), *self.apis]
         rendered = await charts.render(coordinator, api, addon, chart, apis, upgrade=upgrade)
         for event in ("pre-upgrade", "post-upgrade") if upgrade else ("pre-install", "post-install"):
@@ -160,8 +162,9 @@ class _Preview:
     def _note(
         self, record: AddonRecord, verb: str, subjects: Iterable[object], loss: Literal["", "data", "credentials"] = ""
     ) -> None:
-        what, names = f"addons.{record.name}: {verb}", [*map(str, subjects)]
-        self.found += [f"{what} {each}" for each in names]
+        what = f"addons.{record.name}: {verb}"
+        names = list(map(str, subjects))
+        self.found += [f"{what} {name}" for name in names]
         if loss and names:
             self.found.append(Loss(loss, f"{what} {format_names(names)}"))
 

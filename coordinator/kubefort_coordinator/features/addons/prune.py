@@ -81,7 +81,8 @@ class Pruning:
 
     async def step(self, coordinator: Coordinator, wanted: Sequence[Addon], skip_hooks: Collection[str]) -> str:
         """Prune in reverse order, as far as possible. Return what to wait for, or "" when nothing is left."""
-        api, listed = coordinator.kubernetes(), [content.record_of(coordinator, each) for each in wanted]
+        api = coordinator.kubernetes()
+        listed = [content.record_of(coordinator, each) for each in wanted]
         claims: Claims = {ref.identity: each for each in listed for ref in each.objects}
         for record in (*content.removed(coordinator, wanted), *(each for each in listed[::-1] if each.stale)):
             is_removed = record not in listed
@@ -137,7 +138,8 @@ class Pruning:
         if live is None or not inventory.is_ours(coordinator.records, live):
             return True
         await api.delete_exactly(ref.kind, ref.name, ref.namespace, ref.api_version, live["uid"])
-        now, finalizers = coordinator.monotonic(), live.get("finalizers")
+        now = coordinator.monotonic()
+        finalizers = live.get("finalizers")
         if finalizers and now - self._since.setdefault(ref, now) >= record.timeout_seconds:
             raise KubefortError(
                 f"cannot prune the add-on {record.name}: after {record.timeout_seconds} s, {ref} still waits for its "

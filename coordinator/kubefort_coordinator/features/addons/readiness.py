@@ -83,10 +83,10 @@ def installed(coordinator: Coordinator, *, essential: bool) -> tuple[AddonWorklo
     cluster = coordinator.records.require_cluster().cluster
     routed = cluster.pod_network == "routed"
     proxy = AddonWorkload("DaemonSet", SYSTEM, PROXY, "error" if routed else None)
-    records = [content.record_of(coordinator, each) for each in cluster.all_addons]
-    network = [each for each in records if any(ref.network for ref in each.objects)]
-    others = [] if essential else [each for each in records if each not in network]
-    hosts = {each.name: len(coordinator.hosts.members()) for each in cluster.all_addons if is_enforcer(each)}
+    records = [content.record_of(coordinator, addon) for addon in cluster.all_addons]
+    network = [record for record in records if any(ref.network for ref in record.objects)]
+    others = [] if essential else [record for record in records if record not in network]
+    hosts = {addon.name: len(coordinator.hosts.members()) for addon in cluster.all_addons if is_enforcer(addon)}
     return (  # the check for drift reports the missing objects of add-ons
         *(workload for each in network for workload in workloads_of(each, None)),
         *([proxy] if proxy_mode(cluster) != "none" else []),
@@ -114,10 +114,12 @@ async def check(api: KubernetesClient, addon: AddonWorkload, node: str = "", awa
         return AddonState(addon, None, missing if addon.if_missing else None)
     ready, wanted = workloads.counts(workload)
     wanted = max(wanted, addon.hosts)
-    status, own = workload.get("status") or {}, bool(node) and addon.kind == "DaemonSet"
+    status = workload.get("status") or {}
+    own = bool(node) and addon.kind == "DaemonSet"
     unavailable = status.get("unavailableReplicas") or status.get("numberUnavailable")
     if not status.get("observedGeneration"):
-        message, todo = f"{addon} has no pods yet", (fixes.logs("kube-controller-manager"),)
+        message = f"{addon} has no pods yet"
+        todo = (fixes.logs("kube-controller-manager"),)
         return AddonState(addon, 0, Problem(Reason.ADDON_NOT_READY, message, "", todo))
     if addon == COREDNS and not wanted:
         todo = (fixes.run("kubectl", "-n", SYSTEM, "scale", "deployment", "coredns", "--replicas=2"),)
@@ -141,14 +143,14 @@ async def check(api: KubernetesClient, addon: AddonWorkload, node: str = "", awa
     if fault is not None and fault.container and (line := await _last_log_line(api, addon.namespace, fault)):
         fault = replace(fault, state=f"{fault.state}; {quoted('last log line', line)}")
     others = {each.state: each for each in faults if each.state != faults[0].state}
-    return AddonState(addon, ready, _problem(addon, ready, wanted, fault, [*others.values()][:SAMPLES]))
+    return AddonState(addon, ready, _problem(addon, ready, wanted, fault, list(others.values())[:SAMPLES]))
 
 
 async def _sample_pods(api: KubernetesClient, namespace: str, labels: str) -> list[Object]:
     """Return one pod that is not ready for each status that kubectl would show, the rarest first."""
     by_status: dict[str, list[str]] = {}
     for name, ready, status in await api.table("Pod", ("Name", "Ready", "Status"), namespace, labels):
-        if status != "Running" or len({*ready.split("/")}) > 1:
+        if status != "Running" or len(set(ready.split("/"))) > 1:
             by_status.setdefault(status, []).append(name)
     names = [each[0] for each in sorted(by_status.values(), key=len)[:SAMPLES]]
     return [pod for pod in await asyncio.gather(*(api.get("Pod", name, namespace) for name in names)) if pod]
@@ -156,7 +158,8 @@ async def _sample_pods(api: KubernetesClient, namespace: str, labels: str) -> li
 
 def _problem(addon: AddonWorkload, ready: int, wanted: int, fault: PodFault | None, others: list[PodFault]) -> Problem:
     """Pods that fail are an error. Pods that are only starting or pending are a warning while another one is ready."""
-    reason, kubectl = fault.reason if fault else Reason.ADDON_NOT_READY, ("kubectl", "-n", addon.namespace)
+    reason = fault.reason if fault else Reason.ADDON_NOT_READY
+    kubectl = ("kubectl", "-n", addon.namespace)
     workload = f"{addon.kind.lower()}/{addon.name}"
     steps = [fixes.inspect(*kubectl, "describe", f"pod/{fault.pod}" if fault else workload)]
     if fault is not None and fault.container:
@@ -177,7 +180,8 @@ def _problem(addon: AddonWorkload, ready: int, wanted: int, fault: PodFault | No
 
 def pod_fault(pod: Object) -> PodFault | None:
     """Explain why a pod is not ready; None if it is ready, has finished or is being deleted."""
-    name, status = pod["metadata"].get("name", ""), pod.get("status") or {}
+    name = pod["metadata"].get("name", "")
+    status = pod.get("status") or {}
     if (
         workloads.pod_ready(pod)
         or pod["metadata"].get("deletionTimestamp")
@@ -187,11 +191,13 @@ def pod_fault(pod: Object) -> PodFault | None:
     for condition in status.get("conditions") or ():
         if condition.get("reason") == "Unschedulable":
             return PodFault(Reason.ADDON_UNSCHEDULABLE, name, one_line(f"Pending: {condition.get('message', '')}"))
-    node, state = pod.get("spec", {}).get("nodeName"), "not ready" if status.get("phase") == "Running" else "Pending"
+    node = pod.get("spec", {}).get("nodeName")
+    state = "not ready" if status.get("phase") == "Running" else "Pending"
     where = f" on {node}" if node else ""
     for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
         current = container.get("state") or {}
-        waiting, restarts = current.get("waiting") or {}, container.get("restartCount", 0)
+        waiting = current.get("waiting") or {}
+        restarts = container.get("restartCount", 0)
         # Between two back-offs the container shows as terminated.
         if waiting.get("reason") == "CrashLoopBackOff" or (restarts and current.get("terminated", {}).get("exitCode")):
             last = current.get("terminated") or (container.get("lastState") or {}).get("terminated") or {}

@@ -69,7 +69,7 @@ async def tell_nodes(coordinator: Coordinator, told: dict[str, str]) -> None:
     `told` remembers host → the address on its Node. Raises Unavailable.
     """
     settings = coordinator.records.settings()
-    for host in (each for each in coordinator.hosts.members() if each.joined or settings.moved):
+    for host in (member for member in coordinator.hosts.members() if member.joined or settings.moved):
         if told.get(host.name) != settings.address and coordinator.sessions.is_overdue(host.name):
             patch = {"metadata": {"annotations": {COORDINATOR_ADDRESS: settings.address}}}
             with contextlib.suppress(ApiError):  # the Node was deleted

@@ -35,7 +35,8 @@ def is_lost(coordinator: Coordinator, host: HostRecord) -> bool:
 
 def gained(coordinator: Coordinator, host: HostRecord) -> list[str]:
     """Return the addresses that could replace the host's. One that it had next to its address has another purpose."""
-    facts, cluster = coordinator.sessions.facts_of(host.name), coordinator.records.require_cluster().cluster
+    facts = coordinator.sessions.facts_of(host.name)
+    cluster = coordinator.records.require_cluster().cluster
     new = (each for each in (facts.addresses if facts else ()) if each not in host.facts.addresses)
     return [each for each in new if (":" in each) == (":" in host.address) and is_host_address(cluster, each)]
 
@@ -55,9 +56,9 @@ def evident(coordinator: Coordinator, host: HostRecord) -> str:
     facts = coordinator.sessions.facts_of(host.name)
     if facts is None or host.address in facts.addresses:
         return ""
-    planes = (each for each in coordinator.hosts.control_planes() if coordinator.sessions.facts_of(each.name))
-    anchors = (host.address, *(each.address for each in planes if not is_lost(coordinator, each)))
-    subnets = {network_of(each, facts.networks) for each in anchors} - {""}
+    planes = (plane for plane in coordinator.hosts.control_planes() if coordinator.sessions.facts_of(plane.name))
+    anchors = (host.address, *(plane.address for plane in planes if not is_lost(coordinator, plane)))
+    subnets = {network_of(anchor, facts.networks) for anchor in anchors} - {""}
     found = [each for each in gained(coordinator, host) if network_of(each, subnets)]
     is_proven = coordinator.sessions.session(host.name).source in found or connects_locally(coordinator, host.name)
     return found[0] if len(found) == 1 and is_proven else ""
@@ -65,7 +66,8 @@ def evident(coordinator: Coordinator, host: HostRecord) -> str:
 
 def at(coordinator: Coordinator, host: HostRecord, address: str) -> HostRecord:
     """Return the host's record with another address. Raises InvalidInput or Refused unless the host can use it."""
-    cluster, facts = coordinator.records.require_cluster().cluster, coordinator.sessions.facts_of(host.name)
+    cluster = coordinator.records.require_cluster().cluster
+    facts = coordinator.sessions.facts_of(host.name)
     if parse_address(address) is None or "%" in address:
         raise InvalidInput(f'"{address}" is not an IP address', "pass an address without a prefix length")
     if facts is None:
@@ -74,7 +76,8 @@ def at(coordinator: Coordinator, host: HostRecord, address: str) -> HostRecord:
             f"run `kfctl doctor`; if the coordinator's address has changed, run `kfctl address reconnect "
             f"{coordinator.records.settings().address}` on {host.name}",
         )
-    address, second = canonical(address), second_address(cluster, host)
+    address = canonical(address)
+    second = second_address(cluster, host)
     own = [each for each in facts.addresses if is_host_address(cluster, each) or each == host.address]
     if address not in own:
         why = "belongs to the virtual IP, a pod or a Service" if address in facts.addresses else "is not assigned to it"
@@ -116,11 +119,12 @@ def check(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluste
     """Raise Refused unless the cluster works with these records of `at`, and with the settings `cluster`."""
     before = {host.name: host for host in coordinator.records.hosts()}
     after = before | {host.name: host for host in moved}
-    current, names = coordinator.records.require_cluster().cluster, [*before]
+    current = coordinator.records.require_cluster().cluster
+    names = list(before)
     if cluster == current:  # the other workers cannot cause a new error, and there may be thousands
-        names = [*{host.name: None for host in (*coordinator.records.control_plane_hosts(), *moved)}]
-    known = {*_errors(current, [before[name] for name in names])}
-    invalid = (each for each in _errors(cluster, [after[name] for name in names]) if each not in known)
+        names = list({host.name: None for host in (*coordinator.records.control_plane_hosts(), *moved)})
+    known = set(_errors(current, [before[name] for name in names]))
+    invalid = (error for error in _errors(cluster, [after[name] for name in names]) if error not in known)
     problems = chain(
         invalid,
         _conflicts(coordinator, moved, cluster, after),
@@ -141,9 +145,10 @@ def _conflicts(
     coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, after: dict[str, HostRecord]
 ) -> Iterator[str]:
     """Yield the addresses that belong to another host or to the API. They would end up in certificates and routes."""
-    record, owners = coordinator.records.require_cluster(), dict[str, set[str]]()
+    record = coordinator.records.require_cluster()
+    owners = dict[str, set[str]]()
     claims = [(each.address, each.name) for each in record.awaited if each.name not in after]
-    claims += [(each.address, "the virtual IP") for each in record.other_vips]
+    claims += [(vip.address, "the virtual IP") for vip in record.other_vips]
     for host in after.values():
         claims += [(each or "", host.name) for each in (host.address, second_address(cluster, host))]
         claims += [(each, host.name) for each in host.previous_addresses]
@@ -151,7 +156,8 @@ def _conflicts(
         owners.setdefault(canonical(address), set()).add(name)
     endpoint = canonical(split_endpoint(cluster.endpoint)[0])
     for host in moved:
-        old, second = coordinator.records.require_host(host.name), second_address(cluster, host)
+        old = coordinator.records.require_host(host.name)
+        second = second_address(cluster, host)
         if second is None:
             yield f"{host.name} has no address of the second IP family, which a dual-stack cluster requires"
         for address in filter(None, (host.address, second)):
@@ -170,13 +176,16 @@ def _unreachable(coordinator: Coordinator, moved: Sequence[HostRecord], cluster:
     Another host on the subnet shows it, and so does an agent that connects from there.
     """
     for host in moved if cluster.pod_network == "routed" else ():
-        old, facts = coordinator.records.require_host(host.name), coordinator.sessions.facts_of(host.name)
+        old = coordinator.records.require_host(host.name)
+        facts = coordinator.sessions.facts_of(host.name)
         # A host that is on none of its own subnets has lost its address, or has it on lo or behind a gateway.
         if facts is None or is_lost(coordinator, old) or not network_of(old.address, facts.networks):
             continue
         subnet = network_of(host.address, facts.networks) or host.address
         others = (
-            coordinator.sessions.facts_of(each.name) for each in coordinator.hosts.members() if each.name != host.name
+            coordinator.sessions.facts_of(member.name)
+            for member in coordinator.hosts.members()
+            if member.name != host.name
         )
         source = coordinator.sessions.session(host.name).source
         known = chain((old.address, source), (address for each in others if each for address in each.addresses))
@@ -211,7 +220,8 @@ def is_routable(coordinator: Coordinator, host: HostRecord) -> bool:
 
 def require_vip_nearby(coordinator: Coordinator, host: HostRecord) -> None:
     """Raise Refused if a control-plane host has left its subnet, and the virtual IP is on none of its new ones."""
-    vip, facts = coordinator.records.require_cluster().cluster.vip, coordinator.sessions.facts_of(host.name)
+    vip = coordinator.records.require_cluster().cluster.vip
+    facts = coordinator.sessions.facts_of(host.name)
     if vip is None or vip.mode == "bgp" or facts is None or not facts.networks or host.role != CONTROL_PLANE:
         return
     if is_lost(coordinator, host) and not any(network_of(each, facts.networks) for each in (vip.address, host.address)):
@@ -231,7 +241,8 @@ def _runs_coordinator(coordinator: Coordinator, host: HostRecord) -> bool:
 
 def move(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> None:
     """Write the records of `at` and the settings, after `check`. The coordinator's address follows its host."""
-    records, urls = coordinator.records, {host.name: peer_url(host) for host in moved}
+    records = coordinator.records
+    urls = {host.name: peer_url(host) for host in moved}
     new = {host.name: host.address for host in moved}
     with coordinator.publisher.transaction():
         own = records.settings().address
@@ -248,5 +259,7 @@ def move(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster
                     host = replace(host, etcd=replace(host.etcd, initial_cluster=members, first_url=first))
             records.put_host(host)
         entries = records.require_cluster().expected
-        expected = tuple(replace(each, address=each.address and new.get(each.name, each.address)) for each in entries)
+        expected = tuple(
+            replace(entry, address=entry.address and new.get(entry.name, entry.address)) for entry in entries
+        )
         coordinator.publisher.update_cluster(cluster=cluster, expected=expected)

@@ -25,7 +25,7 @@ def has_left(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a host has previous addresses, and reports that none of them is assigned any more."""
     facts = coordinator.sessions.facts_of(host.name)
     return (
-        bool(host.previous_addresses) and facts is not None and {*facts.addresses}.isdisjoint(host.previous_addresses)
+        bool(host.previous_addresses) and facts is not None and set(facts.addresses).isdisjoint(host.previous_addresses)
     )
 
 
@@ -58,7 +58,7 @@ def _forget(coordinator: Coordinator, host: HostRecord) -> None:
 
     It would otherwise wait on the dead connection until its node is NotReady.
     """
-    own = tuple(each for each in host.facts.addresses if each not in host.previous_addresses)
+    own = tuple(address for address in host.facts.addresses if address not in host.previous_addresses)
     restarts = host.restarts if own == host.facts.addresses else {**host.restarts, "kubelet": now(coordinator)}
     facts = msgspec.structs.replace(host.facts, addresses=own)
     coordinator.publisher.update_host(host.name, previous_addresses=(), facts=facts, restarts=restarts)

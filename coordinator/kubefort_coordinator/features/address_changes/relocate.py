@@ -85,7 +85,8 @@ def _missing(arguments: RelocateArguments, coordinator: Coordinator) -> str:
 
 def _plan(arguments: RelocateArguments, coordinator: Coordinator) -> _RelocationPlan:
     """Plan with the hosts that are connected now. Raises InvalidInput or Refused if the result cannot work."""
-    moved, unclear = [], []
+    moved = []
+    unclear = []
     for host in _included(arguments, coordinator):
         if coordinator.sessions.facts_of(host.name) is None:
             continue
@@ -171,7 +172,8 @@ def resolve(arguments: RelocateArguments, coordinator: Coordinator) -> RelocateA
 
 
 def phases(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    hosts, cluster = _included(arguments, coordinator), coordinator.records.require_cluster().cluster
+    hosts = _included(arguments, coordinator)
+    cluster = coordinator.records.require_cluster().cluster
     return (
         SwitchAddresses(arguments=arguments),
         AnnounceAddresses(hosts=tuple(host.name for host in hosts if host.role == CONTROL_PLANE)),
@@ -203,15 +205,19 @@ def check(arguments: RelocateArguments, coordinator: Coordinator) -> None:
 
 def satisfied(arguments: RelocateArguments, coordinator: Coordinator) -> bool:
     """Return whether every host is connected at its address, and no earlier change is unfinished."""
-    plan, records = _plan(arguments, coordinator), coordinator.records
-    last = [each.state.status for each in records.operations() if each.state.kind == OPERATION_TYPE.name][-1:]
+    plan = _plan(arguments, coordinator)
+    records = coordinator.records
+    last = [
+        operation.state.status for operation in records.operations() if operation.state.kind == OPERATION_TYPE.name
+    ][-1:]
     unchanged = not plan.moved and not plan.missing and records.settings().address == canonical(arguments.address)
     return unchanged and last in ([], ["succeeded"])
 
 
 def warnings(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Show the changes that are known so far, and what the operator has to change outside the cluster."""
-    plan, old = _plan(arguments, coordinator), coordinator.records.require_cluster().cluster
+    plan = _plan(arguments, coordinator)
+    old = coordinator.records.require_cluster().cluster
     changes = [f"{h.name} ({coordinator.records.require_host(h.name).address} -> {h.address})" for h in plan.moved]
     found = [f"these hosts get new addresses: {format_names(changes)}"] if changes else []
     found += [f"the operation will wait for {plan.missing}"] if plan.missing else []
@@ -222,7 +228,8 @@ def warnings(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[st
     if parse_address(name) is None or old.load_balancer == "external":
         found.append(f"make sure that {name} leads to the new addresses")
     facts = filter(None, (coordinator.sessions.facts_of(host.name) for host in plan.moved))
-    networks, pool = {network for each in facts for network in each.networks}, plan.cluster.service_load_balancer
+    networks = {network for each in facts for network in each.networks}
+    pool = plan.cluster.service_load_balancer
     for text in pool.ranges("layer2") if pool and networks else ():
         if not network_of(str(parse_range(text).first), networks):
             found.append(f"the Service addresses {text} are on no subnet of the hosts; pass --service-addresses")

@@ -28,7 +28,8 @@ from kubefort_coordinator.features.address_changes.phases import AnnounceAddress
 
 
 def _has(coordinator: Coordinator, name: str, address: str) -> bool:
-    host, cluster = coordinator.records.require_host(name), coordinator.records.require_cluster().cluster
+    host = coordinator.records.require_host(name)
+    cluster = coordinator.records.require_cluster().cluster
     return bool(address) and canonical(address) in (host.address, second_address(cluster, host))
 
 
@@ -104,7 +105,8 @@ def phases(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[Ph
 
 def warnings(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Say what the operator has to change, and which downtime to expect."""
-    cluster, found = coordinator.records.require_cluster().cluster, []
+    cluster = coordinator.records.require_cluster().cluster
+    found = []
     moved = [
         host_addresses.at(coordinator, coordinator.records.require_host(name), new)
         for name, new in arguments.addresses.items()
@@ -133,7 +135,7 @@ OPERATION_TYPE = OperationType(
     name="set-address",
     arguments=SetAddressArguments,
     needs=concurrency.ROLLING,
-    title=lambda arguments: f"Change the address of {format_names([*arguments.addresses])}",
+    title=lambda arguments: f"Change the address of {format_names(list(arguments.addresses))}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
     resolve=resolve,

@@ -32,7 +32,7 @@ def require_kept(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> No
     lost = [
         f"{' '.join(key)} was edited, and the next upgrade would reset {', '.join(paths)}"
         for live in running
-        if (key := (live["kind"], live["metadata"]["name"])) in own and (paths := [*overwritten(own[key], live)])
+        if (key := (live["kind"], live["metadata"]["name"])) in own and (paths := list(overwritten(own[key], live)))
     ]
     if lost:
         raise Refused(
@@ -73,4 +73,4 @@ def _by_name(value: Any) -> Any:
         return {key: _by_name(each) for key, each in value.items()}
     if isinstance(value, list) and value and all(isinstance(each, Mapping) and "name" in each for each in value):
         return {each["name"]: _by_name(each) for each in reversed(value)}
-    return [*map(_by_name, value)] if isinstance(value, list) else value
+    return list(map(_by_name, value)) if isinstance(value, list) else value

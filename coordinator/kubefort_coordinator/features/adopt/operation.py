@@ -59,7 +59,8 @@ class KeepKubeletSettings(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         found = {}
         for name in self.hosts:
-            host, status = coordinator.records.require_host(name), coordinator.sessions.session(name).status
+            host = coordinator.records.require_host(name)
+            status = coordinator.sessions.session(name).status
             if host.joined:
                 continue
             if status is None or status.observed_generation < coordinator.publisher.spec(name).generation:
@@ -86,7 +87,8 @@ class KeepKubeletSettings(Phase):
 
     def _own(self, coordinator: Coordinator, host: HostRecord, files: KubeletFiles) -> HostKubelet:
         """Return the host's settings, overridden by its entry. Raises Refused if they cannot be kept."""
-        record, hint = coordinator.records.require_cluster(), "change the host's kubelet, then re-run `kfctl adopt`"
+        record = coordinator.records.require_cluster()
+        hint = "change the host's kubelet, then re-run `kfctl adopt`"
         common = adopted.kubelet_fields(self.common)
         try:
             own = adopted.host_kubelet(common, files, host.address)
@@ -95,9 +97,9 @@ class KeepKubeletSettings(Phase):
         running = for_host(replace(record.cluster, kubelet=common), own)
         if entry := record.entry(host.name):
             own = HostKubelet(combined(own.fields, entry.kubelet), {**own.flags, **entry.kubelet_extra_args})
-        errors = host_errors(record.cluster, host.role, own) or [
-            *change_errors(running, for_host(record.cluster, own), host.address)
-        ]
+        errors = host_errors(record.cluster, host.role, own) or list(
+            change_errors(running, for_host(record.cluster, own), host.address)
+        )
         if errors:
             raise Refused(f"cannot adopt {host.name}: {'; '.join(errors)}", hint)
         return own
@@ -134,7 +136,8 @@ class CompareHosts(Phase):
         with coordinator.publisher.transaction():
             for host in hosts:
                 if host.stage == "enrolled":
-                    etcd, until = membership if host in members else None, coordinator.clock() + INDEFINITE_PAUSE_S
+                    etcd = membership if host in members else None
+                    until = coordinator.clock() + INDEFINITE_PAUSE_S
                     coordinator.publisher.update_host(host.name, stage="node", etcd=etcd, paused_until=until)
         restarted = []
         for name in self.hosts:
@@ -200,7 +203,7 @@ class TakeOver(Phase):
 
 
 def phases(arguments: AdoptArguments, _: Coordinator) -> tuple[Phase, ...]:
-    hosts = tuple(each.name for each in bootstrap.entries(arguments))
+    hosts = tuple(entry.name for entry in bootstrap.entries(arguments))
     return (
         WaitForHosts(hosts=hosts),
         MarkAdopted(hosts=hosts),
@@ -218,7 +221,8 @@ def phases(arguments: AdoptArguments, _: Coordinator) -> tuple[Phase, ...]:
 
 def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused if the settings are invalid or differ from those of hosts already adopted."""
-    record, hosts = coordinator.records.cluster(), coordinator.records.hosts()
+    record = coordinator.records.cluster()
+    hosts = coordinator.records.hosts()
     taken = [host for host in hosts if reaches(host, "prepared") and not coordinator.hosts.is_paused(host.name)]
     if record is not None and (record.bootstrapped or not all(host.adopted for host in taken)):
         raise Refused("this coordinator already manages a cluster", "run `kfctl status` to see it")
@@ -236,7 +240,11 @@ def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
 
 def require_same_images(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> None:
     """Raise Refused if the bundle would change the version of a component."""
-    bundled = {each.name: each.ref.partition("@")[0].rpartition(":")[2] for each in artifacts if each.kind == "image"}
+    bundled = {
+        artifact.name: artifact.ref.partition("@")[0].rpartition(":")[2]
+        for artifact in artifacts
+        if artifact.kind == "image"
+    }
     different = [(name, tag, bundled[name]) for name, tag in arguments.images if bundled.get(name, tag) != tag]
     for name, tag, other in different:
         if name == "etcd" and tag.lstrip("v").split(".")[:2] != other.lstrip("v").split(".")[:2]:

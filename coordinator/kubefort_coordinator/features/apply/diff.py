@@ -110,7 +110,9 @@ def changes(cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, 
 def _immutable_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:
     """Yield an error for each immutable setting that the file changes."""
     for each in msgspec.structs.fields(Cluster):
-        setting, old, new = SETTINGS[each.name], getattr(cluster, each.name), getattr(file, each.name)
+        setting = SETTINGS[each.name]
+        old = getattr(cluster, each.name)
+        new = getattr(file, each.name)
         if setting.change == "never" and each.encode_name in named and old != new:
             yield f"cannot change {each.encode_name} from {_short(old)} to {_short(new)}: {setting.hint.format(new)}"
 
@@ -132,7 +134,7 @@ def _pool_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[
     old, new = ({":" in peer.address for peer in each.peers} if each else set() for each in (cluster.bgp, file.bgp))
     settings = (file if "serviceLoadBalancer" in named else cluster).service_load_balancer
     for pool in settings.pools if settings and "bgp" in named else ():
-        for ipv6 in {":" in each for each in pool.addresses} & (old - new) if pool.mode == "bgp" else ():
+        for ipv6 in {":" in address for address in pool.addresses} & (old - new) if pool.mode == "bgp" else ():
             yield f"bgp: the pool {pool.name} needs an IPv{6 if ipv6 else 4} peer: keep one, or remove the pool too"
 
 
@@ -187,7 +189,7 @@ def _run_modes(
         explicit = file.component(name).run_mode if "runMode" in _settings(named, name) else None
         modes = {host.name: _mode(entries.get(host.name), name) or explicit or now[host.name] for host in planes}
         converting = [host.name for host in planes if found.note(_path(host, name), now[host.name], modes[host.name])]
-        if explicit is not None and {*modes.values()} == {explicit} and converting:
+        if explicit is not None and set(modes.values()) == {explicit} and converting:
             wanted.setdefault((explicit, tuple(modes), True), []).append(name)
             continue
         for mode in dict.fromkeys(modes[host] for host in converting):
@@ -215,11 +217,12 @@ def _configure(
     components: dict[str, ComponentSettings] = {}
     unfinished = {name: None for host in members for name in sorted(host.settings)}
     for name in dict.fromkeys((*(named.get("components") or {}), *unfinished)):
-        old, new = cluster.component(name), _component(cluster, file, named, name)
+        old = cluster.component(name)
+        new = _component(cluster, file, named, name)
         differs = [
-            found.note(f"components.{name}.{each.encode_name}", getattr(old, each.name), getattr(new, each.name))
-            for each in msgspec.structs.fields(ComponentSettings)
-            if each.name != "run_mode"
+            found.note(f"components.{name}.{field.encode_name}", getattr(old, field.name), getattr(new, field.name))
+            for field in msgspec.structs.fields(ComponentSettings)
+            if field.name != "run_mode"
         ]
         if name in unfinished:
             found.differences.append(f"components.{name}: finish an interrupted change")
@@ -309,7 +312,8 @@ def _node_change(host: HostRecord, labels: dict[str, str], taints: tuple[Taint, 
 
 
 def _service_pool(found: Changes, cluster: Cluster, file: ClusterFile, named: Named) -> None:
-    old, new = cluster.service_load_balancer, file.service_load_balancer
+    old = cluster.service_load_balancer
+    new = file.service_load_balancer
     if "serviceLoadBalancer" in named and old != new:
         found.note_each("serviceLoadBalancer", old, new)
         found.operations.append(("service-pool", ServicePoolArguments(new)))
@@ -341,9 +345,9 @@ def _component(cluster: Cluster, file: ClusterFile, named: Named, name: str) -> 
     """Return a component's settings with those from the file applied, except for the run mode."""
     explicit = _settings(named, name)
     changed = {
-        each.name: getattr(file.component(name), each.name)
-        for each in msgspec.structs.fields(ComponentSettings)
-        if each.name != "run_mode" and each.encode_name in explicit
+        field.name: getattr(file.component(name), field.name)
+        for field in msgspec.structs.fields(ComponentSettings)
+        if field.name != "run_mode" and field.encode_name in explicit
     }
     return msgspec.structs.replace(cluster.component(name), **changed)
 
@@ -367,7 +371,7 @@ def _masked(path: str, value: object) -> object:
     if isinstance(value, (list, tuple)):
         return [_masked(path, each) for each in value]
     is_shown = not isinstance(value, str) or is_stored(value) or path.startswith(("files.", "trustedKeys"))  # digests
-    return value if is_shown or not is_secret((*path.split("."),), str(value)) else HIDDEN
+    return value if is_shown or not is_secret(tuple(path.split(".")), str(value)) else HIDDEN
 
 
 def _short(value: object) -> str:

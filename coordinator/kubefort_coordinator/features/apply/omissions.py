@@ -28,7 +28,9 @@ def with_kept_hosts(running: ClusterFile, file: ClusterFile) -> tuple[ClusterFil
 
     The hosts that it does not list follow the others, as they are now.
     """
-    current, hosts, kept = {each.name: each for each in running.hosts}, [], list[str]()
+    current = {host.name: host for host in running.hosts}
+    hosts = []
+    kept = list[str]()
     for entry in file.hosts:
         old = current.pop(entry.name, entry)
         own = {}
@@ -37,12 +39,12 @@ def with_kept_hosts(running: ClusterFile, file: ClusterFile) -> tuple[ClusterFil
             ("kubelet_extra_args", "kubeletExtraArgs", complete.KEPT_FLAGS["kubelet"]),
         ):
             before, after = getattr(old, name), getattr(entry, name)
-            lost = {each: before[each] for each in reasons if each in before and each not in after}
+            lost = {reason: before[reason] for reason in reasons if reason in before and reason not in after}
             own[name] = after | lost
             kept += (f"hosts.{entry.name}.{key}.{each}: {reasons[each]}" for each in lost)
         hosts.append(replace(entry, address=entry.address or old.address, **own))
     if current:
-        names = format_names([*current], 20)
+        names = format_names(list(current), 20)
         kept.append(f"hosts {names}, with their own settings: only `kfctl node remove` removes a host")
     return replace(file, hosts=(*hosts, *current.values())), kept
 
@@ -64,12 +66,13 @@ def with_kept_names(
 
     A complete file removes a name unless that is or was an address of the API. Those that remain in use get no line.
     """
-    now, given = _api_addresses(cluster), _api_addresses(file)
-    names = [each for each in cluster.cert_sans if each not in file.cert_sans]
+    now = _api_addresses(cluster)
+    given = _api_addresses(file)
+    names = [san for san in cluster.cert_sans if san not in file.cert_sans]
     if file.complete:
-        names = [each for each in names if each in {*endpoint_sans, *now, *given}]
+        names = [name for name in names if name in {*endpoint_sans, *now, *given}]
     in_use = given if file.complete and (file.endpoint or file.vip or cluster.vip) else now
-    former = [each for each in names if each not in in_use] if file.complete or "certSans" in named else []
+    former = [name for name in names if name not in in_use] if file.complete or "certSans" in named else []
     why = "clients may still use these addresses of the API" if file.complete else "only a complete file removes a name"
     lines = [f"certSans {format_names(former, 20)}: {why}"] if former else []
     return replace(file, cert_sans=(*file.cert_sans, *names)), lines
@@ -95,7 +98,7 @@ def removals(running: ClusterFile, file: ClusterFile, written: Named, secrets: C
     That is an entry of a map or a list, a whole object, or a value that returns to its default by omission.
     `secrets` are the values that `kfctl config view` replaces with references.
     """
-    idle = {*BALANCERS} - {kind_of(file.load_balancer)}  # their run modes stay as they are
+    idle = set(BALANCERS) - {kind_of(file.load_balancer)}  # their run modes stay as they are
     components = {
         name: replace(file.component(name), run_mode=each.run_mode) if name in idle else file.component(name)
         for name, each in running.components.items()
@@ -104,7 +107,7 @@ def removals(running: ClusterFile, file: ClusterFile, written: Named, secrets: C
     lines = []
     for path, old in _lost("", running, replace(new, components=components), written):
         text = document.encode(old)
-        has_secret = host_files.references(text.decode()) or any(document.encode(each) in text for each in secrets)
+        has_secret = host_files.references(text.decode()) or any(document.encode(secret) in text for secret in secrets)
         lines.append(path + (", with the stored content that its references stand for" if has_secret else ""))
     return lines
 
@@ -134,7 +137,8 @@ def _lost_items(
     if old and isinstance(old[0], msgspec.Struct):
         positions = {_name(each): number for number, each in enumerate(new)}
         for each in (each for each in old if each not in new):
-            here, at = f"{path}.{_name(each)}", positions.get(_name(each))
+            here = f"{path}.{_name(each)}"
+            at = positions.get(_name(each))
             if at is None or (isinstance(each, Addon) and _place(each) != _place(new[at])):
                 yield here, each
             else:

@@ -76,7 +76,8 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     named = loader.explicit_settings(arguments.content, arguments.name)
     effective, hosts = in_effect(cluster, coordinator.hosts.members())
     file, names = omissions.with_kept_names(cluster, coordinator.records.require_cluster().endpoint_sans, file, named)
-    removals, kept = list[str](), list[str]()
+    removals = list[str]()
+    kept = list[str]()
     if file.complete:
         running, (written, reasons) = as_file(effective, hosts), loader.with_kept(named, cluster)
         file, kept = omissions.with_kept_hosts(running, file)
@@ -102,7 +103,7 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     )
     if lines:
         found.differences += lines
-        installed = [each for each in wanted.all_addons if each.name in step.install]
+        installed = [addon for addon in wanted.all_addons if addon.name in step.install]
         found.operations.insert(_place_of_addons(found.operations, installed, coordinator), ("addons", step))
     steps = [
         (name, arguments.applied_to(each) if isinstance(each, RolloutOptions) else each)
@@ -112,13 +113,21 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
 
     def result(operations: Iterable[tuple[str, Document]]) -> Steps:
         questions = () if arguments.yes else (*removals, *etcd_questions(of_etcd))
-        unconfirmed = tuple(each for each in questions if each not in arguments.confirmed)
-        return Steps((*operations,), (*found.differences,), (*warnings,), (*removals,), (*kept,), unconfirmed, of_etcd)
+        unconfirmed = tuple(question for question in questions if question not in arguments.confirmed)
+        return Steps(
+            tuple(operations),
+            tuple(found.differences),
+            tuple(warnings),
+            tuple(removals),
+            tuple(kept),
+            unconfirmed,
+            of_etcd,
+        )
 
     if target := version.target(file.kubernetes_version, coordinator, arguments.awaited_bundles):
         how = "finish the upgrade to" if target == cluster.kubernetes_version else f"{cluster.kubernetes_version} ->"
         found.differences.insert(0, f"kubernetesVersion: {how} {target}")
-        if missing := ", ".join(each for each in arguments.awaited_bundles if not coordinator.bundles.has(each)):
+        if missing := ", ".join(bundle for bundle in arguments.awaited_bundles if not coordinator.bundles.has(bundle)):
             warnings.append(f"the steps are not listed or checked until `kfctl apply` has added the bundle {missing}")
             return result(())
         options = UpgradeArguments(target, arguments.drain, False, arguments.bandwidth, arguments.ignored_checks)
@@ -151,7 +160,7 @@ def _check(operations: list[tuple[str, Document]], coordinator: Coordinator, tar
     """
     converted: dict[str, RunMode] = {}
     configured: ConfigureArguments | None = None
-    for name, step in (each for each in operations if not isinstance(each[1], UpgradeArguments)):
+    for name, step in (operation for operation in operations if not isinstance(operation[1], UpgradeArguments)):
         arguments = _KINDS[name].resolve(step, coordinator)
         if isinstance(arguments, ConvertArguments) and arguments.cluster_wide:
             converted |= dict.fromkeys(arguments.components, arguments.to)

@@ -32,13 +32,17 @@ def target(wanted: str, coordinator: Coordinator, awaited: Collection[str] = ())
     """
     if not wanted:
         return ""
-    record, members = coordinator.records.require_cluster(), coordinator.hosts.members()
-    current, last = record.cluster.kubernetes_version, record.upgrade
+    record = coordinator.records.require_cluster()
+    members = coordinator.hosts.members()
+    current = record.cluster.kubernetes_version
+    last = record.upgrade
     unfinished = last.new if last and not last.done else ""
     bundles = [*(each.kubernetes_version for each in coordinator.bundles.all()), *awaited]
     version = newest_patch(wanted, filter(None, (current, unfinished))) or newest_patch(wanted, bundles)
     version = version or wanted
-    reached = unfinished if unfinished and any(has_switched(coordinator, each.name) for each in members) else current
+    reached = (
+        unfinished if unfinished and any(has_switched(coordinator, member.name) for member in members) else current
+    )
     if sort_key(parse(pinned(version))) < sort_key(parse(reached)):
         can_return = last is not None and newest_patch(wanted, [last.old])
         raise Refused(
@@ -47,7 +51,7 @@ def target(wanted: str, coordinator: Coordinator, awaited: Collection[str] = ())
             if can_return
             else f"set kubernetesVersion: {reached}; `kfctl upgrade rollback` undoes only the last upgrade",
         )
-    is_complete = version == current != unfinished and all(version_of(record, each) == version for each in members)
+    is_complete = version == current != unfinished and all(version_of(record, member) == version for member in members)
     return "" if is_complete else version
 
 
@@ -66,9 +70,9 @@ def with_upgrades(
     if change and change_first:
         later = () if settings.turned_off(coordinator.records.require_cluster().cluster, change.fields) else ("addons",)
     return [
-        *(each for each in steps if each[0] not in later),
+        *(step for step in steps if step[0] not in later),
         *found.operations,
-        *(each for each in steps if each[0] in later),
+        *(step for step in steps if step[0] in later),
     ], found.etcd_steps
 
 
@@ -76,11 +80,12 @@ def _upgrades(
     arguments: UpgradeArguments, wanted: Cluster, change: ConfigureArguments | None, coordinator: Coordinator
 ) -> tuple[Steps, bool]:
     """Return the upgrades, and whether `change` must go before them."""
-    current, members = coordinator.records.require_cluster().cluster, coordinator.hosts.members()
+    current = coordinator.records.require_cluster().cluster
+    members = coordinator.hosts.members()
     modes = {name: each.run_mode for name, each in wanted.components.items()}
     unchanged = replace(with_run_modes(current, modes), load_balancer=wanted.load_balancer)
     can_go_first = change is not None and _is_valid_now(change, coordinator)
-    stopped = any(each.settings or each.fields or each.attempt for each in members) or _is_new_since_stop(
+    stopped = any(member.settings or member.fields or member.attempt for member in members) or _is_new_since_stop(
         change, coordinator
     )
     if not (stopped and can_go_first):  # otherwise the change may be the fix
@@ -96,11 +101,13 @@ def _is_new_since_stop(change: ConfigureArguments | None, coordinator: Coordinat
     """Return whether the last upgrade has stopped, and `change` is not the one that was planned to follow it."""
     operations = coordinator.records.operations()
     started = [
-        each.state for each in operations if each.state.kind == upgrade.OPERATION_TYPE.name and not each.deferred
+        operation.state
+        for operation in operations
+        if operation.state.kind == upgrade.OPERATION_TYPE.name and not operation.deferred
     ]
     if change is None or not started or started[-1].status not in ("failed", "paused", "aborted"):
         return False
-    return not any(each.deferred and each.arguments == journal.stored(change) for each in operations)
+    return not any(operation.deferred and operation.arguments == journal.stored(change) for operation in operations)
 
 
 def _is_valid_now(change: ConfigureArguments, coordinator: Coordinator) -> bool:

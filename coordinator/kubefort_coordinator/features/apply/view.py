@@ -28,7 +28,7 @@ from kubefort_coordinator.core.desired.render import run_modes
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
 Keys = tuple[str, ...]
-_PUBLIC = {each.encode_name for each in fields(Cluster) if SETTINGS[each.name].public}
+_PUBLIC = {field.encode_name for field in fields(Cluster) if SETTINGS[field.name].public}
 
 
 def of_cluster(coordinator: Coordinator) -> Object:
@@ -41,9 +41,10 @@ def with_secrets(file: ClusterFile, coordinator: Coordinator) -> ClusterFile:
     data = msgspec.to_builtins(file)
     if not host_files.references(msgspec.json.encode(data).decode()):
         return file
-    known, stored = _with_references(coordinator)[1], coordinator.pki.stored_files()
-    files = (*host_files.sources(file), *file.pod_network_manifests, *(f for each in file.addons for f in each.files))
-    files += (*host_files.bmc_sources(each.bmc for each in file.hosts),)
+    known = _with_references(coordinator)[1]
+    stored = coordinator.pki.stored_files()
+    files = (*host_files.sources(file), *file.pod_network_manifests, *(f for addon in file.addons for f in addon.files))
+    files += tuple(host_files.bmc_sources(host.bmc for host in file.hosts))
     known |= {each: each for each in files if host_files.secret_name(each) in stored}
 
     def value(keys: Keys, text: str) -> str:
@@ -59,7 +60,7 @@ def with_secrets(file: ClusterFile, coordinator: Coordinator) -> ClusterFile:
 
 def secret_values(coordinator: Coordinator) -> list[str]:
     """Return the values that `of_cluster` replaces with references."""
-    return [*_with_references(coordinator)[1].values()]
+    return list(_with_references(coordinator)[1].values())
 
 
 def as_file(cluster: Cluster, members: list[HostRecord]) -> ClusterFile:
@@ -75,14 +76,18 @@ def in_effect(cluster: Cluster, members: list[HostRecord]) -> tuple[Cluster, lis
         alone = in_version(alone, cluster.kubernetes_version)
         return HostKubelet(alone.kubelet, alone.component("kubelet").extra_args)
 
-    hosts = [each if each.kubelet == HostKubelet() else replace(each, kubelet=known(each.kubelet)) for each in members]
+    hosts = [
+        member if member.kubelet == HostKubelet() else replace(member, kubelet=known(member.kubelet))
+        for member in members
+    ]
     return in_version(cluster), hosts
 
 
 def _with_references(coordinator: Coordinator) -> tuple[Object, dict[str, str]]:
     """Return the cluster.yaml, and reference → secret."""
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
-    data, secrets = _described(*in_effect(cluster, coordinator.hosts.members())), dict[str, str]()
+    data = _described(*in_effect(cluster, coordinator.hosts.members()))
+    secrets = dict[str, str]()
     # Every coordinator and every backup has the first version of this key, also after a rotation.
     key = hmac.digest(coordinator.pki.secret("pki/sa.key"), b"references in cluster.yaml", "sha256")
 
@@ -105,7 +110,7 @@ def _described(cluster: Cluster, members: list[HostRecord]) -> Object:
         components={name: each for name, each in sorted(cluster.components.items()) if each != ComponentSettings()},
     )
     settings = {name: _all_fields(each) for name, each in _all_fields(cluster).items()}
-    hosts = [_entry(cluster, each) for each in sorted(members, key=lambda each: (each.role, each.name))]
+    hosts = [_entry(cluster, member) for member in sorted(members, key=lambda each: (each.role, each.name))]
     head = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True}
     data: Object = msgspec.to_builtins({**head, **settings, "hosts": hosts})
     return data
@@ -125,7 +130,7 @@ def _entry(cluster: Cluster, host: HostRecord) -> HostEntry:
 def _all_fields(value: object) -> Any:
     if not isinstance(value, Document):
         return value
-    return {each.encode_name: getattr(value, each.name) for each in fields(value)}
+    return {field.encode_name: getattr(value, field.name) for field in fields(value)}
 
 
 def _with_strings(data: Any, change: Callable[[Keys, str], str], keys: Keys = ()) -> Any:

@@ -35,7 +35,8 @@ async def save(directory: Path, file: Path, secret: str) -> str:
         contextlib.closing(Coordinator(directory, store)) as coordinator,
     ):
         async with snapshots.workspace(coordinator) as work:
-            encrypted, warning = work / backup_file.SNAPSHOT, ""
+            encrypted = work / backup_file.SNAPSHOT
+            warning = ""
             record: SnapshotRecord | None
             try:
                 record = await snapshots.take(coordinator, work / "snapshot.db")
@@ -109,7 +110,8 @@ def roll_back(directory: Path) -> None:
     That copy is restored like a backup, but root keeps its key. Any other state that is too new is left alone,
     because the copy may be old.
     """
-    database, copy = directory / RECORD, directory / paths.BEFORE_MIGRATION.name
+    database = directory / RECORD
+    copy = directory / paths.BEFORE_MIGRATION.name
     if not database.exists() or not copy.exists():
         return
     with contextlib.suppress(Refused):
@@ -117,9 +119,10 @@ def roll_back(directory: Path) -> None:
         return
     with contextlib.closing(SqliteStore(copy)) as store:
         records = Records(store)
-        address, pending = records.settings().address, [each.self_upgrade for each in records.hosts()]
+        address = records.settings().address
+        pending = [host.self_upgrade for host in records.hosts()]
     states = (directory.parent / paths.self_upgrade(each.id).name / "state" for each in pending if each)
-    if any(each.exists() and each.read_text().startswith(("returning", "returned")) for each in states):
+    if any(state.exists() and state.read_text().startswith(("returning", "returned")) for state in states):
         how = "returned to its state from before the self-upgrade"
         restored = _as_restored(copy_database(copy), directory, address, how, running="self-upgrade")
         files.write(directory / MIGRATED, copy_database(database), 0o600)
@@ -155,9 +158,11 @@ def take_over(directory: Path, address: str) -> None:
 
 def _supersede(coordinator: Coordinator, address: str, how: str, running: str = "") -> None:
     """Start a new term (core.desired.terms). Abort operations, which may have finished, except the kind `running`."""
-    records, now = coordinator.records, coordinator.clock()
+    records = coordinator.records
+    now = coordinator.clock()
     with records.transaction():
-        version, former = records.routes().version, records.settings().address
+        version = records.routes().version
+        former = records.settings().address
         records.put_settings(CoordinatorSettings(address))
         for operation in records.operations():
             if operation.state.status == "running" and operation.state.kind != running:

@@ -39,7 +39,9 @@ def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Rece
     record = records.cluster()
     state: dict[str, object] = {"hosts": sorted(host.name for host in records.hosts())}
     # A restore undoes revocations. Tokens are left out, because a restore deletes them.
-    state["operators"] = sorted((each.name, each.role, sorted(each.key_hashes)) for each in records.operators())
+    state["operators"] = sorted(
+        (operator.name, operator.role, sorted(operator.key_hashes)) for operator in records.operators()
+    )
     state["host keys"] = sorted((host.name, sorted(host.key_hashes)) for host in records.hosts())
     if (fleet_ca := records.fleet_ca().version) > 1:
         state["fleet CA"] = fleet_ca

@@ -35,10 +35,12 @@ from kubefort_coordinator.features.addons.helm import WORKSPACE
 from kubefort_coordinator.features.backups import backup_coverage
 from kubefort_coordinator.features.backups.records import SnapshotRecord
 
-STATE, SNAPSHOT = "state.tar.gz.age", "etcd.db.gz.age"
+STATE = "state.tar.gz.age"
+SNAPSHOT = "etcd.db.gz.age"
 SNAPSHOT_RECORD = "snapshot.json"
 """The file in STATE that describes SNAPSHOT. Its checksum of the etcd data ties the two members together."""
-RECORD, REPLICA = paths.DATABASE.name, paths.REPLICA.name
+RECORD = paths.DATABASE.name
+REPLICA = paths.REPLICA.name
 MIGRATED = f"{RECORD}.migrated"
 """The state that a newer coordinator wrote before its self-upgrade was rolled back."""
 MAX_BYTES = 1 << 30
@@ -85,7 +87,9 @@ def write(target: Path, snapshot: Path | None, state: bytes = b"") -> None:
 
 def _add(tar: tarfile.TarFile, name: str, size: int, content: IO[bytes]) -> None:
     info = tarfile.TarInfo(name)
-    info.size, info.mode, info.mtime = size, 0o600, int(time.time())
+    info.size = size
+    info.mode = 0o600
+    info.mtime = int(time.time())
     tar.addfile(info, content)
 
 
@@ -159,7 +163,7 @@ def _files(directory: Path) -> Iterator[tuple[str, bytes]]:
         if top.name not in _EXCLUDED and not top.name.startswith(_TEMPORARY):
             for path in (top, *top.rglob("*")):
                 relative = path.relative_to(directory)
-                if not _EXCLUDED & {*relative.parts} and path.is_file():
+                if not _EXCLUDED & set(relative.parts) and path.is_file():
                     with contextlib.suppress(FileNotFoundError):
                         yield relative.as_posix(), path.read_bytes()
 
@@ -211,7 +215,7 @@ def members(packed: bytes) -> dict[str, bytes]:
     if RECORD not in found:
         raise InvalidInput(f"{problem}: it has no {RECORD}", _HINT)
     for name in found:
-        is_below_a_file = any(str(each) in found for each in PurePosixPath(name).parents)
+        is_below_a_file = any(str(parent) in found for parent in PurePosixPath(name).parents)
         if is_below_a_file or not all(_NAME.fullmatch(part) for part in name.split("/")):
             raise InvalidInput(f"{problem}: it has a file with the invalid name {name!r:.200}", _HINT)
     return found

@@ -42,7 +42,7 @@ def verify(state: Mapping[str, bytes], name: str, secret: str, trusted: Collecti
     Raises Refused if it has none of the fleet CAs with the hashes `trusted`. Without any, only a passphrase is proof.
     """
     found = ca_cert_hashes(state)
-    if trusted and {*trusted}.isdisjoint(found):
+    if trusted and set(trusted).isdisjoint(found):
         raise Refused(
             f"cannot verify {name}: it has the CA certificate hash {found[-1]}, expected {' or '.join(trusted)}",
             "it is forged, from another cluster, or older than a rotation of the fleet CA; use another backup, or, "

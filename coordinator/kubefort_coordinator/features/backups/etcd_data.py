@@ -123,18 +123,20 @@ async def _uploads(coordinator: Coordinator, etcd: EtcdClient) -> int:
 
 def notice_copies(coordinator: Coordinator, name: str, held: NodeSpec) -> None:
     """Keep the snapshots of a control-plane host whose spec is ahead of the coordinator's without a restore."""
-    spec, host = coordinator.publisher.spec(name), coordinator.records.require_host(name)
+    spec = coordinator.publisher.spec(name)
+    host = coordinator.records.require_host(name)
     if not spec.is_control_plane or not host.joined or held.term != spec.term or held.generation <= spec.generation:
         return
-    known = {each.name for each in host.snapshots}
-    if unknown := [each for each in held.snapshots if each.name not in known]:
+    known = {snapshot.name for snapshot in host.snapshots}
+    if unknown := [snapshot for snapshot in held.snapshots if snapshot.name not in known]:
         coordinator.publisher.update_host(name, snapshots=(*host.snapshots, *unknown))
         coordinator.memory(_Copies).names |= {each.name.removesuffix(SNAPSHOT_SUFFIX) for each in unknown}
 
 
 async def _newer_copy(coordinator: Coordinator, etcd: EtcdClient) -> str:
     """Return a forgotten snapshot from after the end of etcd's data, or "" if only the coordinator is older."""
-    copies, record = coordinator.memory(_Copies), coordinator.records.require_cluster()
+    copies = coordinator.memory(_Copies)
+    record = coordinator.records.require_cluster()
     if (marker := await etcd.entry(PREFIX + record.data_id)) is None:
         return ""
     if not copies.data_until or marker.mod_revision > record.revision:  # otherwise this process wrote the marker
@@ -178,7 +180,8 @@ async def _problem(record: ClusterRecord, etcd: EtcdClient) -> str:
 
 def _is_restoring(coordinator: Coordinator) -> bool:
     return any(
-        each.state.kind in _RESTORES and each.state.status == "running" for each in coordinator.records.operations()
+        operation.state.kind in _RESTORES and operation.state.status == "running"
+        for operation in coordinator.records.operations()
     )
 
 

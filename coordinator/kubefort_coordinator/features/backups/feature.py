@@ -80,7 +80,8 @@ class Backups(Feature):
             etcd_data.notice_copies(coordinator, event.host, event.held)
 
     def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
-        saved, fields = snapshots.listed(coordinator.directory, coordinator.records), SnapshotOverview.__struct_fields__
+        saved = snapshots.listed(coordinator.directory, coordinator.records)
+        fields = SnapshotOverview.__struct_fields__
         return replace(
             overview,
             snapshots=tuple(SnapshotOverview(*(getattr(each, name) for name in fields)) for each in saved),

@@ -50,7 +50,7 @@ def current(names: Iterable[str], now: float) -> list[str]:
 
 def expired(names: Iterable[str], verified: Iterable[str], retention: int) -> set[str]:
     """Return the snapshots among `names` that are older than `retention` verified snapshots of their series."""
-    good = {*verified}
+    good = set(verified)
     return {
         name
         for name in names

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-CONNECT_S, READ_S = 10.0, 60.0
+CONNECT_S = 10.0
+READ_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -52,8 +53,9 @@ class Bucket:
 
     async def contents(self, below: str | None = None) -> list[Stored]:
         """List the objects, oldest first. With `below`, list all whose names start with it, also in subdirectories."""
-        prefix, deep = self._key(below or ""), below is not None
-        found = await self._call(lambda client: [*client.list_objects(self.settings.bucket, prefix, recursive=deep)])
+        prefix = self._key(below or "")
+        deep = below is not None
+        found = await self._call(lambda client: list(client.list_objects(self.settings.bucket, prefix, recursive=deep)))
         stored = (
             Stored(each.object_name.removeprefix(self._key("")), each.size or 0, each.last_modified.timestamp())
             for each in found
@@ -85,10 +87,12 @@ class Bucket:
 
     def _keys(self) -> tuple[str, str]:
         """Return the access key and the secret key. Errors never quote the file, because it contains secrets."""
-        access, secret = os.environ.get("AWS_ACCESS_KEY_ID"), os.environ.get("AWS_SECRET_ACCESS_KEY")
+        access = os.environ.get("AWS_ACCESS_KEY_ID")
+        secret = os.environ.get("AWS_SECRET_ACCESS_KEY")
         if self.credentials is None and access and secret:
             return access, secret
-        file, path = configparser.ConfigParser(interpolation=None), self.credentials or Path.home() / ".aws/credentials"
+        file = configparser.ConfigParser(interpolation=None)
+        path = self.credentials or Path.home() / ".aws/credentials"
         try:
             file.read(path)
             return file.get("default", "aws_access_key_id"), file.get("default", "aws_secret_access_key")
@@ -128,7 +132,8 @@ class Bucket:
         from minio.error import MinioException, S3Error
 
         url, (access, secret) = urlsplit(self.settings.endpoint), self._keys()
-        secure, region = url.scheme == "https", self.settings.region or None
+        secure = url.scheme == "https"
+        region = self.settings.region or None
 
         proxy = self._proxy()
         manager: Any = urllib3.ProxyManager if proxy else urllib3.PoolManager

@@ -22,15 +22,16 @@ def snapshot_due(coordinator: Coordinator) -> bool:
     Snapshots that others can expire, and failures of their requests, do not postpone the schedule. A snapshot from the
     future is ignored, so a clock that was set back causes one snapshot, and not a run that expires all earlier ones.
     """
-    record, now = coordinator.records.cluster(), coordinator.clock()
+    record = coordinator.records.cluster()
+    now = coordinator.clock()
     if record is None or not record.bootstrapped or not record.cluster.etcd_snapshots.interval_hours:
         return False
-    states = [each.state for each in coordinator.records.operations()]
-    if any(each.kind == "bootstrap" and 0 <= now - (each.ended or now) < FIRST_AFTER_S for each in states):
+    states = [operation.state for operation in coordinator.records.operations()]
+    if any(state.kind == "bootstrap" and 0 <= now - (state.ended or now) < FIRST_AFTER_S for state in states):
         return False
-    if any((each.kind, each.status) == ("etcd-snapshot", "running") for each in states):
+    if any((state.kind, state.status) == ("etcd-snapshot", "running") for state in states):
         return False
-    tries = [each for each in states if (each.kind, each.requested_by) == ("etcd-snapshot", "scheduler")]
+    tries = [state for state in states if (state.kind, state.requested_by) == ("etcd-snapshot", "scheduler")]
     if tries and tries[-1].error and 0 <= now - tries[-1].ended < RETRY_AFTER_S:
         return False
     lasting = (
@@ -41,12 +42,13 @@ def snapshot_due(coordinator: Coordinator) -> bool:
 
 def backup_due(coordinator: Coordinator) -> bool:
     """Return whether snapshots are backups, the last backup is out of date, and no operation is at work."""
-    record, now = coordinator.records.cluster(), coordinator.clock()
+    record = coordinator.records.cluster()
+    now = coordinator.clock()
     settings = record.cluster.etcd_snapshots if record is not None and record.bootstrapped else None
     if settings is None or not settings.recipients or not settings.interval_hours:
         return False
-    states = [each.state for each in coordinator.records.operations()]
-    tries = [each for each in states if (each.kind, each.requested_by) == ("etcd-snapshot", "scheduler")]
+    states = [operation.state for operation in coordinator.records.operations()]
+    tries = [state for state in states if (state.kind, state.requested_by) == ("etcd-snapshot", "scheduler")]
     if coordinator.hosts.are_busy():
         return False
     if tries and 0 <= now - tries[-1].ended < (RETRY_AFTER_S if tries[-1].error else BACKUP_AFTER_S):

@@ -25,8 +25,11 @@ LOG = log.get("snapshots")
 
 _HEADER = struct.Struct("<8xHHI")  # flags, number of elements, number of additional pages
 _META = struct.Struct("<16xI4xI4xQ")  # magic number, page size, root page
-_BRANCH_ELEMENT, _LEAF_ELEMENT = struct.Struct("<8xQ"), struct.Struct("<4xIII")
-_MAGIC, _BRANCH, _TOMBSTONE_LENGTH = 0xED0CDAED, 1, 18
+_BRANCH_ELEMENT = struct.Struct("<8xQ")
+_LEAF_ELEMENT = struct.Struct("<4xIII")
+_MAGIC = 0xED0CDAED
+_BRANCH = 1
+_TOMBSTONE_LENGTH = 18
 
 _SECRETS = b"/registry/secrets/"
 _CONFIG = b"/registry/configmaps/kube-system/kubeadm-config"
@@ -68,14 +71,14 @@ def ca_digests(data: bytes) -> tuple[str, ...]:
 
 def _contents(values: dict[bytes, bytes]) -> SnapshotContents:
     secrets = {value for key, value in values.items() if key.startswith(_SECRETS)}
-    keys = filter(None, (re.match(rb"k8s:enc:(\w+):v\d:([\w.-]+):", each) for each in secrets))
+    keys = filter(None, (re.match(rb"k8s:enc:(\w+):v\d:([\w.-]+):", secret) for secret in secrets))
     version = re.search(rb"\nkubernetesVersion: (v\d+\.\d+\.\d+[\w.+-]{0,40})\n", values.get(_CONFIG, b""))
     # runtime.Unknown.raw, Lease.spec, LeaseSpec.renewTime, MicroTime.seconds
     renewed = _field(values[_LEASE][4:], 2, 2, 4, 1) if values.get(_LEASE, b"").startswith(b"k8s\0") else None
     return SnapshotContents(
         kubernetes_version=version[1].decode() if version else "",
         taken=float(renewed) if isinstance(renewed, int) and renewed < LATEST_TIME else 0.0,
-        encryption_keys=tuple(sorted({b":".join(each.groups()).decode() for each in keys})),
+        encryption_keys=tuple(sorted({b":".join(key.groups()).decode() for key in keys})),
         cas=ca_digests(values.get(_ROOT_CA, b"")),
     )
 
@@ -86,7 +89,7 @@ def _field(message: Any, *numbers: int) -> Any:
         if not isinstance(message, bytes):
             return None
         fields: Any = unknown_fields.UnknownFieldSet(empty_pb2.Empty.FromString(message))
-        message = next((each.data for each in fields if each.field_number == number), None)
+        message = next((field.data for field in fields if field.field_number == number), None)
     return message
 
 
@@ -108,7 +111,8 @@ class _Database:
     """Reads a bbolt file once. Raises ValueError or struct.error if it is malformed."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self._file, self._unread = file, os.fstat(file.fileno()).st_size
+        self._file = file
+        self._unread = os.fstat(file.fileno()).st_size
         magic, self._page_size, self._root = _META.unpack(file.read(_META.size))
         if magic != _MAGIC or self._page_size < _META.size:
             raise ValueError("not a bbolt database")

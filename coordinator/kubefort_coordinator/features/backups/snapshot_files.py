@@ -26,7 +26,9 @@ async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
     for leftover in target.parent.glob(".*.new"):  # left by a killed coordinator; each is as large as the database
         leftover.unlink()
     temporary = target.with_name(f".{target.name}.new")
-    digest, tail, size = hashlib.sha256(), b"", 0
+    digest = hashlib.sha256()
+    tail = b""
+    size = 0
     try:
         with temporary.open("wb") as writer:
             os.fchmod(writer.fileno(), 0o600)

@@ -54,7 +54,8 @@ def path(coordinator: Coordinator, record: SnapshotRecord) -> Path:
 
 
 def _path(state: Path, record: SnapshotRecord) -> Path:
-    own, agents = state / "snapshots" / record.artifact.name, SNAPSHOTS / record.artifact.name
+    own = state / "snapshots" / record.artifact.name
+    agents = SNAPSHOTS / record.artifact.name
     return agents if not os.path.exists(own) and os.path.exists(agents) else own
 
 
@@ -137,7 +138,8 @@ async def take(coordinator: Coordinator, plain: Path, name: str = "", series: st
         await etcd_data.require_expected(coordinator, etcd)
         require_space_for(coordinator, (await etcd.status(source)).db_size)
         await save(etcd.snapshot(source), plain)
-    found, name = await _examine(coordinator, plain), name or _free_name(coordinator, series)
+    found = await _examine(coordinator, plain)
+    name = name or _free_name(coordinator, series)
     return msgspec.structs.replace(found, name=name, created=found.verified, kubernetes_version=version)
 
 
@@ -156,7 +158,8 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted
         raise InvalidInput(f"{file}: {error.strerror}", "check the path of the file") from error
     require_space_for(coordinator, size * (COMPRESSION_RATIO if is_encrypted else 1))
     async with workspace(coordinator) as work:
-        plain, encrypted = work / "snapshot.db", work / "snapshot.encrypted"
+        plain = work / "snapshot.db"
+        encrypted = work / "snapshot.encrypted"
         if is_encrypted:  # kept byte for byte, so that the copies on the hosts and in S3 still match
             await asyncio.to_thread(_copy, file, encrypted)
             key = coordinator.pki.snapshot_key
@@ -177,9 +180,9 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted
 def _import_name(coordinator: Coordinator, file: Path, data_sha256: str) -> str:
     records = SNAPSHOT_TABLE.all(coordinator.records)
     own = file.name.removesuffix(SNAPSHOT_SUFFIX) if file.name.endswith(SNAPSHOT_SUFFIX) else ""
-    if same := [each.name for each in records if each.data_sha256 == data_sha256]:
+    if same := [record.name for record in records if record.data_sha256 == data_sha256]:
         return own if own in same else same[0]
-    is_free = _NAME.fullmatch(own) and all(each.name != own for each in records)
+    is_free = _NAME.fullmatch(own) and all(record.name != own for record in records)
     return own if is_free else _free_name(coordinator, "added")
 
 
@@ -219,7 +222,8 @@ async def _store(coordinator: Coordinator, plain: Path, record: SnapshotRecord) 
         state = await asyncio.to_thread(backup_file.contents, coordinator.directory, record)
     if not encrypted.exists():
         await asyncio.to_thread(_pack, plain, encrypted, coordinator.pki.snapshot_key, state, recipients)
-    size, sha256 = encrypted.stat().st_size, await asyncio.to_thread(files.sha256, encrypted)
+    size = encrypted.stat().st_size
+    sha256 = await asyncio.to_thread(files.sha256, encrypted)
     record = msgspec.structs.replace(record, size=size, sha256=sha256)
     for known in SNAPSHOT_TABLE.all(coordinator.records):
         if (known.name, known.data_sha256) == (record.name, record.data_sha256):
@@ -287,10 +291,11 @@ def how_to_recover(record: SnapshotRecord) -> str:
 
 async def delete(coordinator: Coordinator, name: str) -> bool:
     """Delete a snapshot from the coordinator and from the hosts' specs, and return whether there was one."""
-    file, found = f"{name}{SNAPSHOT_SUFFIX}", False
+    file = f"{name}{SNAPSHOT_SUFFIX}"
+    found = False
     with coordinator.publisher.transaction():
         for host in coordinator.records.hosts():
-            rest = tuple(each for each in host.snapshots if each.name != file)
+            rest = tuple(snapshot for snapshot in host.snapshots if snapshot.name != file)
             found |= rest != host.snapshots
             coordinator.publisher.update_host(host.name, snapshots=rest)
         found |= SNAPSHOT_TABLE.delete(coordinator.records, name)
@@ -304,7 +309,8 @@ async def collect(coordinator: Coordinator, host: HostRecord) -> None:
     Raises KubefortError if there is not enough disk space.
     """
     for each in host.snapshots:
-        source, target = SNAPSHOTS / each.name, directory(coordinator) / each.name
+        source = SNAPSHOTS / each.name
+        target = directory(coordinator) / each.name
         if source.exists() and not target.exists():
             require_disk_space(directory(coordinator), each.size, f"keeping the snapshot {each.name}")
             async with workspace(coordinator) as work:
@@ -316,20 +322,20 @@ async def collect(coordinator: Coordinator, host: HostRecord) -> None:
 def only_on(coordinator: Coordinator, host: HostRecord) -> list[str]:
     """Return the snapshots of which `host` has the only copy, as after a coordinator was restored elsewhere."""
     others = (other for other in coordinator.records.control_plane_hosts() if other.name != host.name)
-    elsewhere = {each.name for other in others for each in other.snapshots}
+    elsewhere = {snapshot.name for other in others for snapshot in other.snapshots}
     elsewhere |= {each.artifact.name for each in SNAPSHOT_TABLE.all(coordinator.records) if each.uploaded}
     return [
-        each.name.removesuffix(SNAPSHOT_SUFFIX)
-        for each in host.snapshots
-        if each.name not in elsewhere
-        and not any(os.path.exists(place / each.name) for place in (directory(coordinator), SNAPSHOTS))
+        snapshot.name.removesuffix(SNAPSHOT_SUFFIX)
+        for snapshot in host.snapshots
+        if snapshot.name not in elsewhere
+        and not any(os.path.exists(place / snapshot.name) for place in (directory(coordinator), SNAPSHOTS))
     ]
 
 
 def being_restored(coordinator: Coordinator) -> dict[str, str]:
     """Return the IDs of unfinished restores, by the name of the snapshot that they need."""
-    restores = [each for each in coordinator.records.operations() if each.state.kind == "etcd-restore"]
-    unfinished = (each for each in restores[-1:] if each.state.status in ("running", "paused", "failed"))
+    restores = [operation for operation in coordinator.records.operations() if operation.state.kind == "etcd-restore"]
+    unfinished = (restore for restore in restores[-1:] if restore.state.status in ("running", "paused", "failed"))
     return {str(each.arguments.get("snapshot", "")): each.state.id for each in unfinished}
 
 
@@ -338,10 +344,11 @@ def for_host(coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]
 
     The host's copy may be the only good one: the coordinator's is damaged, or its state is older than the snapshot.
     """
-    records, good = SNAPSHOT_TABLE.all(coordinator.records), usable(coordinator)
+    records = SNAPSHOT_TABLE.all(coordinator.records)
+    good = usable(coordinator)
     verified = {each.name: each.artifact for each in good}
-    held = {each.name.removesuffix(SNAPSHOT_SUFFIX): each for each in host.snapshots}
-    gone = expired(coordinator, held, good) - {each.name for each in records}
+    held = {snapshot.name.removesuffix(SNAPSHOT_SUFFIX): snapshot for snapshot in host.snapshots}
+    gone = expired(coordinator, held, good) - {record.name for record in records}
     return (*(each for name, each in held.items() if name not in {*gone, *verified}), *verified.values())
 
 
@@ -388,7 +395,8 @@ async def _healthy_endpoint(coordinator: Coordinator, etcd: EtcdClient) -> str:
 
 
 def _free_name(coordinator: Coordinator, prefix: str) -> str:
-    names, now = (record.name for record in SNAPSHOT_TABLE.all(coordinator.records)), coordinator.clock()
+    names = (record.name for record in SNAPSHOT_TABLE.all(coordinator.records))
+    now = coordinator.clock()
     return retention.next_name(prefix, retention.current(names, now), now)
 
 
@@ -403,7 +411,12 @@ def _copy(source: Path, target: Path) -> None:
 async def _protect_existing(coordinator: Coordinator, new: SnapshotRecord) -> None:
     """Raise Refused if storing a snapshot would overwrite a different one; rename a file that has no record."""
     known = next((each for each in SNAPSHOT_TABLE.all(coordinator.records) if each.name == new.name), None)
-    held = (each for host in coordinator.records.hosts() for each in host.snapshots if each.name == new.artifact.name)
+    held = (
+        snapshot
+        for host in coordinator.records.hosts()
+        for snapshot in host.snapshots
+        if snapshot.name == new.artifact.name
+    )
     if known.data_sha256 != new.data_sha256 if known else any(each.sha256 != new.sha256 for each in held):
         raise Refused(
             f"a different snapshot named {new.name} exists on the coordinator or on a control-plane host",
@@ -418,8 +431,8 @@ async def _drop_expired(coordinator: Coordinator) -> None:
     """Delete expired snapshots, including files without a record."""
     records = SNAPSHOT_TABLE.all(coordinator.records)
     names = {file.name.removesuffix(SNAPSHOT_SUFFIX) for file in directory(coordinator).glob(f"*{SNAPSHOT_SUFFIX}")}
-    names |= {each.name for each in records}
-    kept = {each.name for each in records if each.imported} | being_restored(coordinator).keys()
+    names |= {record.name for record in records}
+    kept = {record.name for record in records if record.imported} | being_restored(coordinator).keys()
     if upgrade := coordinator.records.require_cluster().upgrade:  # the last resort if a rollback is impossible
         kept.add(upgrade.snapshot)
     gone = expired(coordinator, names, usable(coordinator)) - kept

@@ -50,7 +50,8 @@ class LastUpload(document.Document, frozen=True):
 class UploadWatch(Controller):
     """Compare the store with etcd's data between uploads too, which can be hours apart."""
 
-    name, interval_s = "uploaded-snapshots", 300.0
+    name = "uploaded-snapshots"
+    interval_s = 300.0
 
     async def check(self) -> None:
         record = self._coordinator.records.cluster()
@@ -64,7 +65,8 @@ async def compare(coordinator: Coordinator) -> LastUpload:
 
     Raises KubefortError if the store or etcd cannot be read.
     """
-    store, last = bucket(coordinator), LastUpload()
+    store = bucket(coordinator)
+    last = LastUpload()
     if found := next((each for each in await store.contents() if each.name == LAST_UPLOAD), None):
         content = await store.read(found, MAX_LAST_UPLOAD_BYTES)
         with contextlib.suppress(InvalidInput):  # someone else wrote it
@@ -124,7 +126,9 @@ async def upload(coordinator: Coordinator) -> None:
     last = await compare(coordinator)
     if coordinator.records.require_cluster().newer_snapshot:
         raise Refused(coordinator.records.require_cluster().data_problem, "run `kfctl doctor` to see how to continue")
-    store, remote, conflicts = bucket(coordinator), await stored(coordinator), []
+    store = bucket(coordinator)
+    remote = await stored(coordinator)
+    conflicts = []
     for record in snapshots.usable(coordinator):
         file = snapshots.path(coordinator, record)
         if record.imported or not file.exists() or (record.uploaded and record.name in remote):
@@ -135,7 +139,8 @@ async def upload(coordinator: Coordinator) -> None:
             conflicts.append(record.name)
             continue
         _mark_uploaded(coordinator, record)
-    records, remote = SNAPSHOT_TABLE.all(coordinator.records), await stored(coordinator)
+    records = SNAPSHOT_TABLE.all(coordinator.records)
+    remote = await stored(coordinator)
     own = [record.name for record in records if record.uploaded and not record.imported]
     if own and own[-1] != last.snapshot and not coordinator.records.require_cluster().data_problem:
         await _record_upload(coordinator, own[-1])
@@ -173,13 +178,15 @@ async def fetch(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
 
     A restored cluster can also fetch a snapshot of its original, by name.
     """
-    store, remote = bucket(coordinator), await stored(coordinator)
+    store = bucket(coordinator)
+    remote = await stored(coordinator)
     name = name or next(reversed(remote), "")
     if name not in remote:
         if name not in (earlier := await stored(coordinator, original=True)):
             hint = f"available snapshots: {', '.join(earlier | remote) or 'none'}"
             raise Refused(f"{store} has no snapshot {name}".strip(), hint)
-        store, remote = bucket(coordinator, original=True), earlier
+        store = bucket(coordinator, original=True)
+        remote = earlier
     snapshots.require_space_for(coordinator, remote[name].size)
     async with snapshots.workspace(coordinator) as work:
         file = work / "fetched"
@@ -206,7 +213,8 @@ async def download_backup(url: str, endpoint: str, directory: Path, secret: str,
     clusters have backups below the prefix, or only a restored one that the URL does not name. `secret` decrypts the
     backups, and `trusted` has the CA certificate hashes that verify them.
     """
-    receipt, target = directory / "found.json", directory / "backup"
+    receipt = directory / "found.json"
+    target = directory / "backup"
     if receipt.exists():
         return document.decode(receipt.read_bytes(), Found, receipt.name)
     name, _, prefix = url.removeprefix("s3://").strip("/").partition("/")
@@ -228,7 +236,7 @@ async def download_backup(url: str, endpoint: str, directory: Path, secret: str,
             raise Refused(f"there is no backup at {url}", "pass the bucket and the prefix from etcdSnapshots.s3")
         if len(below) > 1 or (below != [prefix] and _COPY.search(below[0])):
             whose = "several clusters" if len(below) > 1 else "only a restored cluster"
-            choices = format_names([*map(describe, sorted(below))], 20)
+            choices = format_names(list(map(describe, sorted(below))), 20)
             raise Refused(f"{url} has the backups of {whose}", f"pass one of {choices}")
         inside = [each for each in listed if each.name.rpartition("/")[0] == below[0]]
         found, notes = await _newest_backup(store, inside, target, secret, trusted)
@@ -249,7 +257,9 @@ async def _newest_backup(
     Raises the error of the last upload if none is usable. Raises Refused if nothing tells which writer is the cluster,
     or if the store does not return a later upload.
     """
-    saved, writers, errors = dict[Stored, float](), dict[str, str](), dict[Stored, KubefortError]()
+    saved = dict[Stored, float]()
+    writers = dict[str, str]()
+    errors = dict[Stored, KubefortError]()
     for each in (each for each in objects if each.name.endswith(SNAPSHOT_SUFFIX)):
         url = f"s3://{store.settings.bucket}/{one_line(each.name, 300)}"
         try:
@@ -263,7 +273,7 @@ async def _newest_backup(
         except KubefortError as error:
             errors[each] = type(error)(error.message.replace(str(scratch), url), error.hint)
     if not saved:
-        raise [*errors.values()][-1]
+        raise list(errors.values())[-1]
     if len(writers) > 1:
         choices = format_names([f"{url} ({writer})" for writer, url in writers.items()], 20)
         raise Refused(

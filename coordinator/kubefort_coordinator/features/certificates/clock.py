@@ -27,7 +27,8 @@ def _past(time: float, now: float, instead: float) -> float:
 
 
 def _cluster_changes(record: ClusterRecord, now: float) -> ClusterChanges:
-    keys, rotation = record.service_keys, record.rotation
+    keys = record.service_keys
+    rotation = record.rotation
     return {
         "renew_before": _past(record.renew_before, now, now),
         "vip_rotated": _past(record.vip_rotated, now, now),
@@ -37,7 +38,8 @@ def _cluster_changes(record: ClusterRecord, now: float) -> ClusterChanges:
 
 
 def _host_changes(host: HostRecord, now: float) -> HostChanges:
-    power, fence = host.power, host.power.fence
+    power = host.power
+    fence = host.power.fence
     return {
         # A host replaces certificates from the future by itself. A new time would renew them on all hosts at once.
         "renew_before": _past(host.renew_before, now, 0.0),
@@ -58,7 +60,8 @@ def correct_records(coordinator: Coordinator) -> None:
 
     Such times can also mean that the clock is behind, so hosts must confirm it, and it must not predate the cluster.
     """
-    record, now = coordinator.records.require_cluster(), coordinator.clock()
+    record = coordinator.records.require_cluster()
+    now = coordinator.clock()
     changes = _cluster_changes(record, now)
     hosts = [host for host in coordinator.records.hosts() if replace(host, **_host_changes(host, now)) != host]
     if (not hosts and replace(record, **changes) == record) or not clocks.compare(coordinator).confirmed:
@@ -75,7 +78,8 @@ def correct_records(coordinator: Coordinator) -> None:
 
 def restarts_due(coordinator: Coordinator) -> Iterator[Problem]:
     """Name the restarts that a corrected clock needs. Only its host says that it was ahead, so a person decides."""
-    members, control_planes = coordinator.hosts.members(), coordinator.hosts.control_planes()
+    members = coordinator.hosts.members()
+    control_planes = coordinator.hosts.control_planes()
     for component, clocks_of, runs_on, effect in (
         # A controller manager ignores a lease's renewals that are older than the latest one (kubernetes#113081).
         (CONTROLLER_MANAGER, members, control_planes, "nodes can keep changing between Ready and NotReady"),
@@ -83,7 +87,8 @@ def restarts_due(coordinator: Coordinator) -> Iterator[Problem]:
     ):
         restarted = min((_restarted_at(host, component, coordinator.clock()) for host in runs_on), default=0.0)
         if names := tuple(host.name for host in clocks_of if _corrected_at(coordinator, host) > restarted):
-            message, todo = f"the clock of {format_names(names)} was set back", (fixes.kfctl("restart", component),)
+            message = f"the clock of {format_names(names)} was set back"
+            todo = (fixes.kfctl("restart", component),)
             yield Problem(Reason.CLOCK_SET_BACK, message, effect, todo, names, "warning", component)
 
 
@@ -105,7 +110,8 @@ class Clock(Controller):
     delay_s = interval_s = POLL_INTERVAL_S
 
     async def check(self) -> None:
-        coordinator, record = self._coordinator, self._coordinator.records.cluster()
+        coordinator = self._coordinator
+        record = self._coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed:
             return
         correct_records(coordinator)

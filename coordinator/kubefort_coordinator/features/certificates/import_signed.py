@@ -27,7 +27,7 @@ class StoreCertificates(Phase):
 
     @property
     def title(self) -> str:
-        return f"Store the signed certificates for {format_names([each.request.name for each in self.answers])}"
+        return f"Store the signed certificates for {format_names([answer.request.name for answer in self.answers])}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.records.transaction():
@@ -38,8 +38,9 @@ class StoreCertificates(Phase):
 
 def phases(arguments: ImportArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """Match certificates to CSRs by public key, not by file name. Raises InvalidInput that lists every error."""
-    requests = {identity.public_key_hash(load_csr(each.request.csr)): each for each in coordinator.records.csrs()}
-    answers, errors = [], []
+    requests = {identity.public_key_hash(load_csr(csr.request.csr)): csr for csr in coordinator.records.csrs()}
+    answers = []
+    errors = []
     for file, text in arguments.certificates.items():
         found = identity.load_certificate(text)
         record = requests.get(identity.public_key_hash(found))

@@ -54,6 +54,7 @@ class DropOldCAs(Phase):
             (REQUEST_HEADER, "front-proxy"),
         )
         data = {field: coordinator.credentials.ca(name).certificate for field, name in fields}
-        name, namespace = "extension-apiserver-authentication", "kube-system"
+        name = "extension-apiserver-authentication"
+        namespace = "kube-system"
         await coordinator.kubernetes().patch("ConfigMap", name, {"data": data}, namespace)
         return DONE

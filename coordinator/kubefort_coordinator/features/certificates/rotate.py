@@ -94,7 +94,7 @@ def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tup
             *((ReencryptSecrets(),) if "encryption" in rotation.keys else ()),
             *((RenewTokens(),) if "service-account" in rotation.keys else ()),
         )
-    published = {"kubernetes", "front-proxy"} & {*rotation.keys}
+    published = {"kubernetes", "front-proxy"} & set(rotation.keys)
     return (DropOldCAs(),) if published else ()
 
 
@@ -109,7 +109,7 @@ def _check_cluster(arguments: RotateArguments, coordinator: Coordinator) -> None
     record = coordinator.records.require_bootstrapped_cluster()
     coordinator.terms.require_current_keys()
     clocks.require_undisputed(coordinator, "rotate keys")
-    if not arguments.keys or len({*arguments.keys}) != len(arguments.keys):
+    if not arguments.keys or len(set(arguments.keys)) != len(arguments.keys):
         raise InvalidInput("specify at least one key, and each key only once", f"choose from {', '.join(SECRETS)}")
     external = {*record.cluster.external_cas, *(("etcd",) if record.cluster.external_etcd else ())}
     if named := sorted(external.intersection(arguments.keys)):
@@ -140,7 +140,7 @@ def _check_cluster(arguments: RotateArguments, coordinator: Coordinator) -> None
 def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
     if rotation is None:
         return
-    if {*rotation.keys} != {*arguments.keys}:
+    if set(rotation.keys) != set(arguments.keys):
         raise Refused(f"the rotation of {', '.join(rotation.keys)} is not finished", "finish that rotation first")
     if STEPS.index(arguments.until) <= STEPS.index(rotation.finished):
         raise Refused(
@@ -167,14 +167,18 @@ def skip_finished_steps(coordinator: Coordinator) -> None:
 
 def unfinished(coordinator: Coordinator) -> Iterator[Problem]:
     """Report a rotation that no operation is going to finish, with the command for exactly its keys."""
-    record, operations = coordinator.records.cluster(), coordinator.records.operations()
-    last = next((each.state for each in reversed(operations) if each.state.kind == OPERATION_TYPE.name), None)
+    record = coordinator.records.cluster()
+    operations = coordinator.records.operations()
+    last = next(
+        (operation.state for operation in reversed(operations) if operation.state.kind == OPERATION_TYPE.name), None
+    )
     if record is None or record.rotation is None or (last and last.status not in ("succeeded", "aborted")):
         return
     keys = record.rotation.keys
     key = {"service-account": "sa-key", "encryption": "encryption-key"}.get(keys[0], "ca")
     finish = fixes.kfctl("certs", "rotate", key, *(f"--ca={each}" for each in keys if key == "ca"))
-    what, why = f"the rotation of {', '.join(keys)} is not finished", "until it is, no other key can be rotated"
+    what = f"the rotation of {', '.join(keys)} is not finished"
+    why = "until it is, no other key can be rotated"
     when = "if a workload cannot become ready; pods that you do not restart yourself lose access to the API"
     without = (fixes.run(*finish.arguments, "--no-restart-workloads", when=when),) if "kubernetes" in keys else ()
     yield Problem(Reason.KEY_ROTATION_UNFINISHED, what, why, (finish, *without), severity="warning")

@@ -44,7 +44,10 @@ class CreateCA(Phase):
         if not record.step:
             clocks.require_undisputed(coordinator, "create a fleet CA")
             coordinator.pki.ensure_next_fleet_ca()
-            keys = (*(each.key_hashes for each in records.hosts()), *(each.key_hashes for each in records.operators()))
+            keys = (
+                *(host.key_hashes for host in records.hosts()),
+                *(operator.key_hashes for operator in records.operators()),
+            )
             records.put_fleet_ca(FleetCARecord(record.version, "use", frozenset().union(*keys)))
         if records.fleet_ca().step == "use":
             _reissue_local_operator(coordinator)
@@ -76,9 +79,12 @@ class ReissueRequester(Phase):
     title: ClassVar[str] = "Reissue your operator certificate"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        records, record = coordinator.records, coordinator.records.fleet_ca()
-        states = (each.state for each in records.operations())
-        requester = next((each.requested_by for each in states if each.kind == NAME and each.status == "running"), "")
+        records = coordinator.records
+        record = coordinator.records.fleet_ca()
+        states = (operation.state for operation in records.operations())
+        requester = next(
+            (state.requested_by for state in states if state.kind == NAME and state.status == "running"), ""
+        )
         operator = records.operator(requester.removeprefix("operator/"))
         if record.step != "use" or operator is None or operator.name in record.confirmed:
             return DONE
@@ -106,7 +112,8 @@ class RetireOldCA(Phase):
     title: ClassVar[str] = "Reissue the coordinator's certificate and retire the old CA"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        records, record = coordinator.records, coordinator.records.fleet_ca()
+        records = coordinator.records
+        record = coordinator.records.fleet_ca()
         if record.step == "use":
             if waiting := _with_old_keys(coordinator):  # readmitted with its old key since the previous phase
                 return _wait(coordinator, waiting, "to get a new certificate")
@@ -114,14 +121,16 @@ class RetireOldCA(Phase):
         coordinator.pki.update_local_operator_ca()
         _wake_sessions(coordinator)
         lost = {
-            "operators that need a new kfctl.json": [each.name for each in records.operators() if not each.key_hashes],
-            "hosts that need `kfctl node readmit`": [each.name for each in records.hosts() if not each.key_hashes],
+            "operators that need a new kfctl.json": [
+                operator.name for operator in records.operators() if not operator.key_hashes
+            ],
+            "hosts that need `kfctl node readmit`": [host.name for host in records.hosts() if not host.key_hashes],
         }
         return Done("; ".join(f"{what}: {', '.join(names)}" for what, names in lost.items() if names))
 
     def _retire(self, coordinator: Coordinator, record: FleetCARecord) -> None:
         def new(keys: tuple[str, ...]) -> tuple[str, ...]:
-            return tuple(each for each in keys if each not in record.old_keys)
+            return tuple(key for key in keys if key not in record.old_keys)
 
         records = coordinator.records
         with coordinator.publisher.transaction():
@@ -144,7 +153,7 @@ class DropOldCA(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         wanted = fleet_ca.digest(coordinator.pki.fleet_bundle)
         waiting = [
-            each.name for each in _hosts(coordinator) if coordinator.sessions.session(each.name).trusts != wanted
+            host.name for host in _hosts(coordinator) if coordinator.sessions.session(host.name).trusts != wanted
         ]
         if waiting:
             return _wait(coordinator, waiting, "to stop trusting the old CA")
@@ -168,8 +177,10 @@ def _with_old_keys(coordinator: Coordinator) -> list[str]:
 
 def _not_renewed(coordinator: Coordinator) -> list[str]:
     record = coordinator.records.fleet_ca()
-    operators = (each for each in coordinator.records.operators() if each.key_hashes)
-    return [each.name for each in operators if not record.step or record.old_keys.issuperset(each.key_hashes)]
+    operators = (operator for operator in coordinator.records.operators() if operator.key_hashes)
+    return [
+        operator.name for operator in operators if not record.step or record.old_keys.issuperset(operator.key_hashes)
+    ]
 
 
 def _offline(coordinator: Coordinator, names: list[str]) -> list[str]:
@@ -189,7 +200,8 @@ def phases(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tuple
 
 def warnings(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Return the warnings to show before the operator confirms."""
-    found, step = [], coordinator.records.fleet_ca().step
+    found = []
+    step = coordinator.records.fleet_ca().step
     needed = _with_old_keys(coordinator) if step == "use" else [host.name for host in _hosts(coordinator)]
     if offline := _offline(coordinator, needed):
         found.append(f"the rotation waits for hosts that are not connected: {format_names(offline, _NAMED)}")
@@ -204,7 +216,9 @@ def warnings(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tup
             + "; to renew them, run this command with --until use, then any kfctl command with each file"
         )
         now = coordinator.clock()
-        if tokens := [each.id for each in coordinator.records.tokens() if each.uses_left > 0 and each.expires > now]:
+        if tokens := [
+            token.id for token in coordinator.records.tokens() if token.uses_left > 0 and token.expires > now
+        ]:
             ids = format_names(tokens, _NAMED)
             found.append(f"these join tokens are deleted, because their join commands pin the old CA: {ids}")
         found.append(

@@ -74,7 +74,7 @@ class PublishCABundle(Phase):
             async for each in _mutable(coordinator, "Secret", TOKENS)
             if (each.get("data") or {}).get("ca.crt") != encoded
         ]
-        return wait_for_all([f"{each} to contain the CA bundle" for each in waits], 2.0)
+        return wait_for_all([f"{wait} to contain the CA bundle" for wait in waits], 2.0)
 
 
 @dataclass(frozen=True)
@@ -122,7 +122,8 @@ class RenewTokens(Phase):
         rotation = coordinator.records.require_cluster().rotation
         if rotation is None:
             return DONE
-        stamp, waits = f"{rotation.done_at:.0f}", []
+        stamp = f"{rotation.done_at:.0f}"
+        waits = []
         async for secret in _mutable(coordinator, "Secret", TOKENS):
             name = full_name(secret)
             if (secret["metadata"].get("annotations") or {}).get(KEYS) != stamp:

@@ -21,7 +21,8 @@ def plan(current: str, etcd: str, path: Sequence[str], bundles: Mapping[str, str
     `bundles` maps each stored bundle to its etcd version. etcd moves to that of each bundle in `path` if it is newer,
     and before that only to what its own upgrade guides require. Raises Refused if no such release is known.
     """
-    known, missing = dict(bundles), set[str]()
+    known = dict(bundles)
+    missing = set[str]()
     for version in path:
         while etcd_sort_key(target := known[version]) > etcd_sort_key(etcd):
             bundle = version
@@ -38,7 +39,8 @@ def plan(current: str, etcd: str, path: Sequence[str], bundles: Mapping[str, str
                     missing.add(bundle := _free_name(current, known))
                     known[bundle] = f"3.{least[1]}.{ETCD_PATCHES[least[1]]}"
             new = known[bundle]
-            reversible, has_run = minor_of(etcd) == minor_of(new), (_minor(etcd), _minor(new)) == HAS_RUN
+            reversible = minor_of(etcd) == minor_of(new)
+            has_run = (_minor(etcd), _minor(new)) == HAS_RUN
             never_run = not has_run and (bundle != version or not reversible)
             yield EtcdStep(etcd, new, bundle, version, reversible, never_run, bundle in missing)
             etcd = new

@@ -54,11 +54,14 @@ def upgrade_path(current: str, target: str, bundles: Collection[str], unfinished
 
 def _path(version: str, coordinator: Coordinator) -> tuple[list[str], str, tuple[EtcdStep, ...]]:
     """Return the versions of Kubernetes to upgrade to, the bundle that provides etcd now, and the steps of etcd."""
-    record, bundles = coordinator.records.require_bootstrapped_cluster(), coordinator.bundles
+    record = coordinator.records.require_bootstrapped_cluster()
+    bundles = coordinator.bundles
     unfinished = record.upgrade.new if record.upgrade and not record.upgrade.done else ""
-    old, stored = record.cluster.kubernetes_version, bundles.all()
+    old = record.cluster.kubernetes_version
+    stored = bundles.all()
     path = upgrade_path(old, version, [each.kubernetes_version for each in stored], unfinished)
-    etcd, architecture = source(bundles, old, record.overrides, "etcd"), bundles.get(version).architecture
+    etcd = source(bundles, old, record.overrides, "etcd")
+    architecture = bundles.get(version).architecture
     if record.cluster.external_etcd:
         return path, etcd, ()
     usable = {
@@ -76,10 +79,11 @@ def plan(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluste
     """
     path, etcd, of_etcd = _path(arguments.version, coordinator)
     current = coordinator.records.require_cluster().cluster
-    old, cluster = current.kubernetes_version, settings or current
+    old = current.kubernetes_version
+    cluster = settings or current
     _require_bundles(coordinator, of_etcd)
     if of_etcd or len(path) > 1:  # otherwise the hosts verify the only bundle before anything changes
-        _require_intact(coordinator, (*dict.fromkeys((*path, *(each.bundle for each in of_etcd))),))
+        _require_intact(coordinator, tuple(dict.fromkeys((*path, *(each.bundle for each in of_etcd)))))
     steps: list[tuple[str, Document]] = []
     warnings: list[str] = []
     for version in path:
@@ -101,7 +105,8 @@ def plan(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluste
                 None, (untested_version_warning(parse(version)), *omissions(coordinator, version, cluster))
             )
         steps.append((OPERATION_TYPE.name, _pinned(upgrade, coordinator)))
-        old, etcd = version, source(coordinator.bundles, version, {"etcd": etcd}, "etcd")
+        old = version
+        etcd = source(coordinator.bundles, version, {"etcd": etcd}, "etcd")
     return Steps(tuple(steps), tuple(map(str, of_etcd)), tuple(warnings), etcd_steps=of_etcd)
 
 
@@ -112,7 +117,7 @@ def _pinned(step: UpgradeArguments, coordinator: Coordinator) -> UpgradeArgument
 
 def _require_bundles(coordinator: Coordinator, steps: Sequence[EtcdStep]) -> None:
     """Raise Refused, with the commands that add them all, if the bundle of a step is missing."""
-    if not (missing := [each for each in steps if each.missing]):
+    if not (missing := [step for step in steps if step.missing]):
         return
     target = coordinator.bundles.get(missing[-1].upgrade)
     is_signed = bool(coordinator.records.require_cluster().cluster.trusted_keys)
@@ -153,7 +158,9 @@ def _plan_request(request: UpgradePlanArguments, coordinator: Coordinator) -> St
         )
     steps = plan(_upgrade(request), coordinator)
     questions = () if request.yes else etcd_questions(steps.etcd_steps)
-    return dataclasses.replace(steps, unconfirmed=tuple(each for each in questions if each not in request.confirmed))
+    return dataclasses.replace(
+        steps, unconfirmed=tuple(question for question in questions if question not in request.confirmed)
+    )
 
 
 PLANNER = Planner(

@@ -42,7 +42,8 @@ from kubefort_coordinator.features.reconfigure import restart
 
 
 def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    component, version = arguments.component, arguments.version
+    component = arguments.component
+    version = arguments.version
     requested_at = coordinator.records.require_cluster().restarts.get(component, "")
     ahead = _ahead(arguments, coordinator)
     settings = arguments.drain.for_repair(bool(ahead))
@@ -80,7 +81,8 @@ def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tu
 
 def _ahead(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> list[str]:
     """Return the hosts to roll back after a stopped upgrade, if the requested version is the cluster's current one."""
-    record, component = coordinator.records.require_cluster(), arguments.component
+    record = coordinator.records.require_cluster()
+    component = arguments.component
     own = record.cluster.kubernetes_version
     if arguments.version != record.overrides.get(component, own):
         return []
@@ -112,7 +114,8 @@ def require_planned_etcd(arguments: UpgradeArguments, coordinator: Coordinator) 
 
 def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the component cannot be upgraded to the version, and InvalidInput for invalid arguments."""
-    record, version = coordinator.records.require_bootstrapped_cluster(), arguments.version
+    record = coordinator.records.require_bootstrapped_cluster()
+    version = arguments.version
     check_rollout(arguments, coordinator)
     if arguments.skipped and arguments.component != "etcd":  # only workers can be skipped
         raise Refused(
@@ -125,7 +128,8 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
         _check_containerd(arguments, coordinator)
     if not is_override(arguments.component, version):
         return
-    own, component = record.cluster.kubernetes_version, arguments.component
+    own = record.cluster.kubernetes_version
+    component = arguments.component
     coordinator.bundles.require_signed(str(parse(version)), () if version == own else record.cluster.trusted_keys)
     if version_overrides.source(coordinator.bundles, own, {component: version}, component) != version:
         rule = (
@@ -149,21 +153,23 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
 
 def check_etcd_bundle(coordinator: Coordinator, version: str, cluster: Cluster) -> None:
     """Raise Refused if the members cannot run the etcd of bundle `version` with these settings."""
-    bundles, own = coordinator.bundles, cluster.kubernetes_version
+    bundles = coordinator.bundles
+    own = cluster.kubernetes_version
     bundles.require_signed(version, () if version == own else cluster.trusted_keys)
     version_overrides.require_etcd_flags(cluster, bundles.get(version).etcd_version)
     try_flags(
         Cluster(own, components={"etcd": cluster.component("etcd")}), bundles, version, coordinator.pki.stored_file
     )
     bundles.restore_tool(version)
-    if not any((each.kind, each.name) == ("image", "etcd") for each in bundles.artifacts(version)):
+    if not any((artifact.kind, artifact.name) == ("image", "etcd") for artifact in bundles.artifacts(version)):
         raise Refused(f"bundle {version} has no image of etcd", "recreate it with `kfctl bundle create`, and add it")
     if any(run_modes(cluster, host)["etcd"] == "systemd" for host in coordinator.hosts.control_planes()):
         bundles.require_binaries(version, ["etcd"])
 
 
 def _check_containerd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
-    version, bundled = arguments.version, runtimes.is_bundle_version(arguments.version)
+    version = arguments.version
+    bundled = runtimes.is_bundle_version(arguments.version)
     if not bundled and not PACKAGE_VERSION.fullmatch(version):
         raise InvalidInput(f"invalid package version {version!r}", "use a version such as 1.7.27-1")
     if not any(runtimes.is_affected(coordinator, name, version) for name in arguments.hosts):
@@ -179,7 +185,8 @@ def _check_containerd(arguments: ComponentUpgradeArguments, coordinator: Coordin
 
 def _etcd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, str]:
     """Return the current and target etcd versions. The oldest member determines the storage format."""
-    bundles, own = coordinator.bundles, coordinator.records.require_cluster().cluster.kubernetes_version
+    bundles = coordinator.bundles
+    own = coordinator.records.require_cluster().cluster.kubernetes_version
     members = (
         version_overrides.etcd_version(bundles, own, host.overrides) for host in coordinator.hosts.control_planes()
     )
@@ -209,7 +216,9 @@ def _drained(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> 
 
 
 async def live_warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
-    component, version, ahead = arguments.component, arguments.version, _ahead(arguments, coordinator)
+    component = arguments.component
+    version = arguments.version
+    ahead = _ahead(arguments, coordinator)
     resolved = rollout.resolve(arguments, coordinator)
     planned = [name for batch in rollout.batches(resolved, coordinator) for name in batch]
     hosts = [] if component == "etcd" else ahead or planned
@@ -316,7 +325,8 @@ class UpgradeComponent(ChangeHosts):
             return f"the package manager has replaced {self.component}"
         if self.component != "etcd":
             return ""
-        record, bundles = coordinator.records.require_cluster(), coordinator.bundles
+        record = coordinator.records.require_cluster()
+        bundles = coordinator.bundles
         old = version_overrides.etcd_version(bundles, record.cluster.kubernetes_version, record.overrides)
         return version_overrides.etcd_revert_blocker(
             old, bundles.get(self.version).etcd_version, etcd_members.failure(coordinator, host.name)

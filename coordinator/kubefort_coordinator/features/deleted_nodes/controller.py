@@ -26,7 +26,9 @@ from kubefort_coordinator.features.health.nodes import pressures
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 
 LOG = log.get("nodes")
-POLL_S, REST_S, RESTS_PER_S = 10.0, 0.5, 1000
+POLL_S = 10.0
+REST_S = 0.5
+RESTS_PER_S = 1000
 
 _REMOVING = ("reset", FENCE, POWER)
 _REPLACING_DATA = ("etcd-restore", "accept-etcd-data", "restore", "relocate")
@@ -43,7 +45,8 @@ class Seen(NamedTuple):
 
 
 def seen(node: Object) -> Seen:
-    metadata, spec = node["metadata"], node.get("spec") or {}
+    metadata = node["metadata"]
+    spec = node.get("spec") or {}
     taints = [each for each in spec.get("taints") or () if not each["key"].startswith("node.kubernetes.io/")]
     saved = {
         "metadata": {key: metadata.get(key) or {} for key in ("labels", "annotations")},
@@ -87,15 +90,18 @@ class DeletedNodeController(Controller):
 
     async def step(self, nodes: dict[str, Seen]) -> None:
         """Remember the Nodes that exist, and put back those that are gone or were registered again."""
-        coordinator, record = self._coordinator, self._coordinator.records.require_cluster()
+        coordinator = self._coordinator
+        record = self._coordinator.records.require_cluster()
         coordinator.memory(Background).pressured_nodes = {name for name, each in nodes.items() if each.has_pressure}
         running = {each.state.kind for each in coordinator.records.running()}
         if record.unconfirmed or record.data_problem or running.intersection(_REPLACING_DATA):
             self._known = {}
             return
-        before, self._known = self._known, {}
+        before = self._known
+        self._known = {}
         for host in coordinator.hosts.members():
-            key, live = (host.name, host.enrolled), nodes.get(host.name)
+            key = (host.name, host.enrolled)
+            live = nodes.get(host.name)
             known = before.get(key, live)
             is_whole = (
                 live and known and live.uid == known.uid and (live.pod_cidr or record.cluster.pod_network != "routed")
@@ -110,21 +116,23 @@ class DeletedNodeController(Controller):
                 self._known[key] = kept
 
     def _should_be_node(self, host: HostRecord) -> bool:
-        coordinator, status = self._coordinator, self._coordinator.sessions.session(host.name).status
+        coordinator = self._coordinator
+        status = self._coordinator.sessions.session(host.name).status
         kubelet = status.condition("kubelet") if status and coordinator.sessions.answers(host.name) else None
         if not (kubelet and kubelet.ok) or host.stage != "node" or host.leaving or host.power.fence:
             return False
         unfinished = (
-            each
-            for each in coordinator.records.operations()
-            if each.state.status in ("running", "queued", "failed", "paused")
+            operation
+            for operation in coordinator.records.operations()
+            if operation.state.status in ("running", "queued", "failed", "paused")
         )
         mine = (each for each in unfinished if each.state.kind in _REMOVING and each.state.created >= host.enrolled)
         return not any(host.name in each.hosts for each in mine) and not coordinator.hosts.is_paused(host.name)
 
     async def _put_back(self, host: HostRecord, known: Seen | None, used: set[str]) -> None:
         """If no coordinator saw the Node, it gets only what the host's record has."""
-        coordinator, api = self._coordinator, self._coordinator.kubernetes()
+        coordinator = self._coordinator
+        api = self._coordinator.kubernetes()
         saved = json.loads(known.saved) if known else _minimal(host)
         if known and known.pod_cidr in used:
             saved["spec"] = {key: value for key, value in saved["spec"].items() if not key.startswith("podCIDR")}
@@ -134,7 +142,8 @@ class DeletedNodeController(Controller):
                 saved, {"metadata": live["metadata"], "spec": {**live["spec"], "taints": saved["spec"]["taints"]}}
             )
         own = labelled_node_of(coordinator.records.require_cluster().cluster, host)
-        settings, status = coordinator.publisher.spec(host.name).cluster, coordinator.sessions.session(host.name).status
+        settings = coordinator.publisher.spec(host.name).cluster
+        status = coordinator.sessions.session(host.name).status
         wanted = merged(saved, node_patch(saved, own, settings, status, registering=known is None))
         if host.untainted:
             wanted["spec"]["taints"] = [each for each in wanted["spec"]["taints"] if not is_role_taint(each)]

@@ -66,7 +66,8 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
     record = coordinator.records.cluster()
     if record is None or not record.bootstrapped:
         return None
-    lost, stopped = [], stopped_for_restore(coordinator)
+    lost = []
+    stopped = stopped_for_restore(coordinator)
     for host in _hosts(coordinator):
         no_data = host.name not in stopped if host.etcd is None else damage(coordinator, host.name) is not None
         if coordinator.timers.elapsed("etcd-data-lost", host.name, active=no_data) >= CONFIRM_S:
@@ -75,15 +76,15 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
     if not lost or not views or coordinator.hosts.are_busy():
         return None
     ids = {name: view.id for name, view in views.items()}
-    free = (name for name in lost if name not in ids or not remove_blocker((*views.values(),), ids[name]))
+    free = (name for name in lost if name not in ids or not remove_blocker(tuple(views.values()), ids[name]))
     name = next((name for name in free if _may_try(coordinator, name)), None)
     return RebuildEtcdArguments(name) if name is not None else None
 
 
 def stopped_for_restore(coordinator: Coordinator) -> tuple[str, ...]:
     """Return the hosts of an unfinished restore. The operator may have aborted it to restore their data."""
-    restores = [each for each in coordinator.records.operations() if each.state.kind == "etcd-restore"]
-    stops = [each for each in restores if any(p.name == STOP_PHASE and p.started for p in each.state.phases)]
+    restores = [operation for operation in coordinator.records.operations() if operation.state.kind == "etcd-restore"]
+    stops = [restore for restore in restores if any(p.name == STOP_PHASE and p.started for p in restore.state.phases)]
     return stops[-1].hosts if stops and stops[-1].state.status != "succeeded" else ()
 
 
@@ -113,7 +114,7 @@ async def needs_defragmentation(coordinator: Coordinator) -> DefragmentEtcdArgum
 def _may_try(coordinator: Coordinator, host: str) -> bool:
     """Return whether the agent can act now, can keep another old data directory, and the retry interval has passed."""
     session = coordinator.sessions.session(host)
-    warnings = {(each.name, each.parameter) for each in session.status.warnings} if session.status else set()
+    warnings = {(warning.name, warning.parameter) for warning in session.status.warnings} if session.status else set()
     if warnings & {(ETCD_OLD_DATA_LIMIT.id, ""), (WATCHER_FAILED.id, ETCD_DATA_WATCHER)}:
         return False
     connected = session.connections > 0 and not waits_for_disk(coordinator, host)

@@ -20,7 +20,8 @@ from kubefort_coordinator.core.util.disk_space import disk_full_error
 
 TIMEOUT_S = 600.0
 """Timeout for compacting or defragmenting one member: enough for several GiB on a slow disk."""
-SLACK, SLACK_BYTES = 1.1, 1 << 20
+SLACK = 1.1
+SLACK_BYTES = 1 << 20
 """A database within this factor plus these bytes of its data size is not worth blocking a member to defragment."""
 
 RESERVE_BYTES = 256 << 20

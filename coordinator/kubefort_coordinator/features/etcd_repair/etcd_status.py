@@ -39,7 +39,7 @@ async def read(coordinator: Coordinator) -> EtcdStatus:
                     listed[by_id.get(each.id) or _url(each, hosts)] = each
         statuses |= await _statuses(etcd, [url for url in listed if url not in statuses])
     members = (_member(url, hosts.get(url, ""), listed.get(url), statuses[url]) for url in listed or urls)
-    members = (replace(each, unknown=True) if _is_only_slow(coordinator, each) else each for each in members)
+    members = (replace(member, unknown=True) if _is_only_slow(coordinator, member) else member for member in members)
     return EtcdStatus(tuple(sorted(members, key=lambda each: each.name)))
 
 
@@ -69,7 +69,8 @@ def _member(url: str, host: str, listed: EtcdClusterMember | None, status: Membe
     if status is None:
         return EtcdMember(name, host, learner=bool(listed and listed.is_learner), problem="no response")
     problem = one_line("; ".join(status.errors)) or ("" if status.leader else "no leader")
-    leader, version = status.leader == status.member_id, one_line(status.version, 64)
+    leader = status.leader == status.member_id
+    version = one_line(status.version, 64)
     return EtcdMember(
         name, host, not problem, leader, status.is_learner, version, status.db_size, status.raft_index, problem
     )

@@ -53,8 +53,8 @@ async def check(coordinator: Coordinator) -> list[Problem]:
     asked = coordinator.hosts.control_planes("etcd")
     answers = await asyncio.gather(*map(ask, asked))
     lists = {host.name: members for host, members in zip(asked, answers, strict=True) if members}
-    hosts = [*coordinator.records.control_plane_hosts()]
-    return [] if not lists or _is_changing(coordinator) else [*differences(hosts, lists)]
+    hosts = list(coordinator.records.control_plane_hosts())
+    return [] if not lists or _is_changing(coordinator) else list(differences(hosts, lists))
 
 
 def _is_changing(coordinator: Coordinator) -> bool:
@@ -84,12 +84,12 @@ def differences(hosts: Sequence[HostRecord], lists: Lists) -> Iterator[Problem]:
         elif host.joined and all(own.is_learner for own in seen.values()):  # no other member can be added meanwhile
             promote = fixes.kfctl("etcd", "rebuild", host.name, "--force", when="promotes it, and keeps its data")
             yield _problem(f"the etcd member on {host.name} is still a learner", host.name, promote)
-        elif lacking or len({*seen.values()}) > 1:  # a member publishes its name and client URLs when it starts
+        elif lacking or len(set(seen.values())) > 1:  # a member publishes its name and client URLs when it starts
             what = f"without a client URL on {', '.join(lacking)}" if lacking else "with different client URLs"
             yield _problem(f"the etcd member on {host.name} is listed {what}", host.name, _restart(host.name))
     known = {member_of(members, host) for host in hosts}
     address = next(host.address for host in hosts if host.name == witness)
-    for each in (each for each in members if each not in known):
+    for each in (member for member in members if member not in known):
         name = one_line(f"{each.name or f'{each.id:x}'} ({', '.join(each.peer_urls)})", 200)
         when = "if its machine is gone, or is not meant to be a member"
         remove = fixes.run(

@@ -60,13 +60,15 @@ class RetireEtcdMember(Phase):
         """Raise KubefortError if the host lacks the space for the others' database. Its old data is kept."""
         if self.host in (free := free_bytes(coordinator)):
             async with coordinator.etcd() as etcd:
-                others = [each for each in await list_members(etcd, coordinator.records) if each.name != self.host]
+                others = [
+                    member for member in await list_members(etcd, coordinator.records) if member.name != self.host
+                ]
                 size = max((status.db_size for _, status in await statuses(etcd, others)), default=0)
             require_space("rebuild", self.host, size, free)
 
     async def _blocker(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         """Return what to wait for before retiring the member: None to retire it now, "" to keep it."""
-        others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
+        others = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != host.name]
         if not others:
             raise Refused(
                 f"{host.name} has the only remaining etcd member", "repair the other members first; run `kfctl doctor`"
@@ -130,7 +132,7 @@ def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
 
 def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
     """Refuse to retire a working member on an old --force. Without that flag, RetireEtcdMember keeps such a member."""
-    retired, joined = (each.status == "done" for each in stopped.state.phases[:2])
+    retired, joined = (phase.status == "done" for phase in stopped.state.phases[:2])
     is_forced = stopped.arguments.get("force") and (joined or not retired)
     return "refused" if is_forced and decision.may_be_alive(coordinator, stopped.hosts[0]) else "none"
 

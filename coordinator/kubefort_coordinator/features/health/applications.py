@@ -20,12 +20,15 @@ from kubefort_coordinator.features.health import cluster
 from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.connectivity import check, findings, objects
 
-POLL_S, READ_S = 3.0, 45.0
+POLL_S = 3.0
+READ_S = 45.0
 HOSTS_PER_S = 100
 """Makes both intervals longer in a large cluster."""
 LASTING_S = 12.0
 """An agent checks again within 10 s, so a sign that lasts this long was seen twice."""
-MIN_PAUSE_S, MAX_PAUSE_S, MAX_BUSY_PAUSE_S = 10.0, 60.0, 300.0
+MIN_PAUSE_S = 10.0
+MAX_PAUSE_S = 60.0
+MAX_BUSY_PAUSE_S = 300.0
 """Between checks. The pause doubles for as long as a node has a failure, or is too slow."""
 EVENTS_S = 300.0
 """Any tenant can write Events, so they start at most one check of a node in this time."""
@@ -57,15 +60,19 @@ class Applications(Controller):
         self._signs: dict[tuple[str, Hashable], float] = {}  # (node or "", sign) → since when; inf once checked
         self._too_slow_at: dict[str, float] = {}  # node → when it had not started the pod of a check
         self._from_api: set[tuple[str, Hashable]] = set()
-        self._read_at, self._checked_at, self._pause = coordinator.monotonic() - READ_S + MIN_PAUSE_S, -math.inf, 0.0
+        self._read_at = coordinator.monotonic() - READ_S + MIN_PAUSE_S
+        self._checked_at = -math.inf
+        self._pause = 0.0
 
     def forget(self) -> None:
         """Discard the signs, and read the API again. Its problems stay, because nothing shows that they are solved."""
-        self._from_api, self._read_at = set(), -math.inf
+        self._from_api = set()
+        self._read_at = -math.inf
 
     async def check(self) -> None:
         """Read the API and check nodes, as far as each is due. Raises the client's errors."""
-        coordinator, record = self._coordinator, self._coordinator.records.cluster()
+        coordinator = self._coordinator
+        record = self._coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed or record.data_problem:
             return
         self.interval_s = POLL_S + len(coordinator.records.hosts()) / HOSTS_PER_S / 5
@@ -75,19 +82,20 @@ class Applications(Controller):
             await self._read_api(2 * interval)
         if names := self._due():
             results = await check.run(coordinator, names, check.BACKGROUND)
-            for each in (each for each in self._signs if each[0] in names or not each[0]):
+            for each in (sign for sign in self._signs if sign[0] in names or not sign[0]):
                 if self._signs[each] == math.inf and not (each[0] in results if each[0] else results):
                     self._signs[each] = coordinator.monotonic()
             self._checked_at = coordinator.monotonic()
             for name, result in results.items():
-                if any((each.step, each.kind) == ("start", "slow") for each in result.faults):
+                if any((fault.step, fault.kind) == ("start", "slow") for fault in result.faults):
                     self._too_slow_at[name] = self._checked_at
             kinds = {fault.kind for each in coordinator.connectivity.by_node.values() for fault in each.open}
             longest = MAX_PAUSE_S if "failed" in kinds else MAX_BUSY_PAUSE_S
             self._pause = min(max(MIN_PAUSE_S, 2 * self._pause), longest) if kinds else 0.0
 
     async def _read_api(self, recent_s: float) -> None:
-        coordinator, results = self._coordinator, self._coordinator.connectivity
+        coordinator = self._coordinator
+        results = self._coordinator.connectivity
         found = await cluster.check_api(coordinator, "background")
         coordinator.memory(Background).api_problems = found.problems
         edits = coordinator.memory(CoreObjects).edits
@@ -107,25 +115,30 @@ class Applications(Controller):
 
         A node is not among them if it needs a check to clear an error or a cordon.
         """
-        coordinator, results = self._coordinator, self._coordinator.connectivity
+        coordinator = self._coordinator
+        results = self._coordinator.connectivity
         self._too_slow_at = {name: at for name, at in self._too_slow_at.items() if now - at < MAX_BUSY_PAUSE_S}
         found = set()
         for name in results.not_started.intersection(self._too_slow_at, names, results.by_node):
-            status, cordon = coordinator.sessions.session(name).status, coordinator.records.require_host(name).cordon
-            has_failed = any(each.kind == "failed" for each in results.by_node[name].faults)
+            status = coordinator.sessions.session(name).status
+            cordon = coordinator.records.require_host(name).cordon
+            has_failed = any(fault.kind == "failed" for fault in results.by_node[name].faults)
             if status and status.busy and not has_failed and not (cordon and cordon.needs):
                 found.add(name)
         return found
 
     def _due(self) -> list[str]:
         """Return the nodes to check now, the most suspect first."""
-        coordinator, now = self._coordinator, self._coordinator.monotonic()
-        names, results, signs = check.in_service(coordinator), findings.current(coordinator), {*self._from_api}
+        coordinator = self._coordinator
+        now = self._coordinator.monotonic()
+        names = check.in_service(coordinator)
+        results = findings.current(coordinator)
+        signs = set(self._from_api)
         for name in names:
             if (session := coordinator.sessions.session(name)).connections and (status := session.status):
                 signs |= {(name, status.doubtful_since)} if status.doubtful_since else set()
                 signs |= {(name, each.name) for each in status.checks or () if each.severity == "error"}
-        self._signs = {each: self._signs.get(each, now - LASTING_S * (each in self._from_api)) for each in signs}
+        self._signs = {sign: self._signs.get(sign, now - LASTING_S * (sign in self._from_api)) for sign in signs}
         overloaded = self._overloaded(names, now)
         names = [name for name in names if name not in overloaded]
         new = [each for each, since in self._signs.items() if now - since >= LASTING_S and each[0] not in overloaded]
@@ -143,6 +156,6 @@ class Applications(Controller):
             *again,
             *(check.by_age(coordinator, names) if "" in suspects else ()),
         ]
-        due = [*dict.fromkeys(due)][: check.SAMPLE]
+        due = list(dict.fromkeys(due))[: check.SAMPLE]
         self._signs |= {each: math.inf for each in new if each[0] in due or each[0] not in names}
         return due

@@ -36,7 +36,8 @@ LARGE_AND_UNHEALTHY = AnswerTimeouts(silent_s=0.5, checking_s=0.2, limit_s=0.2)
 STILL_SILENT_S = 1.5
 """A host that is not asked is reported if it has not acknowledged an earlier check for this long."""
 
-API_REUSE_S, API_MAX_AGE_S = 5.0, 300.0
+API_REUSE_S = 5.0
+API_MAX_AGE_S = 300.0
 """A large fleet reuses the result of the API check, and falls back on it while the API is slow, for this long."""
 
 _AGAIN = (fixes.inspect("kfctl", "doctor", shows="checks again, and waits for the result"),)
@@ -57,7 +58,9 @@ class Checker:
         self, rows: Sequence[fleet.Row], query: fleet.HostQuery, *, thorough: bool
     ) -> tuple[dict[str, HostHealth], ClusterHealth]:
         """Return the agents' answers by host, and the problems. `thorough` asks every host that `query` matches."""
-        coordinator, began, small = self._coordinator, time.monotonic(), _is_small(rows)
+        coordinator = self._coordinator
+        began = time.monotonic()
+        small = _is_small(rows)
         unhealthy = any(map(_has_error, rows))
         timeouts = THOROUGH if thorough else SMALL if small else LARGE_AND_UNHEALTHY if unhealthy else LARGE
         if small:
@@ -69,7 +72,7 @@ class Checker:
         chosen = self._choose(rows, query, thorough=thorough)
         answers = await hosts.ask(coordinator, chosen, timeouts)
         self._first_skipped = next(iter(answers.skipped), self._first_skipped)
-        answers.timed_out += self._still_silent(rows, {*chosen})
+        answers.timed_out += self._still_silent(rows, set(chosen))
         failed, unchecked = _host_checks(rows, answers, {host.name for host in coordinator.hosts.members()})
         problems = hosts.unchecked(coordinator, answers, self._silence_s(rows, answers.answered))
         found = hosts.failed_checks(failed)
@@ -80,17 +83,18 @@ class Checker:
             answered = answers.answered.values()
             decided = (
                 any(_is_certain(each.reason, each.severity) for each in (*problems, *found))
-                or any(each.failed for answer in answered for each in answer.conditions)
+                or any(condition.failed for answer in answered for condition in answer.conditions)
                 or any(row.state not in _FINE for row in rows if row.name not in answers.answered)
             )
             if not reading.done() and not has_previous and not decided:
                 await asyncio.wait({reading})
         api, age = self._api_result(reading, fresh=fresh)
         if self._is_api_only_slow(api, rows, answers):
-            api = api._replace(problems=[replace(each, severity="warning") for each in api.problems])
+            api = api._replace(problems=[replace(problem, severity="warning") for problem in api.problems])
         problems += (*api.problems, *await cluster.downgrade_dns_failures(coordinator, api.states, found))
         if unchecked:
-            message, detail = f"not checked yet: {format_names(unchecked)}", "the agent has just started"
+            message = f"not checked yet: {format_names(unchecked)}"
+            detail = "the agent has just started"
             problems.append(Problem(Reason.PENDING, message, detail, _AGAIN, tuple(unchecked), "warning"))
         if any(row.checks is not None and row.name not in answers.answered for row in rows):
             age = max(age, health.MAX_RESULT_AGE_S)
@@ -99,7 +103,7 @@ class Checker:
     def _silence_s(self, rows: Sequence[fleet.Row], answered: Mapping[str, HostHealth]) -> float:
         """Return how long an agent must be silent to count as failed. Any busy host may be the coordinator's own."""
         reports = (answered.get(row.name) or self._coordinator.sessions.session(row.name).status for row in rows)
-        idle = _is_small(rows) and not any(each and each.busy for each in reports)
+        idle = _is_small(rows) and not any(report and report.busy for report in reports)
         return hosts.IDLE_SILENT_ERROR_S if idle else hosts.SILENT_ERROR_S
 
     def _is_api_only_slow(
@@ -157,11 +161,12 @@ class Checker:
         in_turn = (*failing, *selected[self._turn : self._turn + LIVE_WORKERS], *selected[:LIVE_WORKERS])
         silent = self._coordinator.questions.health.silent
         suspects = [row.name for row in selected if row.name in silent][: LIVE_WORKERS // 4]
-        return [*planes, *[*dict.fromkeys((*suspects, *(row.name for row in in_turn)))][:LIVE_WORKERS]]
+        return [*planes, *list(dict.fromkeys((*suspects, *(row.name for row in in_turn))))[:LIVE_WORKERS]]
 
     def _still_silent(self, rows: Sequence[fleet.Row], asked: Collection[str]) -> list[str]:
         """Return the connected hosts that were not asked now, and have not even acknowledged an earlier check."""
-        silent, since = self._coordinator.questions.health.silent, time.monotonic() - STILL_SILENT_S
+        silent = self._coordinator.questions.health.silent
+        since = time.monotonic() - STILL_SILENT_S
         others = (row.name for row in rows if row.name in silent and row.state not in fleet.DISCONNECTED)
         return [name for name in others if name not in asked and silent[name] <= since]
 
@@ -177,7 +182,8 @@ class Checker:
         names = tuple(name for name in others if self._coordinator.records.require_host(name).stage == "node")
         if not names:
             return found
-        message, why = f"could not check {format_names(names)}", "kubefort-agent was disconnected when the check began"
+        message = f"could not check {format_names(names)}"
+        why = "kubefort-agent was disconnected when the check began"
         problem = Problem(Reason.AGENT_TIMEOUT, message, why, _AGAIN, names, "warning")
         return replace(found, problems=(problem, *found.problems))
 
@@ -202,7 +208,8 @@ def _host_checks(
     rows: Sequence[fleet.Row], answers: hosts.HealthAnswers, members: Collection[str]
 ) -> tuple[Mapping[str, Sequence[Check]], list[str]]:
     """Return each node's newest failed checks, and the nodes without any result. A joining host may lack kube-proxy."""
-    failed, unchecked = {}, []
+    failed = {}
+    unchecked = []
     reported = {*answers.timed_out, *answers.checking}
     for row in rows:
         answer = answers.answered.get(row.name)

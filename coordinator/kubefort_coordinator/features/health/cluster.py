@@ -57,7 +57,8 @@ Depth = Literal["quick", "thorough", "background"]
 
 async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonState]:
     """Check the essential add-ons; with `node`, only the pods that it needs. Raises the client's errors."""
-    api, installed = _client(coordinator), addons.installed(coordinator, essential=True)
+    api = _client(coordinator)
+    installed = addons.installed(coordinator, essential=True)
     return await asyncio.gather(*(addons.check(api, addon, node) for addon in installed))
 
 
@@ -77,11 +78,10 @@ async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResu
         return [*drift.problems(coordinator), *policies, *check_pod_subnets(settings, len(known))]
 
     async def read() -> ApiResult:
-        api, network = await ready_client(coordinator), coordinator.records.require_cluster().cluster.pod_network
-        installed, pressured = (
-            addons.installed(coordinator, essential=depth == "background"),
-            coordinator.memory(Background).pressured_nodes,
-        )
+        api = await ready_client(coordinator)
+        network = coordinator.records.require_cluster().cluster.pod_network
+        installed = addons.installed(coordinator, essential=depth == "background")
+        pressured = coordinator.memory(Background).pressured_nodes
         states, of_nodes, owned, extended, _ = await asyncio.gather(
             asyncio.gather(*(addons.check(api, addon, away=away) for addon in installed)),
             nodes.check_nodes(api, members, known, external=network == "external", pressured=pressured, away=away),
@@ -89,7 +89,7 @@ async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResu
             extensions.check(api),
             core.check(coordinator, api, permissions=depth != "quick"),
         )
-        missing = {*map(str, coordinator.memory(CoreObjects).missing)}
+        missing = set(map(str, coordinator.memory(CoreObjects).missing))
         workloads = (state.problem for state in states if state.problem and str(state.addon) not in missing)
         deleted = core.problems(coordinator.memory(CoreObjects).missing)
         return ApiResult(states, [*of_nodes, *deleted, *extended, *owned, *workloads])

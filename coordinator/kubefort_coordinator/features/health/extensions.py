@@ -28,20 +28,19 @@ async def check(api: KubernetesClient) -> list[Problem]:
     for kind, listed in zip(_WEBHOOKS, configurations, strict=True):
         for owner, hook in ((each, hook) for each in listed for hook in each.get("webhooks") or ()):
             if hook.get("rules") and (service := hook["clientConfig"].get("service")):
-                own, key = (
-                    users.setdefault((service["namespace"], service["name"]), {}),
-                    (kind, owner["metadata"]["name"]),
-                )
+                own = users.setdefault((service["namespace"], service["name"]), {})
+                key = (kind, owner["metadata"]["name"])
                 own[key] = own.get(key, False) or hook.get("failurePolicy") != "Ignore"
     found = [problem for each in services for problem in _api_service(each)]
-    for (namespace, name), own in [*users.items()][:MAX_SERVICES]:
+    for (namespace, name), own in list(users.items())[:MAX_SERVICES]:
         if why := await _unavailable(api, namespace, name):
             found.append(_webhooks(namespace, name, why, own))
     return found
 
 
 def _api_service(found: Object) -> Iterator[Problem]:
-    name, namespace = found["metadata"]["name"], (found["spec"].get("service") or {}).get("namespace", "")
+    name = found["metadata"]["name"]
+    namespace = (found["spec"].get("service") or {}).get("namespace", "")
     for condition in (found.get("status") or {}).get("conditions") or ():
         if (condition["type"], condition["status"]) == ("Available", "False"):
             yield Problem(
@@ -69,7 +68,8 @@ async def _unavailable(api: KubernetesClient, namespace: str, name: str) -> str:
 
 def _webhooks(namespace: str, name: str, why: str, users: dict[tuple[str, str], bool]) -> Problem:
     """`users` are the configurations that call the Service, and whether they reject requests without it."""
-    rejects, names = any(users.values()), ", ".join(f"{kind} {each}" for kind, each in users)
+    rejects = any(users.values())
+    names = ", ".join(f"{kind} {each}" for kind, each in users)
     effect = "the requests that they match are rejected" if rejects else "requests pass without them"
     look = fixes.inspect(
         "kubectl", "-n", argument(namespace), "get", "services,pods", shows="repair the webhooks' server"

@@ -66,7 +66,9 @@ class HealthAnswers:
 
 async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: AnswerTimeouts) -> HealthAnswers:
     """Ask every connected host once. The question to a host that is late stays open for ANSWER_TIMEOUT_S."""
-    answers, durations, checks = HealthAnswers(), list[float](), coordinator.questions.health
+    answers = HealthAnswers()
+    durations = list[float]()
+    checks = coordinator.questions.health
     asked = [name for name in names if coordinator.sessions.session(name).connections]
     asked_at: dict[str, float] = {}
 
@@ -79,7 +81,8 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: AnswerTi
         began = asked_at[name] = time.monotonic()
         question = background.start(checks.ask(name, None, ANSWER_TIMEOUT_S, SILENT_TIMEOUT_S))
         while not (await asyncio.wait({question}, timeout=POLL_S))[0]:
-            now, since = time.monotonic(), checks.silent.get(name)
+            now = time.monotonic()
+            since = checks.silent.get(name)
             waited, late = now - began, usual()
             # The silence of a host counts from the first question that it missed, perhaps that of an earlier caller.
             if since is not None and now - since >= timeouts.silent_s and waited >= max(late, SILENT_TIMEOUT_S):
@@ -106,19 +109,21 @@ async def ask_and_wait(coordinator: Coordinator, names: Sequence[str]) -> Health
     """
     asked = [name for name in names if coordinator.sessions.session(name).connections]
     found = await fan_out(asked, coordinator.questions.ask_health, timeout=None, at_once=AT_ONCE)
-    return HealthAnswers(answered=found.results, timed_out=[*found.failures])
+    return HealthAnswers(answered=found.results, timed_out=list(found.failures))
 
 
 def unchecked(coordinator: Coordinator, answers: HealthAnswers, silent_s: float) -> list[Problem]:
     """Report the hosts whose current health is unknown. Silence is an error only if it has lasted for `silent_s`."""
-    found, checks, now = [], coordinator.questions.health, time.monotonic()
+    found = []
+    checks = coordinator.questions.health
+    now = time.monotonic()
     stuck = {
         name
         for name in answers.timed_out
         if now - checks.silent.get(name, now) >= silent_s
         or now - checks.unanswered.get(name, now) >= health.BUSY_GRACE_S
     }
-    if hosts := tuple(sorted({*answers.timed_out} - stuck)):
+    if hosts := tuple(sorted(set(answers.timed_out) - stuck)):
         message = f"kubefort-agent has not answered in time on {format_names(hosts)}"
         detail = "the host may be busy; the previous result is shown"
         todo: Fixes = (fixes.inspect("kfctl", "doctor", hosts[0]),)
@@ -134,7 +139,8 @@ def unchecked(coordinator: Coordinator, answers: HealthAnswers, silent_s: float)
         detail = "a check is slow if something does not respond; the previous result is shown"
         found.append(Problem(Reason.PENDING, message, detail, todo, hosts, "warning"))
     if hosts := tuple(sorted(answers.skipped)):
-        message, detail = f"there was no time to check {format_names(hosts)}", "the previous results are shown"
+        message = f"there was no time to check {format_names(hosts)}"
+        detail = "the previous results are shown"
         todo = (fixes.inspect("kfctl", "doctor", shows="continues with these hosts"),)
         found.append(Problem(Reason.PENDING, message, detail, todo, hosts, "warning"))
     return found
@@ -149,8 +155,10 @@ def failed_checks(failed: Mapping[str, Sequence[Check]]) -> list[Problem]:
     found = []
     for id, checks in by_id.items():
         checks.sort(key=lambda each: each[1].severity != "error")
-        hosts, first = tuple(dict(checks)), checks[0][1]
-        finding, messages = findings.of(first), [(name, one_line(each.message, 400)) for name, each in checks]
+        hosts = tuple(dict(checks))
+        first = checks[0][1]
+        finding = findings.of(first)
+        messages = [(name, one_line(each.message, 400)) for name, each in checks]
         what = f"unknown finding {id}" if finding is findings.UNDECLARED else finding.summary or id
         why = each_cause(messages)
         todo = finding.fixes_for(hosts[0], first.parameter)

@@ -76,8 +76,8 @@ def enforces_policies(daemon_set: Object) -> bool:
     """Return whether a DaemonSet has a ready pod with a known implementation of NetworkPolicy."""
     pod = daemon_set.get("spec", {}).get("template", {}).get("spec", {})
     containers = pod.get("containers", ()) if pod.get("hostNetwork") else ()  # any tenant can choose a name
-    names = " ".join(f"{each.get('name')} {each.get('image')}" for each in containers)
-    return bool(daemon_set.get("status", {}).get("numberReady")) and any(each in names for each in ENFORCERS)
+    names = " ".join(f"{container.get('name')} {container.get('image')}" for container in containers)
+    return bool(daemon_set.get("status", {}).get("numberReady")) and any(enforcer in names for enforcer in ENFORCERS)
 
 
 async def has_enforcer(api: KubernetesClient) -> bool:

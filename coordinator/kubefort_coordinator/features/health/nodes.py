@@ -47,7 +47,11 @@ _CONDITIONS: dict[str, tuple[str, Fixes]] = {
 def pressures(node: Object) -> dict[str, str]:
     """Return the bad conditions that a Node has, with their messages."""
     conditions = (each for each in node.get("status", {}).get("conditions") or () if each.get("status") == "True")
-    return {each["type"]: each.get("message", "") for each in conditions if each.get("type") in _CONDITIONS}
+    return {
+        condition["type"]: condition.get("message", "")
+        for condition in conditions
+        if condition.get("type") in _CONDITIONS
+    }
 
 
 async def check_nodes(
@@ -107,8 +111,9 @@ async def check_nodes(
     if hosts := tuple(name for name, (ready, _) in states.items() if not ready and name not in known):
         message = f"nodes that Kubefort does not manage are not Ready: {format_names(hosts)}"
         when = "only if its host was removed, for example before a restore"
-        gone = (fixes.run("kubectl", "delete", "node", argument(each), when=when, destructive=True) for each in hosts)
-        detail, todo = causes(hosts), (_describe(hosts[0]), *islice(gone, fixes.MAX_HOSTS))
+        gone = (fixes.run("kubectl", "delete", "node", argument(host), when=when, destructive=True) for host in hosts)
+        detail = causes(hosts)
+        todo = (_describe(hosts[0]), *islice(gone, fixes.MAX_HOSTS))
         found.append(Problem(Reason.NODE_NOT_READY, message, detail, todo, hosts, "warning"))
     return found + await _check_serving_requests(api, {name for name in states if name not in known})
 
@@ -120,17 +125,17 @@ def _describe(node: str) -> Fix:
 def _conditions(by_node: Mapping[str, Mapping[str, str]]) -> Iterator[Problem]:
     for kind, (effect, todo) in _CONDITIONS.items():
         if hosts := tuple(sorted(name for name, own in by_node.items() if kind in own)):
-            what, why = (
-                f"{format_names(hosts)} has the condition {kind}, so {effect}",
-                each_cause([(name, one_line(by_node[name][kind], 400)) for name in hosts]),
-            )
+            what = f"{format_names(hosts)} has the condition {kind}, so {effect}"
+            why = each_cause([(name, one_line(by_node[name][kind], 400)) for name in hosts])
             yield Problem(Reason.NODE_CONDITION, what, why, fixes.filled(todo, host=hosts[0]), hosts, subject=kind)
 
 
 def _barriers(node: Object) -> list[Object]:
     """Return the taints that keep ordinary pods off a node, except those that stand for its conditions."""
     taints = (each for each in (node.get("spec") or {}).get("taints") or () if each["effect"] != "PreferNoSchedule")
-    return [each for each in taints if each["key"] == _CORDONED or not each["key"].startswith("node.kubernetes.io/")]
+    return [
+        taint for taint in taints if taint["key"] == _CORDONED or not taint["key"].startswith("node.kubernetes.io/")
+    ]
 
 
 def _no_schedulable_node(barriers: dict[str, list[Object]]) -> Problem:
@@ -154,14 +159,12 @@ async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str])
     signer = "spec.signerName=kubernetes.io/kubelet-serving"
     requests = await api.list("CertificateSigningRequest", "", "certificates.k8s.io/v1", fields=signer) if nodes else []
     requests.sort(key=lambda each: each["metadata"]["creationTimestamp"])
-    newest = {each["spec"].get("username", "").removeprefix("system:node:"): each for each in requests}
+    newest = {request["spec"].get("username", "").removeprefix("system:node:"): request for request in requests}
     hosts = tuple(name for name, each in newest.items() if name in nodes and not each.get("status"))
     if not hosts:
         return []
-    message, name = (
-        f"kubelets wait for a serving certificate: {format_names(hosts)}",
-        argument(newest[hosts[0]]["metadata"]["name"]),
-    )
+    message = f"kubelets wait for a serving certificate: {format_names(hosts)}"
+    name = argument(newest[hosts[0]]["metadata"]["name"])
     todo = (
         fixes.inspect("kubectl", "describe", "csr", name),
         fixes.by_hand("if the names in the request are the node's", "kubectl", "certificate", "approve", name),

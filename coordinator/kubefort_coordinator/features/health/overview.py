@@ -44,7 +44,8 @@ class CheckedOverviews(Overviews):
 
         A health check does not judge agents that reconnect as planned: it waits for them, or starts again.
         """
-        query, coordinator = parse_query(request), self._coordinator
+        query = parse_query(request)
+        coordinator = self._coordinator
         while True:
             began = coordinator.sessions.reconnect_began
             while request.check_health and self._is_any_reconnecting():
@@ -58,7 +59,9 @@ class CheckedOverviews(Overviews):
 
     async def _get(self, request: wire.GetOverviewRequest, query: fleet.HostQuery) -> wire.GetOverviewResponse:
         may_start_pods = includes(role_of(CALLER.get(), self._coordinator.records), "operator")
-        rows, answers, health = self._view.rows(), dict[str, HostHealth](), None
+        rows = self._view.rows()
+        answers = dict[str, HostHealth]()
+        health = None
         probe = self._probe(rows)
         if request.check_health:
             checking = self._checker.check(rows, query, thorough=request.thorough)
@@ -91,7 +94,8 @@ class CheckedOverviews(Overviews):
 
     async def _start_pods(self, rows: Sequence[fleet.Row]) -> None:
         """Run a connectivity check on a sample of these hosts, unless there have been too many requests."""
-        coordinator, selected = self._coordinator, {row.name for row in rows}
+        coordinator = self._coordinator
+        selected = {row.name for row in rows}
         names = [name for name in connectivity.in_service(coordinator) if name in selected] if selected else []
         if names and not coordinator.connectivity.requests.delay() and not coordinator.records.is_unconfirmed():
             coordinator.connectivity.requests.charge(1)
@@ -102,7 +106,8 @@ class CheckedOverviews(Overviews):
     async def _with_connectivity(
         self, health: ClusterHealth, risks: Sequence[Problem], *, thorough: bool
     ) -> ClusterHealth:
-        results, now = findings.current(self._coordinator), self._coordinator.monotonic()
+        results = findings.current(self._coordinator)
+        now = self._coordinator.monotonic()
         newest = max((each.at for each in results.values()), default=now)
         found = (*health.problems, *findings.problems(results, now, unchecked=thorough))
         return replace(
@@ -117,7 +122,9 @@ class CheckedOverviews(Overviews):
         if not thorough:
             return []
         names = {row.name for row in fleet.matching(rows, query)}
-        found = await asyncio.gather(*(each.findings(self._coordinator, names) for each in self._coordinator.features))
+        found = await asyncio.gather(
+            *(feature.findings(self._coordinator, names) for feature in self._coordinator.features)
+        )
         return [problem for problems in found for problem in problems]
 
     def _probe(self, rows: Sequence[fleet.Row]) -> asyncio.Task[frozenset[str]] | None:

@@ -24,7 +24,8 @@ from kubefort_coordinator.features.health import cluster, hosts
 from kubefort_coordinator.features.health.connectivity import check, findings
 from kubefort_coordinator.features.health.network import plugin_missing
 
-POLL_INTERVAL_S, RETRY_S = 0.5, 3.0
+POLL_INTERVAL_S = 0.5
+RETRY_S = 3.0
 
 TIMEOUTS_S = {
     # Long enough for two more restarts of a container that failed only because it started too early.
@@ -39,7 +40,8 @@ TIMEOUTS_S = {
     Reason.CONNECTIVITY_NOT_CHECKED: 0.0,
 }
 """Reason → seconds after which the phase stops waiting: it fails for an error, and continues for a warning."""
-ERROR_TIMEOUT_S, WARNING_TIMEOUT_S = 120.0, 20.0
+ERROR_TIMEOUT_S = 120.0
+WARNING_TIMEOUT_S = 20.0
 """For all other reasons."""
 RESOLVED_S = 30.0
 """A reason that was not seen for this long gets a new timer. Shorter gaps occur while a pod is crash-looping."""
@@ -104,12 +106,13 @@ class WaitForAddons(Phase):
         return self._wait(coordinator, failed) or Done("\n".join(map(_describe, (*problems, *failed))))
 
     def _is_ignored(self, coordinator: Coordinator) -> bool:
-        ignored = (each for name in self.hosts[:1] for each in coordinator.publisher.spec(name).ignored_checks)
+        ignored = (check for name in self.hosts[:1] for check in coordinator.publisher.spec(name).ignored_checks)
         return ADDONS_CHECK.lower() in map(str.lower, ignored)
 
     def _wait(self, coordinator: Coordinator, problems: Sequence[Problem]) -> Wait | None:
         """Return None if only warnings remain and their time is up. Raises KubefortError for such an error."""
-        now, waiting = coordinator.monotonic(), []
+        now = coordinator.monotonic()
+        waiting = []
         for problem in problems:
             fatal = _FATAL.get(problem.reason, problem.severity == "error")
             timeout = TIMEOUTS_S.get(problem.reason, ERROR_TIMEOUT_S if fatal else WARNING_TIMEOUT_S)

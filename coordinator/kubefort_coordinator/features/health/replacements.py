@@ -18,8 +18,10 @@ from kubefort_coordinator.features.health.cluster import ready_client
 from kubefort_coordinator.features.health.network import unchecked
 from kubefort_coordinator.features.nodes import admission
 
-MAX_WORKLOADS, SHOWN = 500, 3
-READ_S, TRY_S = 6.0, 12.0
+MAX_WORKLOADS = 500
+SHOWN = 3
+READ_S = 6.0
+TRY_S = 12.0
 """The second is longer than the API server waits for a webhook by default."""
 
 
@@ -40,7 +42,7 @@ async def check(coordinator: Coordinator) -> list[Problem]:
             found |= {admission.workload(pod): pod for pod in admission.replaceable(page)}
             if len(found) > MAX_WORKLOADS:
                 break
-        return [*found.values()]
+        return list(found.values())
 
     read = await fan_out(namespaces, sample, timeout=None, at_once=AT_ONCE, total=READ_S)
     samples = in_turns((pod for pods in read.results.values() for pod in pods), full_name)
@@ -65,7 +67,7 @@ def _problem(found: list[tuple[Object, str]], *, fails: bool) -> Problem:
     return Problem(
         Reason.POD_NOT_REPLACEABLE,
         f"pods could not be recreated, so no drain evicts them: {format_names([full_name(pod) for pod, _ in found])}",
-        "; ".join([*dict.fromkeys(why for _, why in found)][:SHOWN]),
+        "; ".join(list(dict.fromkeys(why for _, why in found))[:SHOWN]),
         severity="error" if fails else "warning",
         subject="webhook" if fails else "policy",
         fixes=(fixes.inspect("kubectl", "-n", namespace, "get", kinds), fixes.by_hand(remedy)),

@@ -26,7 +26,7 @@ async def check(coordinator: Coordinator) -> list[Problem]:
     if len(coordinator.hosts.members()) < 2:
         return []
     try:
-        return [*problems(await within(TIMEOUT_S, _read(coordinator)))]
+        return list(problems(await within(TIMEOUT_S, _read(coordinator))))
     except (KubefortError, TimeoutError):
         return []
 

@@ -18,10 +18,15 @@ _OWN_KINDS = ("bootstrap", "adopt", "join", "reset", "rebuild-etcd", "etcd-resto
 
 def problems(coordinator: Coordinator) -> Iterator[Problem]:
     """Yield at most one finding for each host, for at most fixes.MAX_HOSTS hosts."""
-    record, operations = coordinator.records.cluster(), coordinator.records.operations()
+    record = coordinator.records.cluster()
+    operations = coordinator.records.operations()
     if record is None or not record.bootstrapped or record.unconfirmed:
         return
-    own = [each for each in operations if each.state.kind in _OWN_KINDS and each.state.status != "succeeded"]
+    own = [
+        operation
+        for operation in operations
+        if operation.state.kind in _OWN_KINDS and operation.state.status != "succeeded"
+    ]
     current = [each for each in own if not journal.superseded_by(each, operations)]
     busy = {name for each in current if each.state.status != "aborted" for name in each.hosts}
     found = (_of_host(coordinator, host, current) for host in coordinator.records.hosts() if host.name not in busy)
@@ -30,13 +35,14 @@ def problems(coordinator: Coordinator) -> Iterator[Problem]:
 
 
 def _of_host(coordinator: Coordinator, host: HostRecord, stopped: list[OperationRecord]) -> Problem | None:
-    name, external = host.name, coordinator.records.require_cluster().cluster.external_etcd
+    name = host.name
+    external = coordinator.records.require_cluster().cluster.external_etcd
     if host.stage == "absent":
         remove = fixes.kfctl("node", "remove", name, "--force", "--no-drain", when="to finish its removal")
         return Problem(Reason.REMOVAL_UNFINISHED, "the host was reset, but not removed", "", (remove,), (name,))
     if not host.joined:
         joins = (each for each in stopped if each.state.kind == "join" and name in each.hosts)
-        resumable = (each.state.id for each in joins if not journal.resume_blocker(coordinator.records, each))
+        resumable = (join.state.id for join in joins if not journal.resume_blocker(coordinator.records, join))
         todo = (
             *(fixes.kfctl("operation", "resume", id) for id in resumable),
             fixes.kfctl("node", "remove", name, "--force", "--no-drain", when="to give up; it can then join again"),
@@ -44,7 +50,7 @@ def _of_host(coordinator: Coordinator, host: HostRecord, stopped: list[Operation
         return Problem(Reason.JOIN_UNFINISHED, "the host has not finished joining", "", todo, (name,), "warning")
     if host.role == CONTROL_PLANE and host.etcd is None and not external:
         why = "a restore or a rebuild has stopped it; the API server on this host is stopped too"
-        others = any(each.etcd is not None for each in coordinator.hosts.control_planes())
+        others = any(plane.etcd is not None for plane in coordinator.hosts.control_planes())
         rebuild = (fixes.kfctl("etcd", "rebuild", name),)
         return (
             Problem(Reason.ETCD_MEMBER_STOPPED, "the host has no etcd member", why, rebuild, (name,))

@@ -27,15 +27,20 @@ from kubefort_coordinator.features.host_failure.dns_placement import REPLICAS, D
 NAME = "coredns"
 PLACED = "kubefort.io/placement"
 """The annotation of a Deployment whose placement was completed once. What the owner removes later stays removed."""
-MOVING, _HASH = "kubefort.io/moving", "pod-template-hash"
+MOVING = "kubefort.io/moving"
+_HASH = "pod-template-hash"
 """A pod that is being replaced has the first label instead of the second, with the same value."""
 
-POLL_S, BUSY_S, IDLE_S = 1.0, 5.0, 60.0
+POLL_S = 1.0
+BUSY_S = 5.0
+IDLE_S = 60.0
 """Between passes: while a pod moves, for IDLE_S after a host or an operation has changed, and otherwise."""
 HOSTS_PER_S = 20
 """Makes passes rarer in a large cluster, because each lists all nodes."""
-MOVE_TIMEOUT_S, SHORT_S = 120.0, 180.0
-MAX_ATTEMPTS, RETRY_S = 3, 3600.0
+MOVE_TIMEOUT_S = 120.0
+SHORT_S = 180.0
+MAX_ATTEMPTS = 3
+RETRY_S = 3600.0
 """After this many moves that have not helped, wait until the nodes change, or for this long."""
 
 
@@ -45,14 +50,19 @@ class ClusterDns(Controller):
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         super().__init__(coordinator, runner)
-        self._is_moving, self._seen, self._changed_at, self._passed_at = False, -1, -inf, -inf
+        self._is_moving = False
+        self._seen = -1
+        self._changed_at = -inf
+        self._passed_at = -inf
         self._short_since = inf
         self._attempts: tuple[object, int, float] = None, 0, 0.0  # for which nodes, how many, and when the last was
 
     async def check(self) -> None:
-        coordinator, now = self._coordinator, self._coordinator.monotonic()
+        coordinator = self._coordinator
+        now = self._coordinator.monotonic()
         if coordinator.changed.count != self._seen:
-            self._seen, self._changed_at = coordinator.changed.count, now
+            self._seen = coordinator.changed.count
+            self._changed_at = now
         if self._is_moving or now - self._passed_at >= (BUSY_S if now - self._changed_at < IDLE_S else IDLE_S):
             self._is_moving = False
             try:
@@ -61,11 +71,13 @@ class ClusterDns(Controller):
                 self._passed_at = coordinator.monotonic() + len(coordinator.records.hosts()) / HOSTS_PER_S
 
     def forget(self) -> None:
-        self._short_since, self._passed_at = inf, -inf
+        self._short_since = inf
+        self._passed_at = -inf
 
     async def step(self) -> bool:
         """Take at most one step, and return whether a pod is moving. Raises the client's errors."""
-        coordinator, record = self._coordinator, self._coordinator.records.cluster()
+        coordinator = self._coordinator
+        record = self._coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed or record.cluster.dns == "none":
             return False
         api = coordinator.kubernetes()
@@ -74,11 +86,12 @@ class ClusterDns(Controller):
             return False
         selector = ",".join(f"{k}={v}" for k, v in (deployment["spec"]["selector"].get("matchLabels") or {}).items())
         pods = await api.list("Pod", SYSTEM, labels=selector) if selector else []
-        pods = [each for each in pods if is_live(each)]
-        if moving := [each for each in pods if MOVING in each["metadata"]["labels"]]:
-            return await self._finish_move(api, deployment, moving[0], [each for each in pods if each not in moving])
+        pods = [pod for pod in pods if is_live(pod)]
+        if moving := [pod for pod in pods if MOVING in pod["metadata"]["labels"]]:
+            return await self._finish_move(api, deployment, moving[0], [pod for pod in pods if pod not in moving])
         coordinator.timers.reset("dns-move", "")
-        template, nodes = deployment["spec"]["template"], dict[str, DnsCandidateNode]()
+        template = deployment["spec"]["template"]
+        nodes = dict[str, DnsCandidateNode]()
         async for page in api.pages("Node"):
             nodes |= {each["metadata"]["name"]: dns_placement.node_of(each, template["spec"]) for each in page}
         is_steady = len(pods) == deployment["spec"].get("replicas") and all(map(pod_ready, pods))
@@ -101,14 +114,16 @@ class ClusterDns(Controller):
 
     async def _update(self, api: KubernetesClient, deployment: Object, nodes: int) -> bool:
         """Complete the placement, and follow the size of the cluster. Return whether that changes any pods."""
-        annotations, spec = dict[str, str](), dict[str, object]()
+        annotations = dict[str, str]()
+        spec = dict[str, object]()
         if PLACED not in (deployment["metadata"].get("annotations") or {}):
             annotations[PLACED] = "completed"
             if changes := missing_placement(deployment["spec"]["template"]["spec"]):
                 spec["template"] = {"spec": changes}
         count = dns_placement.replicas(deployment, nodes)
         if count != deployment["spec"]["replicas"] and not await _has_autoscaler(api):
-            annotations[REPLICAS], spec["replicas"] = str(count), count
+            annotations[REPLICAS] = str(count)
+            spec["replicas"] = count
         if annotations:
             metadata = {"resourceVersion": deployment["metadata"]["resourceVersion"], "annotations": annotations}
             await api.patch("Deployment", NAME, {"metadata": metadata, "spec": spec}, SYSTEM, "apps/v1")
@@ -119,13 +134,14 @@ class ClusterDns(Controller):
     async def _begin_move(
         self, api: KubernetesClient, deployment: Object, pods: list[Object], nodes: dict[str, DnsCandidateNode]
     ) -> bool:
-        by_name = {each["metadata"]["name"]: each for each in pods if _HASH in each["metadata"]["labels"]}
+        by_name = {pod["metadata"]["name"]: pod for pod in pods if _HASH in pod["metadata"]["labels"]}
         placed = {name: each["spec"]["nodeName"] for name, each in by_name.items()}
         if not (name := dns_placement.to_move(deployment["spec"]["template"]["spec"], placed, nodes)):
             self._attempts = None, 0, 0.0
             return False
-        spread = len({*placed.values()}), len({nodes[each].zone for each in placed.values()})
-        situation, now = hash((frozenset(nodes.items()), spread)), self._coordinator.monotonic()
+        spread = len(set(placed.values())), len({nodes[each].zone for each in placed.values()})
+        situation = hash((frozenset(nodes.items()), spread))
+        now = self._coordinator.monotonic()
         known, count, last = self._attempts
         count = count if known == situation and now - last < RETRY_S else 0
         if count >= MAX_ATTEMPTS:
@@ -137,7 +153,9 @@ class ClusterDns(Controller):
         return True
 
     async def _finish_move(self, api: KubernetesClient, deployment: Object, old: Object, others: list[Object]) -> bool:
-        coordinator, metadata, node = self._coordinator, old["metadata"], old["spec"].get("nodeName", "")
+        coordinator = self._coordinator
+        metadata = old["metadata"]
+        node = old["spec"].get("nodeName", "")
         ready = sorted(each["spec"]["nodeName"] for each in others if pod_ready(each))
         if len(ready) >= deployment["spec"].get("replicas", 1):
             await api.delete_exactly("Pod", metadata["name"], SYSTEM, "v1", metadata["uid"])
@@ -160,7 +178,7 @@ async def _keep_budget(api: KubernetesClient, template: Object, *, is_wanted: bo
     """Create or delete Kubefort's budget. The owner's own has priority: a pod with two budgets cannot be evicted."""
     ours = disruption_budget()
     budgets = await api.list(ours["kind"], SYSTEM, ours["apiVersion"])
-    selectors = {each["metadata"]["name"]: each["spec"].get("selector") for each in budgets}
+    selectors = {budget["metadata"]["name"]: budget["spec"].get("selector") for budget in budgets}
     names = {
         name
         for name, each in selectors.items()
@@ -176,7 +194,7 @@ async def _keep_budget(api: KubernetesClient, template: Object, *, is_wanted: bo
 async def _has_autoscaler(api: KubernetesClient) -> bool:
     """Look for a HorizontalPodAutoscaler, or the cluster-proportional-autoscaler, that has CoreDNS as its target."""
     scalers = await api.list("HorizontalPodAutoscaler", SYSTEM, "autoscaling/v1")
-    if any(each["spec"]["scaleTargetRef"]["name"] == NAME for each in scalers):
+    if any(scaler["spec"]["scaleTargetRef"]["name"] == NAME for scaler in scalers):
         return True
     pods = (each["spec"]["template"]["spec"] for each in await api.list("Deployment", SYSTEM, "apps/v1"))
     words = (word for pod in pods for c in pod["containers"] for word in (*c.get("command", ()), *c.get("args", ())))

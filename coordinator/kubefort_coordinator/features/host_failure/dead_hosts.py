@@ -26,12 +26,17 @@ from kubefort_coordinator.features.host_failure import endpoints, witnesses
 
 LOG = log.get("dead-hosts")
 
-POLL_S, POLL_S_PER_HOST, IDLE_S = 0.25, 0.0005, 5.0
-RETRY_S, AGAIN_S, NOT_READY_S = 0.5, 3.0, 30.0
+POLL_S = 0.25
+POLL_S_PER_HOST = 0.0005
+IDLE_S = 5.0
+RETRY_S = 0.5
+AGAIN_S = 3.0
+NOT_READY_S = 30.0
 """Until a host is examined again: without a result, after a result, and once Kubernetes has noticed its loss."""
 REQUEST_TIMEOUT_S = 3.0
 AT_ONCE = 16
-MIN_WITNESSES, MAX_VANISHED = 2, 10
+MIN_WITNESSES = 2
+MAX_VANISHED = 10
 
 
 def blocker(hosts: int, answering: int, vanished: int) -> str:
@@ -43,7 +48,10 @@ def blocker(hosts: int, answering: int, vanished: int) -> str:
 
 def is_agreed(testimony: witnesses.Testimony) -> bool:
     """Return whether several witnesses find the host gone, and none finds it alive."""
-    return testimony.life != "alive" and sum(each.life == "gone" for each in testimony.statements) >= MIN_WITNESSES
+    return (
+        testimony.life != "alive"
+        and sum(statement.life == "gone" for statement in testimony.statements) >= MIN_WITNESSES
+    )
 
 
 class DeadHosts(Controller):
@@ -59,7 +67,8 @@ class DeadHosts(Controller):
         self._dead: dict[str, object] = {}  # silent host that was found dead → the last renewal of its lease
 
     async def check(self) -> None:
-        hosts, now = self._watched(), self._coordinator.monotonic()
+        hosts = self._watched()
+        now = self._coordinator.monotonic()
         for host in sorted(self._silent(hosts), key=lambda each: self._due[each.name]):
             if self._due[host.name] <= now and len(self.tasks) < AT_ONCE:
                 self.start(host.name, partial(self._follow_up, host))
@@ -76,7 +85,7 @@ class DeadHosts(Controller):
     def _silent(self, hosts: list[HostRecord]) -> list[HostRecord]:
         """Return the hosts that do not answer, and forget all others."""
         sessions = self._coordinator.sessions
-        silent = [each for each in hosts if not sessions.answers(each.name)]
+        silent = [host for host in hosts if not sessions.answers(host.name)]
         silent = [each for each in silent if sessions.session(each.name).connections or sessions.is_overdue(each.name)]
         self._due = {each.name: self._due.get(each.name, -inf) for each in silent}
         self._vanished &= self._due.keys()
@@ -98,12 +107,14 @@ class DeadHosts(Controller):
 
     async def examine(self, host: HostRecord) -> float:
         """Act if the host is dead. Return the seconds until it is examined again. Raises KubefortError."""
-        coordinator, name = self._coordinator, host.name
+        coordinator = self._coordinator
+        name = host.name
         if not coordinator.sessions.session(name).connections and await is_reachable(host.address):
             self._dead.pop(name, None)
             return AGAIN_S
         self._vanished |= {name} - self._dead.keys()
-        api, cluster = self._api(), coordinator.records.require_cluster().cluster
+        api = self._api()
+        cluster = coordinator.records.require_cluster().cluster
         (is_ready, _), renewed = await asyncio.gather(api.node_ready(name), _renewal(api, name))
         if not is_ready or self._dead.get(name, renewed) != renewed:  # then its kubelet has proved the witnesses wrong
             return NOT_READY_S
@@ -129,13 +140,14 @@ class DeadHosts(Controller):
         return AGAIN_S  # a pod that had to stay may have a replacement then
 
     def _blocker(self) -> str:
-        hosts, sessions = self._coordinator.hosts.members(), self._coordinator.sessions
-        return blocker(len(hosts), sum(sessions.answers(each.name) for each in hosts), len(self._vanished))
+        hosts = self._coordinator.hosts.members()
+        sessions = self._coordinator.sessions
+        return blocker(len(hosts), sum(sessions.answers(host.name) for host in hosts), len(self._vanished))
 
     def _api(self) -> KubernetesClient:
         """Return a client that does not wait for a dead API server."""
         coordinator = self._coordinator
-        planes = (each.name for each in coordinator.hosts.control_planes())
+        planes = (plane.name for plane in coordinator.hosts.control_planes())
         api = coordinator.kubernetes(*filter(coordinator.sessions.answers, planes))
         api.timeout = REQUEST_TIMEOUT_S
         return api

@@ -15,7 +15,9 @@ from kubefort_coordinator.core.clients.kubernetes.client import readiness
 
 REPLICAS = "kubefort.io/replicas"
 """The annotation with the last count that Kubefort has set. Any other count is the owner's."""
-MIN_REPLICAS, MAX_REPLICAS, NODES_PER_REPLICA = 2, 64, 16
+MIN_REPLICAS = 2
+MAX_REPLICAS = 64
+NODES_PER_REPLICA = 16
 """As the Kubernetes documentation sets the DNS autoscaler, with a limit: each pod watches all endpoints."""
 MIN_NODES_FOR_BUDGET = 3
 """With fewer, one node that is down or cordoned would make the budget block the drain of the other."""
@@ -32,10 +34,11 @@ class DnsCandidateNode:
 
 def node_of(node: Object, pod: Object) -> DnsCandidateNode:
     """Summarize a Node for pods with the spec `pod`. Taints that stand for a condition only close it."""
-    labels, spec = node["metadata"].get("labels") or {}, node.get("spec") or {}
+    labels = node["metadata"].get("labels") or {}
+    spec = node.get("spec") or {}
     taints = spec.get("taints") or []
     suits = scheduling.admits(
-        pod, labels, (each for each in taints if not each["key"].startswith("node.kubernetes.io/"))
+        pod, labels, (taint for taint in taints if not taint["key"].startswith("node.kubernetes.io/"))
     )
     is_open = scheduling.admits(pod, labels, taints) and readiness(node)[0] and not spec.get("unschedulable")
     return DnsCandidateNode(labels.get(ZONE, ""), suits, is_open)
@@ -61,9 +64,10 @@ def to_move(pod: Object, placed: Mapping[str, str], nodes: Mapping[str, DnsCandi
     """
     affinity = pod.get("affinity") or {}
     spreads = affinity.get("podAntiAffinity") or pod.get("topologySpreadConstraints")
-    if not spreads or affinity.get("podAffinity") or pod.get("nodeName") or not {*placed.values()} <= nodes.keys():
+    if not spreads or affinity.get("podAffinity") or pod.get("nodeName") or not set(placed.values()) <= nodes.keys():
         return ""
-    per_node, per_zone = Counter(placed.values()), Counter(nodes[node].zone for node in placed.values())
+    per_node = Counter(placed.values())
+    per_zone = Counter(nodes[node].zone for node in placed.values())
     free: Sequence[DnsCandidateNode] = [each for name, each in nodes.items() if each.is_open and name not in per_node]
     has_free_zone = any(each.zone and each.zone not in per_zone for each in free)
     for name, node in sorted(placed.items(), key=lambda each: (-per_node[each[1]], each[0])):

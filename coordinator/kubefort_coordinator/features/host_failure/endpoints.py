@@ -19,7 +19,8 @@ from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.util.fan_out import fan_out
 
 REASON = "KubefortHostUnreachable"
-AT_ONCE, NAMESPACE_S = 16, 3.0
+AT_ONCE = 16
+NAMESPACE_S = 3.0
 _STRATEGIC = "application/strategic-merge-patch+json"
 _NOT_PERSISTENT = {"name", "configMap", "csi", "downwardAPI", "emptyDir", "hostPath", "image", "projected", "secret"}
 """The fields of a volume that does not outlast its pod, or belongs to the node. Any other kind counts as persistent."""
@@ -30,7 +31,8 @@ def removable(pods: Iterable[Object], slices: Iterable[Object], silent: Collecti
 
     The nodes `silent` do not count. Pods with a persistent volume stay, because their operators fail over on readiness.
     """
-    backed, served = defaultdict[tuple[str, str], set[object]](set), set[object]()
+    backed = defaultdict[tuple[str, str], set[object]](set)
+    served = set[object]()
     for each in slices:
         namespace = each["metadata"]["namespace"]
         service = namespace, (each["metadata"].get("labels") or {}).get(SERVICE_NAME), each.get("addressType")
@@ -41,7 +43,7 @@ def removable(pods: Iterable[Object], slices: Iterable[Object], silent: Collecti
     return [
         pod
         for pod in pods
-        if pod_ready(pod) and all({*volume} <= _NOT_PERSISTENT for volume in pod["spec"].get("volumes") or ())
+        if pod_ready(pod) and all(set(volume) <= _NOT_PERSISTENT for volume in pod["spec"].get("volumes") or ())
         if (services := backed.get((pod["metadata"]["namespace"], pod["metadata"]["name"]))) and services <= served
     ]
 
@@ -51,7 +53,8 @@ async def removable_on(api: KubernetesClient, node: str, silent: Collection[str]
 
     A namespace whose EndpointSlices cannot be read within NAMESPACE_S is left to the node lifecycle controller.
     """
-    pods, query = defaultdict[str, list[Object]](list), {"fieldSelector": f"spec.nodeName={node}"}
+    pods = defaultdict[str, list[Object]](list)
+    query = {"fieldSelector": f"spec.nodeName={node}"}
     async for page in api.chunks("/api/v1/pods", query, reduce=True, cached=True):  # etcd would scan all pods
         for pod in filter(pod_ready, page["items"]):
             pods[pod["metadata"]["namespace"]].append(pod)
@@ -69,7 +72,8 @@ async def remove(api: KubernetesClient, pods: Sequence[Object], message: str) ->
     """Mark pods not ready, and return those that had not changed since they were read. Raises Unavailable."""
     condition = {"type": "Ready", "status": "False", "reason": REASON, "message": message}
     condition["lastTransitionTime"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-    marked, slots = [], asyncio.Semaphore(AT_ONCE)
+    marked = []
+    slots = asyncio.Semaphore(AT_ONCE)
 
     async def mark(pod: Object) -> None:
         metadata = pod["metadata"]

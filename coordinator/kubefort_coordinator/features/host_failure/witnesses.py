@@ -42,11 +42,14 @@ class Testimony:
     @property
     def life(self) -> Life:
         """Return "alive" if any witness says so, "gone" if there are witnesses and all say so, or else "unknown"."""
-        found = {each.life for each in self.statements}
+        found = {statement.life for statement in self.statements}
         return "alive" if "alive" in found else "gone" if found == {"gone"} else "unknown"
 
     def __str__(self) -> str:
-        return "; ".join(f"from {each.witness}: {each.detail}" for each in self.statements) or "no host to ask"
+        return (
+            "; ".join(f"from {statement.witness}: {statement.detail}" for statement in self.statements)
+            or "no host to ask"
+        )
 
 
 def choose(coordinator: Coordinator, host: HostRecord, *, at_once: bool = False) -> list[HostRecord]:
@@ -56,7 +59,8 @@ def choose(coordinator: Coordinator, host: HostRecord, *, at_once: bool = False)
     left a probe unanswered, such as one with an older agent, is replaced. With `at_once`, so is one that has missed a
     TCP keepalive.
     """
-    settings, sessions = coordinator.records.require_cluster().cluster.bgp, coordinator.sessions
+    settings = coordinator.records.require_cluster().cluster.bgp
+    sessions = coordinator.sessions
 
     def is_available(name: str) -> bool:
         return sessions.answers(name) if at_once else sessions.session(name).connections > 0
@@ -64,12 +68,13 @@ def choose(coordinator: Coordinator, host: HostRecord, *, at_once: bool = False)
     def rack(of: HostRecord) -> tuple[str, ...]:
         return of.labels.get(ZONE, ""), *(peer.address for peer in bgp.peers_of(settings, of))
 
-    own, unanswered = rack(host), coordinator.questions.probes.unanswered
+    own = rack(host)
+    unanswered = coordinator.questions.probes.unanswered
     now = time.monotonic()
     candidates = [
-        (now - unanswered.get(each.name, now) >= TIMEOUT_S, rack(each), each)
-        for each in coordinator.hosts.members()
-        if each.name != host.name and not each.contested and is_available(each.name)
+        (now - unanswered.get(member.name, now) >= TIMEOUT_S, rack(member), member)
+        for member in coordinator.hosts.members()
+        if member.name != host.name and not member.contested and is_available(member.name)
     ]
     candidates.sort(key=lambda each: (each[1] != own, zlib.crc32(f"{host.name} {each[2].name}".encode())))
     chosen: list[HostRecord] = []

@@ -21,7 +21,9 @@ Sample = tuple[Metric, float, tuple[str, ...]]
 
 
 def _add(name: str, labels: str, help: str) -> Metric:
-    ALL.append(Metric(f"kubefort_{name}", "counter" if name.endswith("_total") else "gauge", (*labels.split(),), help))
+    ALL.append(
+        Metric(f"kubefort_{name}", "counter" if name.endswith("_total") else "gauge", tuple(labels.split()), help)
+    )
     return ALL[-1]
 
 

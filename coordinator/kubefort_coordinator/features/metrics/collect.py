@@ -70,7 +70,8 @@ class Page:
                 families[metric] = kind(metric.name, metric.help, labels=metric.labels)
             families[metric].add_metric(labels, value)
         for metric, family in families.items():
-            text, pieces = generate_latest(_Collector(family)), self._pieces.setdefault(metric, [])
+            text = generate_latest(_Collector(family))
+            pieces = self._pieces.setdefault(metric, [])
             pieces.append(text.split(b"\n", 2)[2] if pieces else text)  # without the lines HELP and TYPE
         return self
 
@@ -86,7 +87,8 @@ def process() -> bytes:
 def own(directory: Path, server: Server | None, client_expiry: float) -> Iterator[Sample]:
     """Yield the samples of this process. `server` is None on a follower."""
     standalone = (directory / paths.DATABASE.name).exists()
-    database, size = (paths.DATABASE if standalone else paths.REPLICA).name, 0
+    database = (paths.DATABASE if standalone else paths.REPLICA).name
+    size = 0
     for name in (database, f"{database}-wal"):
         with contextlib.suppress(FileNotFoundError):
             size += (directory / name).stat().st_size
@@ -113,7 +115,8 @@ def own(directory: Path, server: Server | None, client_expiry: float) -> Iterato
 
 async def fleet(coordinator: Coordinator) -> list[bytes]:
     """Return the text for the cluster and its hosts, in pieces. Raises Unavailable if the store closes meanwhile."""
-    page, cluster = Page(), coordinator.records.cluster()
+    page = Page()
+    cluster = coordinator.records.cluster()
     page.add((catalog.APPLIED, count, (reason,)) for reason, count in coordinator.events.applied.items())
     described, rows = await _add_hosts(page, coordinator, cluster)
     overview = fleet_view.without_hosts(coordinator, await _add_operations(page, coordinator))
@@ -138,12 +141,15 @@ async def _add_hosts(
     states = Counter(
         {(role, state): 0 for role in (CONTROL_PLANE, "worker") for state in STATES if state not in ABSENCES}
     )
-    every, described, rows = [*coordinator.records.hosts()], dict[str, HostOverview](), list[Row]()
+    every = list(coordinator.records.hosts())
+    described = dict[str, HostOverview]()
+    rows = list[Row]()
     bgp = cluster.cluster.bgp if cluster else None
-    peers = {str(ipaddress.ip_address(each.address)) for each in bgp.peers} if bgp else ()
+    peers = {str(ipaddress.ip_address(peer.address)) for peer in bgp.peers} if bgp else ()
     for start in range(0, len(every), BATCH):
         await asyncio.sleep(0)
-        found, now = list[Sample](), coordinator.clock()
+        found = list[Sample]()
+        now = coordinator.clock()
         for name in (each.name for each in every[start : start + BATCH]):
             if (record := coordinator.records.host(name)) is None:  # removed during this scrape
                 continue
@@ -161,7 +167,8 @@ async def _add_hosts(
 async def _add_operations(page: Page, coordinator: Coordinator) -> list[OperationState]:
     """Also return the operations to judge, in the order of the journal."""
     await asyncio.sleep(0)
-    every, kinds = coordinator.records.operations(), defaultdict[str, list[OperationRecord]](list)
+    every = coordinator.records.operations()
+    kinds = defaultdict[str, list[OperationRecord]](list)
     judged = {each.state.id: each.state for each in every}
     for record in every:
         kinds[record.state.kind].append(record)
@@ -180,21 +187,21 @@ async def _add_operations(page: Page, coordinator: Coordinator) -> list[Operatio
             moved = (max([each.created, *(max(one.started, one.ended) for one in each.phases)]) for each in running)
             found.append((catalog.PROGRESS, min(moved), (kind,)))
         page.add(found)
-    return [*judged.values()]
+    return list(judged.values())
 
 
 def _problems(overview: Overview) -> Iterator[Sample]:
-    for labels in dict.fromkeys((each.reason, each.severity) for each in findings(overview, advice=True)):
+    for labels in dict.fromkeys((finding.reason, finding.severity) for finding in findings(overview, advice=True)):
         yield catalog.PROBLEM, 1, labels
     failed = {each.kind for each in overview.failed}
-    for kind in dict.fromkeys(each.kind for each in overview.operations):
+    for kind in dict.fromkeys(operation.kind for operation in overview.operations):
         yield catalog.OPERATION_FAILED, kind in failed, (kind,)
 
 
 def _vip(overview: Overview) -> Iterator[Sample]:
     if members := vip.members(overview):
         yield catalog.VIP_ANNOUNCERS if members[0].anycast else catalog.VIP_HOLDERS, len(vip.holders(overview)), ()
-    yield from ((catalog.VIP_HOLDER, each.holds, (each.name,)) for each in members if each.known)
+    yield from ((catalog.VIP_HOLDER, member.holds, (member.name,)) for member in members if member.known)
 
 
 def _service_addresses(coordinator: Coordinator, overview: Overview) -> Iterator[Sample]:
@@ -213,5 +220,9 @@ def _recovery(overview: Overview, settings: EtcdSnapshots) -> Iterator[Sample]:
     yield catalog.SNAPSHOT, newest.created if (newest := newest_snapshot(overview)) else 0, ()
     yield catalog.SNAPSHOT_INTERVAL, settings.interval_hours * 3600, ()
     if settings.s3 is not None:
-        yield catalog.UPLOAD, max((each.created for each in overview.snapshots if each.uploaded), default=0.0), ()
+        yield (
+            catalog.UPLOAD,
+            max((snapshot.created for snapshot in overview.snapshots if snapshot.uploaded), default=0.0),
+            (),
+        )
     yield catalog.BACKUP, overview.backup.created if overview.backup else 0, ()

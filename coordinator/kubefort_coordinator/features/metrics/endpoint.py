@@ -42,7 +42,8 @@ SCRAPE_S = 30.0
 REUSE_S_PER_BYTE = 2e-6
 """How long the text for the fleet is served again: about 4 s at 5,000 hosts. It bounds what scrapes can cost."""
 
-_METRICS, _TEXT = "text/plain; version=0.0.4; charset=utf-8", "text/plain; charset=utf-8"
+_METRICS = "text/plain; version=0.0.4; charset=utf-8"
+_TEXT = "text/plain; charset=utf-8"
 
 
 class Endpoint(Watcher):
@@ -52,15 +53,18 @@ class Endpoint(Watcher):
     deadline_s = None
 
     def __init__(self, election: LeaderElection, port: int) -> None:
-        self.port, self.listening = port, asyncio.Event()
-        self._election, self._trust = election, Trust(election)
+        self.port = port
+        self.listening = asyncio.Event()
+        self._election = election
+        self._trust = Trust(election)
         self._log = SampledLog(LOG)
         self._turn = asyncio.Lock()
         self._recent: tuple[Coordinator, list[bytes]] | None = None
 
     async def check(self) -> None:
         """Serve until cancelled. Raises an error if the port is in use: the coordinator works without its metrics."""
-        loop, tasks = asyncio.get_running_loop(), set[asyncio.Task[None]]()
+        loop = asyncio.get_running_loop()
+        tasks = set[asyncio.Task[None]]()
         with contextlib.ExitStack() as stack:
             public = stack.enter_context(listen_on(self._election.listen, self.port))
             private = stack.enter_context(socket.socket(socket.AF_UNIX))
@@ -87,7 +91,8 @@ class Endpoint(Watcher):
                     task.cancel()
 
     async def _handle(self, accepted: socket.socket, listener: FairListener, name: str) -> None:
-        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(REQUEST_BYTES)
+        loop = asyncio.get_running_loop()
+        reader = asyncio.StreamReader(REQUEST_BYTES)
         if (connection := listener.connections.get(name)) is None:
             accepted.close()
             return
@@ -118,7 +123,8 @@ class Endpoint(Watcher):
         if not isinstance(request, h11.Request):
             raise EOFError
         certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        status, pieces = http.HTTPStatus.OK, list[bytes]()
+        status = http.HTTPStatus.OK
+        pieces = list[bytes]()
         path = request.target.partition(b"?")[0]
         try:
             caller = self._trust.authorize(certificate, connection.address, path)
@@ -127,7 +133,8 @@ class Endpoint(Watcher):
             if connection.closed:
                 return
             if path not in (b"/metrics", STATUS_PATH):
-                status, pieces = http.HTTPStatus.NOT_FOUND, [b"the metrics are at /metrics\n"]
+                status = http.HTTPStatus.NOT_FOUND
+                pieces = [b"the metrics are at /metrics\n"]
             elif request.method != b"GET":
                 status = http.HTTPStatus.METHOD_NOT_ALLOWED
             elif path == STATUS_PATH:

@@ -48,7 +48,8 @@ def samples(
     host: HostOverview, row: Row, record: HostRecord, drift_repairs: int, versions: Versions, now: float
 ) -> Iterator[Sample]:
     """Yield the samples of a host. The last report of a disconnected host counts only for version and certificates."""
-    name, status = (host.name,), host.status
+    name = (host.name,)
+    status = host.status
     agent = versions.label(status.version) if status else ""
     yield catalog.HOST, 1, (host.name, host.role, host.kubernetes_version, agent)
     yield catalog.CONNECTED, host.connected, name
@@ -56,7 +57,7 @@ def samples(
     expiries = [record.certificate_not_after]
     for each in status.certificates if status else ():
         expiries += each.not_after, each.served_not_after
-    if earliest := min((each for each in expiries if each > 0), default=0.0):
+    if earliest := min((expiry for expiry in expiries if expiry > 0), default=0.0):
         yield catalog.EXPIRY, earliest, name
     if host.paused_until > now:
         yield catalog.PAUSED, 1, name
@@ -76,7 +77,7 @@ def bgp_samples(host: HostOverview, peers: Container[str]) -> Iterator[Sample]:
     if status is None or status.unknown:
         return
     yield catalog.ANNOUNCED, len(status.announced), (host.name,)
-    for peer, each in {each.peer: each for each in status.sessions if each.peer in peers}.items():
+    for peer, each in {session.peer: session for session in status.sessions if session.peer in peers}.items():
         yield catalog.BGP_SESSION, each.established, (host.name, peer)
         if each.established and each.bfd:
             yield catalog.BFD_SESSION, each.bfd != "down", (host.name, peer)
@@ -84,7 +85,7 @@ def bgp_samples(host: HostOverview, peers: Container[str]) -> Iterator[Sample]:
 
 def _errors(row: Row, record: HostRecord) -> set[str]:
     """Return the reasons for which `kfctl status` reports an error for the host, unless another metric shows them."""
-    found: set[str] = {each.reason for each in row.concerns if each.severity == "error"}
+    found: set[str] = {concern.reason for concern in row.concerns if concern.severity == "error"}
     if record.joined:
         failed = {each.name for each in row.checks or () if each.severity == "error"} - _DNS_CHECKS
         found |= {each if each in _CHECKS else OTHER for each in failed}

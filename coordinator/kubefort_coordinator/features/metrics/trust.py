@@ -33,7 +33,8 @@ class Trust:
     def __init__(self, election: LeaderElection) -> None:
         self._election = election
         self._context: ssl.SSLContext | None = None
-        self._issued_for, self._checked = "", 0.0
+        self._issued_for = ""
+        self._checked = 0.0
 
     def context(self) -> ssl.SSLContext:
         """Return the TLS settings for a new connection: a current server certificate, and the current fleet CAs."""
@@ -43,7 +44,8 @@ class Trust:
             wanted = pki.fleet_bundle
             if self._context is None or wanted != self._issued_for:
                 address = self._election.own_address() or records.settings().address
-                self._context, self._issued_for = _issue(pki, address), wanted
+                self._context = _issue(pki, address)
+                self._issued_for = wanted
         self._checked = time.monotonic()
         return self._context
 

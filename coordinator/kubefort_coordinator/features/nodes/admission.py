@@ -48,7 +48,8 @@ def controller(pod: Object) -> Object:
 
 def workload(pod: Object) -> Hashable:
     """Return what the pods of one controller have in common."""
-    owner, metadata = controller(pod), pod["metadata"]
+    owner = controller(pod)
+    metadata = pod["metadata"]
     return metadata["namespace"], owner.get("kind"), owner.get("name", metadata["name"])
 
 
@@ -75,7 +76,8 @@ def replaceable(pods: Iterable[Object]) -> list[Object]:
 
 async def check(api: KubernetesClient, pods: Iterable[Object], total_s: float | None = None) -> Verdicts:
     """Try one replacement for each workload of these `replaceable` pods, for at most `total_s` seconds."""
-    groups, api.timeout = grouped(pods), TIMEOUT_S
+    groups = grouped(pods)
+    api.timeout = TIMEOUT_S
     answers = await fan_out(
         in_turns(groups, str), lambda name: _try(api, groups[name][0]), timeout=None, at_once=AT_ONCE, total=total_s
     )
@@ -91,19 +93,21 @@ def replacement(pod: Object, template: Object | None) -> Object:
 
     It keeps the name, which the API server finds to be taken only after it has admitted the pod.
     """
-    own, spec = pod["metadata"], {key: value for key, value in pod["spec"].items() if key not in _ASSIGNED}
+    own = pod["metadata"]
+    spec = {key: value for key, value in pod["spec"].items() if key not in _ASSIGNED}
     annotations = own.get("annotations")
     if template is not None:  # what webhooks have added to the running pod may be refused, or be added twice
         claims = [each for each in spec.get("volumes") or () if "persistentVolumeClaim" in each]  # of a StatefulSet
         volumes = {each["name"]: each for each in (*(template["spec"].get("volumes") or ()), *claims)}
-        spec = {**template["spec"], "volumes": [*volumes.values()]}
+        spec = {**template["spec"], "volumes": list(volumes.values())}
         annotations = (template.get("metadata") or {}).get("annotations")
     metadata = {key: own[key] for key in ("name", "namespace", "labels", "ownerReferences") if key in own}
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata | {"annotations": annotations or {}}, "spec": spec}
 
 
 async def _try(api: KubernetesClient, pod: Object) -> ApiRefusal | None:
-    owner, template = controller(pod), None
+    owner = controller(pod)
+    template = None
     if IS_OUTLINE in pod:
         if (whole := await api.get("Pod", pod["metadata"]["name"], pod["metadata"]["namespace"])) is None:
             return None
@@ -114,8 +118,9 @@ async def _try(api: KubernetesClient, pod: Object) -> ApiRefusal | None:
     refusal = await api.dry_run(replacement(pod, template), account and f"system:serviceaccount:kube-system:{account}")
     if refusal is None or await is_inconclusive(api, refusal):
         return None
-    causes, is_built_in = refusal.details.get("causes") or (), refusal.details.get("kind") in ("Pod", "pods")
-    if is_built_in and refusal.reason == "Invalid" and any(each.get("field") for each in causes):
+    causes = refusal.details.get("causes") or ()
+    is_built_in = refusal.details.get("kind") in ("Pod", "pods")
+    if is_built_in and refusal.reason == "Invalid" and any(cause.get("field") for cause in causes):
         return None  # a fault of the copy: the causes of a policy have no field
     may_be_quota = is_built_in and refusal.reason == "Forbidden" and not causes
     quotas = await api.list("ResourceQuota", pod["metadata"]["namespace"]) if may_be_quota else []
@@ -127,7 +132,7 @@ async def is_inconclusive(api: KubernetesClient, refusal: ApiRefusal) -> bool:
     if refusal.reason == "BadRequest":  # a webhook that was created before 1.22 can still refuse dry runs
         listed = [each for kind in _WEBHOOKS for each in await api.list(kind, "", "admissionregistration.k8s.io/v1")]
         webhooks = (one for each in listed for one in each.get("webhooks") or ())
-        return any(each.get("sideEffects") in ("Some", "Unknown") for each in webhooks)
+        return any(webhook.get("sideEffects") in ("Some", "Unknown") for webhook in webhooks)
     reasons = {refusal.reason, *(each.get("reason") for each in refusal.details.get("causes") or ())}
     return not reasons.isdisjoint(("AlreadyExists", "NotFound", "NamespaceTerminating"))
 
@@ -136,7 +141,8 @@ def waits_for_own_share(pod: Object, quotas: Sequence[Object]) -> bool:
     """Return whether the quotas have no space for a second such pod, but will have once this one is gone."""
     is_full = False
     for quota in quotas:
-        status, spec = quota.get("status") or {}, quota.get("spec") or {}
+        status = quota.get("status") or {}
+        spec = quota.get("spec") or {}
         for resource, limit in (status.get("hard") or {}).items():
             free = _amount(limit) - _amount((status.get("used") or {}).get(resource))
             needed = _share(pod["spec"], resource)
@@ -152,8 +158,8 @@ def _share(spec: Object, resource: str) -> float:
         return 1.0
     section = "limits" if resource.startswith("limits.") else "requests"
     parts = (spec, *spec.get("containers", ()), *spec.get("initContainers", ()))
-    amounts = (spec.get("overhead") or {}, *((each.get("resources") or {}).get(section) or {} for each in parts))
-    return sum(_amount(each.get(resource.removeprefix(f"{section}."))) for each in amounts)
+    amounts = (spec.get("overhead") or {}, *((part.get("resources") or {}).get(section) or {} for part in parts))
+    return sum(_amount(amount.get(resource.removeprefix(f"{section}."))) for amount in amounts)
 
 
 def _amount(value: object) -> float:

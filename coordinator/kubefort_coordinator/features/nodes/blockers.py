@@ -28,7 +28,9 @@ from kubefort_coordinator.core.rules.view import parse_pod
 from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
 from kubefort_coordinator.features.nodes import admission
 
-FEW_HOSTS, MAX_PODS, PLAN_S = 20, 10_000, 20.0
+FEW_HOSTS = 20
+MAX_PODS = 10_000
+PLAN_S = 20.0
 """For more than a few hosts, a plan reads the first pods of the whole cluster."""
 SHOWN = 30
 """Of each kind of blocker."""
@@ -217,7 +219,9 @@ def _scratch_data(pods: Iterable[Object]) -> Iterator[str]:
 
 async def _read_pods(api: KubernetesClient, hosts: Collection[str], seconds: float) -> tuple[list[Object], bool]:
     """Return the pods on these hosts, and whether those are all. Raises TimeoutError if there is none in time."""
-    names, found, seen = {*hosts}, list[Object](), 0
+    names = set(hosts)
+    found = list[Object]()
+    seen = 0
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             if len(names) <= FEW_HOSTS:
@@ -284,11 +288,11 @@ def _by_reason(found: Iterable[tuple[list[Object], str]]) -> list[tuple[str, lis
     merged: dict[str, list[Object]] = {}
     for pods, why in found:
         merged.setdefault(why, []).extend(pods)
-    return [*merged.items()]
+    return list(merged.items())
 
 
 def _pods(pods: Sequence[Object]) -> str:
-    names = [*dict.fromkeys(map(drain.full_name, pods))]
+    names = list(dict.fromkeys(map(drain.full_name, pods)))
     return f"pod{'s' * (len(names) > 1)} {format_names(names)}"
 
 

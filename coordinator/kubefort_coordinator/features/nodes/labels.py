@@ -64,12 +64,12 @@ def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
     drain.require_staying(arguments.host, coordinator)
     change = arguments.change
     labels = {key: value or "" for key, value in change.labels.items()}
-    problems = [each.message for each in check_labels_and_taints("", labels, change.taints)]
+    problems = [taint.message for taint in check_labels_and_taints("", labels, change.taints)]
     if problems:
         raise InvalidInput("; ".join(problems), "write labels like disk=ssd and taints like dedicated=db:NoSchedule")
     if not labels and not change.taints and not change.untaint:
         raise InvalidInput("no label or taint was specified", "pass disk=ssd to add a label, or disk- to remove it")
-    keys = {*(each.key for each in change.taints), *(each.partition(":")[0] for each in change.untaint)}
+    keys = {*(taint.key for taint in change.taints), *(each.partition(":")[0] for each in change.untaint)}
     if out_of_service.KEY in keys and coordinator.records.require_host(arguments.host).power.fence:
         raise Refused(
             f"cannot change the taint {out_of_service.KEY}: {arguments.host} is fenced",

@@ -40,5 +40,6 @@ def _problem(coordinator: Coordinator, name: str) -> Problem:
         todo.insert(0, fixes.power_on(name, f"power on {name}, or repair its network"))
     elif not coordinator.sessions.not_converged(name, coordinator.publisher.generation(name)):
         todo.append(fixes.kfctl("node", "uncordon", name, when="to use it as it is"))  # its kubelet stays as it is
-    what, why = f"node {name} is still cordoned", "the operation that drained it has stopped"
+    what = f"node {name} is still cordoned"
+    why = "the operation that drained it has stopped"
     return Problem(Reason.NODE_LEFT_CORDONED, what, why, hosts=(name,), severity="warning", fixes=tuple(todo))

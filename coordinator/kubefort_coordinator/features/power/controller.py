@@ -26,12 +26,14 @@ from kubefort_coordinator.features.power.memory import Absence, PowerMemory
 
 LOG = log.get("fencing")
 
-POLL_INTERVAL_S, SLOW_POLL_INTERVAL_S = 1.0, 5.0
+POLL_INTERVAL_S = 1.0
+SLOW_POLL_INTERVAL_S = 5.0
 CHECK_INTERVAL_S = 12.0
 """Seconds between two rounds of probes and BMC readings. A live kubelet renews its lease before the first is due."""
 AT_ONCE = 8
 """The most hosts that are examined at the same time. At most twice as many are being switched."""
-RETRY_S, MAX_RETRY_S = 60.0, 3600.0
+RETRY_S = 60.0
+MAX_RETRY_S = 3600.0
 BOOTS_KEPT = 5
 
 
@@ -53,7 +55,8 @@ class MissingHosts(Controller):
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         super().__init__(coordinator, runner)
-        self._seen, self._is_watching = -1, False
+        self._seen = -1
+        self._is_watching = False
         self._unseen: set[str] | None = None
         self._watches: dict[str, _Watch] = {}
         coordinator.timers.elapsed("serving", "")
@@ -78,7 +81,8 @@ class MissingHosts(Controller):
 
     def _due(self) -> tuple[bool, list[str]]:
         """Return whether any host is watched, and a few hosts to examine, first those that have waited longest."""
-        coordinator, absent = self._coordinator, self._absent()
+        coordinator = self._coordinator
+        absent = self._absent()
         for name in self._watches.keys() - absent.keys():
             self._withdraw_failure(name)
         for known in (
@@ -93,11 +97,13 @@ class MissingHosts(Controller):
         running = coordinator.records.running()
         switching = {name for each in running if each.state.kind in (POWER, FENCE) for name in each.hosts}
         for name in filter(coordinator.sessions.is_overdue, absent):
-            absence, watch = evidence.absence_of(coordinator, name), self._watches.get(name)
+            absence = evidence.absence_of(coordinator, name)
+            watch = self._watches.get(name)
             if watch is None or watch.absence is not absence or name in switching:
                 self._watches[name] = _Watch(absence)
                 coordinator.memory(PowerMemory).fence_refusals.pop(name, None)
-        due, now = list[str](), coordinator.monotonic()
+        due = list[str]()
+        now = coordinator.monotonic()
         for name, watch in sorted(self._watches.items(), key=lambda each: each[1].due):
             if watch.due > now or len(due) + len(switching) >= 2 * AT_ONCE:
                 break
@@ -112,14 +118,15 @@ class MissingHosts(Controller):
 
     def _absent(self) -> dict[str, HostRecord]:
         """Return the disconnected hosts to watch. Only the first call looks at all hosts."""
-        records, sessions = self._coordinator.records, self._coordinator.sessions
+        records = self._coordinator.records
+        sessions = self._coordinator.sessions
         record = records.cluster()
         if record is None or not record.bootstrapped or not record.cluster.fencing.enabled:
             return {}
-        unseen = (each.name for each in records.hosts()) if self._unseen is None else self._unseen
+        unseen = (host.name for host in records.hosts()) if self._unseen is None else self._unseen
         self._unseen = {name for name in unseen if records.host(name) and not sessions.session(name).reports}
         hosts = filter(None, map(records.host, self._unseen | sessions.troubled))
-        return {each.name: each for each in hosts if each.bmc and each.joined and not self._is_connected(each.name)}
+        return {host.name: host for host in hosts if host.bmc and host.joined and not self._is_connected(host.name)}
 
     def _is_connected(self, name: str) -> bool:
         return bool(self._coordinator.sessions.session(name).connections)
@@ -132,7 +139,8 @@ class MissingHosts(Controller):
                 self._runner.abort(last.state.id)
 
     async def _examine(self, name: str, hosts: Census) -> None:
-        coordinator, watch = self._coordinator, self._watches.get(name)
+        coordinator = self._coordinator
+        watch = self._watches.get(name)
         if watch is None or (host := coordinator.records.host(name)) is None:
             return
         watch.due = coordinator.monotonic()
@@ -153,7 +161,9 @@ class MissingHosts(Controller):
             watch.due = coordinator.monotonic() + SLOW_POLL_INTERVAL_S
             LOG.warning("cannot examine a missing host", host=name, error=error.message)
         except Exception:
-            watch.checks, watch.checked, watch.due = Checks(), -inf, coordinator.monotonic() + RETRY_S
+            watch.checks = Checks()
+            watch.checked = -inf
+            watch.due = coordinator.monotonic() + RETRY_S
             raise
 
     async def _collect(self, host: HostRecord, hosts: Census, watch: _Watch) -> MissingHostEvidence:
@@ -167,14 +177,16 @@ class MissingHosts(Controller):
             found = evidence.weigh(coordinator, host, hosts, ready, watch.checks)
         quiet_s = found.lease_still_s if found.ready else found.missing_s
         if quiet_s < CHECK_INTERVAL_S:
-            watch.checks, watch.checked = Checks(), -inf
+            watch.checks = Checks()
+            watch.checked = -inf
         elif coordinator.monotonic() - watch.checked >= interval:
             watch.checks = await evidence.check(coordinator, host, bmc_only=too_many)
             watch.checked = coordinator.monotonic()
         return evidence.weigh(coordinator, host, hosts, found.ready, watch.checks)
 
     def _act(self, host: HostRecord, action: Action, found: MissingHostEvidence, hosts: Census) -> PowerRefusal | None:
-        coordinator, name = self._coordinator, host.name
+        coordinator = self._coordinator
+        name = host.name
         if action == "hold":
             held = replace(host.power, held_off=True, off_at=host.power.off_at or coordinator.clock())
             coordinator.publisher.update_host(name, power=held)
@@ -182,7 +194,8 @@ class MissingHosts(Controller):
         if refusal := self._after_failure(name):
             return refusal
         absence = evidence.absence_of(coordinator, name)
-        absence.attempts, absence.attempted_at = absence.attempts + 1, coordinator.monotonic()
+        absence.attempts = absence.attempts + 1
+        absence.attempted_at = coordinator.monotonic()
         fences = action in ("fence", "fence-and-hold")
         kind, arguments = (
             (FENCE, FenceArguments(name, unattended=True, power_on=action == "fence"))
@@ -197,7 +210,8 @@ class MissingHosts(Controller):
         powered_on_at = record.powered_on_at if found.spent else 0.0
         record = replace(record, powered_on_at=powered_on_at, running_boots=hosts.boots[:BOOTS_KEPT])
         coordinator.publisher.update_host(name, power=record)
-        absence.bmc_returned, absence.power = False, None
+        absence.bmc_returned = False
+        absence.power = None
         self._watches[name] = _Watch(absence)
         coordinator.memory(PowerMemory).fence_refusals.pop(name, None)
         why = "its BMC says that it is off" if found.is_off else "its reboot hangs"
@@ -211,7 +225,8 @@ class MissingHosts(Controller):
     def _after_failure(self, name: str) -> PowerRefusal | None:
         """Wait longer after each attempt that failed. What an operator has stopped stays stopped."""
         coordinator = self._coordinator
-        absence, last = evidence.absence_of(coordinator, name), evidence.latest(coordinator, name, POWER, FENCE)
+        absence = evidence.absence_of(coordinator, name)
+        last = evidence.latest(coordinator, name, POWER, FENCE)
         vanished = evidence.vanished_at(coordinator, name)
         is_marked = coordinator.records.require_host(name).power.off_at  # until the host is seen again
         state = last.state if last and (last.state.ended > vanished if vanished else is_marked) else None
@@ -219,7 +234,8 @@ class MissingHosts(Controller):
             hint = f"run `kfctl node power on {name}`, or `kfctl node fence {name}`"
             return PowerRefusal("InOperation", f"operation {state.id} ({state.title}) was {state.status}", hint)
         if state and state.status == "succeeded" and state.id != absence.succeeded:
-            absence.attempts, absence.succeeded = 0, state.id
+            absence.attempts = 0
+            absence.succeeded = state.id
         pause = min(MAX_RETRY_S, RETRY_S * 2 ** min(absence.attempts - 1, 10)) if absence.attempts else 0.0
         if coordinator.monotonic() - absence.attempted_at >= pause:
             return None
@@ -231,7 +247,8 @@ class MissingHosts(Controller):
 
     def _refuse(self, name: str, refusal: PowerRefusal) -> None:
         """Keep the refusal for the views. Record each reason once, but none that an ordinary restart or fence has."""
-        coordinator, absence = self._coordinator, evidence.absence_of(self._coordinator, name)
+        coordinator = self._coordinator
+        absence = evidence.absence_of(self._coordinator, name)
         coordinator.memory(PowerMemory).fence_refusals[name] = refusal
         quiet_s = FENCE_WAIT_S if refusal.reason in ("NoEvidence", "JustElected") else SETTLE_S
         if refusal.reason not in absence.reported and coordinator.monotonic() - absence.since >= quiet_s:

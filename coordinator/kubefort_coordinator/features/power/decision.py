@@ -107,7 +107,8 @@ def _booting(evidence: MissingHostEvidence) -> PowerRefusal | None:
 
 def _about_cluster(evidence: MissingHostEvidence) -> PowerRefusal | None:
     """Return what forbids switching any host off, whatever the host's own state is."""
-    missing, limit = evidence.missing, evidence.max_missing
+    missing = evidence.missing
+    limit = evidence.max_missing
     if evidence.leading_s < SETTLE_S:
         return PowerRefusal("JustElected", f"this coordinator has served for less than {SETTLE_S:.0f} s")
     if len(missing) > limit:

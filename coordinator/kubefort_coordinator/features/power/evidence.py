@@ -49,7 +49,10 @@ class Census:
 
 def census(coordinator: Coordinator) -> Census:
     """Look at every host once."""
-    missing, boots, connected, last_boot = [], list[str](), 0, 0.0
+    missing = []
+    boots = list[str]()
+    connected = 0
+    last_boot = 0.0
     own = coordinator.records.settings().address
     for host in coordinator.hosts.members():
         session = coordinator.sessions.session(host.name)
@@ -66,10 +69,8 @@ def census(coordinator: Coordinator) -> Census:
 
 def absence_of(coordinator: Coordinator, name: str) -> Absence:
     """Return the current absence of a disconnected host."""
-    disconnected_at, known = (
-        coordinator.sessions.session(name).disconnected_at,
-        coordinator.memory(PowerMemory).absences.get(name),
-    )
+    disconnected_at = coordinator.sessions.session(name).disconnected_at
+    known = coordinator.memory(PowerMemory).absences.get(name)
     if known is None or known.disconnected_at != disconnected_at:
         known = coordinator.memory(PowerMemory).absences[name] = Absence(disconnected_at, coordinator.monotonic())
     return known
@@ -83,7 +84,9 @@ def vanished_at(coordinator: Coordinator, name: str) -> float:
 def latest(coordinator: Coordinator, name: str, *kinds: str) -> OperationRecord | None:
     """Return the newest operation of one of these kinds that affects a host."""
     operations = reversed(coordinator.records.operations())
-    return next((each for each in operations if each.state.kind in kinds and name in each.hosts), None)
+    return next(
+        (operation for operation in operations if operation.state.kind in kinds and name in operation.hosts), None
+    )
 
 
 def switched_off(host: HostRecord, since: float) -> PowerRefusal | None:
@@ -160,7 +163,8 @@ async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
     reading = power.refused_login(coordinator, host) or await power.read(coordinator, host)
     if reading.failure not in ("", "unreachable"):  # as from a BMC that is still starting
         return reading
-    before, absence.power = absence.power, reading
+    before = absence.power
+    absence.power = reading
     if before and before.failure and not reading.failure:
         absence.bmc_returned = True
     if reading.failure or reading.host_state == "on":
@@ -168,7 +172,8 @@ async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
     # Without this, a host that has had its power-on would be held off while it boots after a power loss.
     restarts = before and (before.host_state == "off" or (before.failure and host.power.powered_on_at))
     if restarts and reading.host_state == "on":
-        absence.powered_at, absence.bmc_returned = coordinator.monotonic(), False
+        absence.powered_at = coordinator.monotonic()
+        absence.bmc_returned = False
     return reading
 
 
@@ -176,25 +181,27 @@ async def _quorum_blocker(coordinator: Coordinator, host: HostRecord) -> str:
     """Return why etcd has no quorum without the host, or "". Its own member is not asked, which would time out."""
     if host.etcd is None:
         return ""
-    others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
+    others = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != host.name]
     if not others:
         return "it has the only etcd member"
     try:
         async with coordinator.etcd(*others) as etcd:
             voters = [
-                each for each in await etcd_members.list_members(etcd, coordinator.records) if not each.is_learner
+                member for member in await etcd_members.list_members(etcd, coordinator.records) if not member.is_learner
             ]
             own = etcd_members.member_of(voters, host)
-            health = await etcd_members.member_health(etcd, [each for each in voters if each is not own])
+            health = await etcd_members.member_health(etcd, [voter for voter in voters if voter is not own])
     except KubefortError as error:
         return f"the other etcd members do not answer ({error.message})"
-    healthy, needed = sum(each.healthy for each in health), quorum(len(voters))
+    healthy = sum(each.healthy for each in health)
+    needed = quorum(len(voters))
     return "" if healthy >= needed else f"{healthy} other etcd members are healthy, and quorum needs {needed}"
 
 
 async def read_node(coordinator: Coordinator, name: str) -> str:
     """Note the node's lease, and return the status of its Ready condition, or "" if either cannot be read."""
-    kubernetes, absence = coordinator.kubernetes(), absence_of(coordinator, name)
+    kubernetes = coordinator.kubernetes()
+    absence = absence_of(coordinator, name)
     try:
         node = await kubernetes.get("Node", name)
         lease = await kubernetes.get("Lease", name, "kube-node-lease", "coordination.k8s.io/v1")
@@ -203,18 +210,24 @@ async def read_node(coordinator: Coordinator, name: str) -> str:
     if node is None or not (renewed := (lease or {}).get("spec", {}).get("renewTime")):
         return ""
     if renewed != absence.lease:
-        absence.lease_changed, absence.lease, absence.lease_at = bool(absence.lease), renewed, coordinator.monotonic()
+        absence.lease_changed = bool(absence.lease)
+        absence.lease = renewed
+        absence.lease_at = coordinator.monotonic()
         with contextlib.suppress(ValueError):
             absence.renewed = datetime.fromisoformat(renewed).timestamp()
     conditions = node.get("status", {}).get("conditions") or ()
-    return next((str(each.get("status")) for each in conditions if each.get("type") == "Ready"), "")
+    return next((str(condition.get("status")) for condition in conditions if condition.get("type") == "Ready"), "")
 
 
 def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str, checks: Checks) -> MissingHostEvidence:
     """Combine what has been observed with the records. `ready` is from `read_node`."""
-    cluster, absence = coordinator.records.require_cluster().cluster, absence_of(coordinator, host.name)
-    now, wall, record = coordinator.monotonic(), coordinator.clock(), host.power
-    vanished, on_at = vanished_at(coordinator, host.name), record.on_at
+    cluster = coordinator.records.require_cluster().cluster
+    absence = absence_of(coordinator, host.name)
+    now = coordinator.monotonic()
+    wall = coordinator.clock()
+    record = host.power
+    vanished = vanished_at(coordinator, host.name)
+    on_at = record.on_at
     if vanished > record.powered_on_at or not (checks.power and checks.power.host_state == "off"):
         on_at = max(on_at, record.powered_on_at)  # a BMC can obey although its answer is lost
     boot_timeout_s = cluster.reboot_schedule.reboot_timeout_minutes * 60.0
@@ -224,7 +237,7 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
         absence.first_boot = hosts.last_boot
     last_boot = min(hosts.last_boot, absence.first_boot + boot_timeout_s)
     starts = [wall - each for each in (on_at, last_boot) if each > vanished]
-    all_were_down = bool(record.running_boots and hosts.boots) and {*record.running_boots}.isdisjoint(hosts.boots)
+    all_were_down = bool(record.running_boots and hosts.boots) and set(record.running_boots).isdisjoint(hosts.boots)
     was_powered_on = wall - LAPSE_S < record.powered_on_at <= on_at
     lost_power = absence.bmc_returned and vanished > on_at  # a fault can also reset the BMC at every power-on
     in_outage = (
@@ -267,11 +280,15 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
 def _was_switched_off(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether the operation that last asked for the host to be off has seen it off, or is still running."""
     record = host.power
-    states = (each.state for each in coordinator.records.operations() if host.name in each.hosts and record.off_at)
+    states = (
+        operation.state
+        for operation in coordinator.records.operations()
+        if host.name in operation.hosts and record.off_at
+    )
     return any(
-        each.created <= record.off_at <= (each.ended or inf)
-        for each in states
-        if each.id == record.switched_by or (each.status == "running" and each.kind in (POWER, FENCE))
+        state.created <= record.off_at <= (state.ended or inf)
+        for state in states
+        if state.id == record.switched_by or (state.status == "running" and state.kind in (POWER, FENCE))
     )
 
 
@@ -300,7 +317,8 @@ async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = Fal
 
     Raises Refused if it no longer holds, and Unavailable while it is incomplete, as it is on a new leader.
     """
-    host, verb = coordinator.records.require_host(name), "power cycle" if cycle else "fence"
+    host = coordinator.records.require_host(name)
+    verb = "power cycle" if cycle else "fence"
     checks = await check(coordinator, host)
     ready = await read_node(coordinator, name)
     host = coordinator.records.require_host(name)

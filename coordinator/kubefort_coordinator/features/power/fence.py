@@ -32,7 +32,8 @@ CONFIRMATION_VALID_S = 900.0
 async def _require_off(coordinator: Coordinator, name: str, confirmed_at: float) -> None:
     """Raise Refused unless the host is off now, or Unavailable if its BMC is silent. See not_off for `confirmed_at`."""
     host = coordinator.records.require_host(name)
-    why, reading = await guards.not_off(coordinator, host, confirmed_at), last_reading(coordinator, host)
+    why = await guards.not_off(coordinator, host, confirmed_at)
+    reading = last_reading(coordinator, host)
     if why and not confirmed_at and reading and reading.failure in ("unreachable", "timeout", "bad-answer"):
         raise Unavailable(f"the BMC to confirm again that {name} is off ({reading.message})")
     if confirmed_at and abs(coordinator.clock() - confirmed_at) > CONFIRMATION_VALID_S:
@@ -75,7 +76,8 @@ class TaintNode(AfterOff):
         await self.require_off(coordinator)
         if self.by_operator and not out_of_service.is_silent(node):
             return Wait(f"Kubernetes to lose contact with the kubelet on {self.host}", 2.0)
-        by, now = self.operation(coordinator).state.requested_by, coordinator.clock()
+        by = self.operation(coordinator).state.requested_by
+        now = coordinator.clock()
         changes = {"off_by": by} if not self.unattended else {"held_off": True} if self.holds_off else {}
         operation.save(
             coordinator, self.host, fence=Fence(by, now, out_of_service.boot_id(node)), off_at=now, **changes
@@ -103,7 +105,8 @@ class RemovePods(AfterOff):
         return f"Delete the pods on {self.host} and wait for their volumes to detach"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        kubernetes, fence = coordinator.kubernetes(), coordinator.records.require_host(self.host).power.fence
+        kubernetes = coordinator.kubernetes()
+        fence = coordinator.records.require_host(self.host).power.fence
         taint = out_of_service.taint_of(await kubernetes.get("Node", self.host) or {})
         if taint is None or fence is None:
             raise Refused(f"node {self.host} has lost its out-of-service taint", f"run `kfctl node fence {self.host}`")
@@ -124,7 +127,9 @@ class RemovePods(AfterOff):
 
 
 def phases(arguments: FenceArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    host, unattended, confirmed = arguments.host, arguments.unattended, arguments.confirm_off
+    host = arguments.host
+    unattended = arguments.unattended
+    confirmed = arguments.confirm_off
     common = host, arguments.force, unattended
     return (
         *(() if confirmed else (PowerOff(*common, stays_off=not unattended), ConfirmOff(*common))),

@@ -23,7 +23,8 @@ from kubefort_coordinator.core.state.records.documents import HostRecord, Operat
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch
 
-POWER, FENCE = "node-power", "node-fence"
+POWER = "node-power"
+FENCE = "node-fence"
 """The kinds of operation that switch a host."""
 NEEDS = Needs("power", exclusive=("host/power",), yields_to=None, waits=Time.SECONDS)
 """Any other operation may be waiting for one of these, so they conflict only with each other."""
@@ -67,7 +68,9 @@ async def require_reading(
 
 async def etcd_health(coordinator: Coordinator, host: HostRecord) -> tuple[dict[str, MemberHealth], bool]:
     """Return the health of the etcd members by host name, and whether the host's own member responds at all."""
-    hosts, found, responds = coordinator.hosts.control_planes("etcd"), dict[str, MemberHealth](), False
+    hosts = coordinator.hosts.control_planes("etcd")
+    found = dict[str, MemberHealth]()
+    responds = False
     if host.etcd is not None:
         async with coordinator.etcd() as etcd:
             with contextlib.suppress(KubefortError):  # there is no list without quorum
@@ -75,7 +78,7 @@ async def etcd_health(coordinator: Coordinator, host: HostRecord) -> tuple[dict[
                 names = {etcd_members.member_of(members, each): each.name for each in hosts}
                 health = await etcd_members.member_health(etcd, members)
                 found = {names.get(each, view.name): view for each, view in zip(members, health, strict=True)}
-            if host.name in found and not without_quorum([*found.values()]):
+            if host.name in found and not without_quorum(list(found.values())):
                 return found, found[host.name].healthy
             with contextlib.suppress(KubefortError):
                 responds = bool(await etcd.status(f"https://{host_port(host.address, 2379)}"))
@@ -92,7 +95,7 @@ def require_quorum_without(
     if host.etcd is None or not (responds or coordinator.sessions.session(host.name).connections):
         return
     planes = coordinator.hosts.control_planes("etcd")
-    lost = {host.name, *(each.name for each in planes if each.power.off_at or each.reboot.request)}
+    lost = {host.name, *(plane.name for plane in planes if plane.power.off_at or plane.reboot.request)}
     rest = [replace(view, healthy=view.healthy and name not in lost) for name, view in health.items()]
     if blocker := without_quorum(rest) if rest else "etcd did not list its members":
         raise Refused(
@@ -107,7 +110,7 @@ async def transfer_leadership(coordinator: Coordinator, host: HostRecord, health
         with contextlib.suppress(KubefortError):
             async with coordinator.etcd() as etcd:
                 if own := etcd_members.member_of(await etcd.members(), host):
-                    await etcd_members.transfer_leadership(coordinator, etcd, own, [*health.values()])
+                    await etcd_members.transfer_leadership(coordinator, etcd, own, list(health.values()))
 
 
 def warnings(coordinator: Coordinator, host: HostRecord) -> Iterator[str]:

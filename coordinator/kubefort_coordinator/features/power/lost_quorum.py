@@ -71,7 +71,10 @@ class LostQuorum:
         if self._due is not None or not self._has_worked:
             with contextlib.suppress(OSError):
                 (self.directory / NO_OUTAGE).unlink()
-        self._due, self._has_worked, self._lost_power, self._kept_off = None, True, {}, set()
+        self._due = None
+        self._has_worked = True
+        self._lost_power = {}
+        self._kept_off = set()
 
     async def power_on_if_due(self, replica: ReplicaAccess) -> None:
         """Power on the members that are off, if an attempt is due. The replica must be closed afterwards."""
@@ -84,18 +87,19 @@ class LostQuorum:
                 await replica.in_thread(lambda: replica.require_no_competing_leader(1.0))
                 await replica.in_thread(replica.catch_up_without_quorum)
                 records = Records(replica.store)
-                hosts = [each for each in _members(records) if each.name in off and self._may_start(each)]
-                await asyncio.gather(*(self._power_on(records, each) for each in hosts))
+                hosts = [member for member in _members(records) if member.name in off and self._may_start(member)]
+                await asyncio.gather(*(self._power_on(records, host) for host in hosts))
         finally:
             self._due = time.monotonic() + INTERVAL_S
 
     async def _off_majority(self, replica: ReplicaAccess) -> set[str]:
         """Return the members that are off, if the rest cannot have quorum."""
         records = Records(replica.store)
-        members, pki = _members(records), Pki(self.directory)
-        others = [each for each in members if each.address != replica.config.address]
+        members = _members(records)
+        pki = Pki(self.directory)
+        others = [member for member in members if member.address != replica.config.address]
         if members and not self._lost_power:
-            own = next((each.name for each in members if each not in others), "")
+            own = next((member.name for member in members if member not in others), "")
             self._lost_power = dict.fromkeys((each.name for each in others), self._is_outage(records, own))
         others = [each for each in others if self._next_login.get(each.name, 0.0) <= time.monotonic()]
         off = set()
@@ -147,7 +151,7 @@ def _members(records: Records) -> list[HostRecord]:
     record = records.cluster()
     if record is None or record.unconfirmed or not record.cluster.fencing.enabled:
         return []
-    return [each for each in records.control_plane_hosts() if each.etcd is not None]
+    return [host for host in records.control_plane_hosts() if host.etcd is not None]
 
 
 async def local_power(state_dir: Path, name: str, *, on: bool, force: bool) -> PowerReading:

@@ -62,7 +62,8 @@ class PowerOff(PowerPhase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if self.has_cycled(coordinator):
             return DONE
-        host, state = coordinator.records.require_host(self.host), self.operation(coordinator).state
+        host = coordinator.records.require_host(self.host)
+        state = self.operation(coordinator).state
         guards.require_other_host(coordinator, host)
         if self.unattended:  # this includes the BMC's identity, and the quorum of the other members
             found = await evidence.require_gone(coordinator, self.host, cycle=state.kind == guards.POWER)
@@ -160,7 +161,8 @@ async def _require_pods_gone(coordinator: Coordinator, host: HostRecord) -> None
 def phases(arguments: PowerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     common = arguments.host, arguments.force, arguments.unattended
     stays_off = arguments.action == "off" and not arguments.unattended
-    off, on = (PowerOff(*common, stays_off), ConfirmOff(*common)), (PowerOn(*common),)
+    off = (PowerOff(*common, stays_off), ConfirmOff(*common))
+    on = (PowerOn(*common),)
     return {"off": off, "on": on, "cycle": (*off, *on)}[arguments.action]
 
 
@@ -184,7 +186,11 @@ async def require_may_cut(coordinator: Coordinator, host: HostRecord, force: boo
 def is_settled(coordinator: Coordinator, name: str) -> bool:
     """Return whether the host's last power operation needs no successor. A failed one is reported until it has one."""
     kinds = guards.POWER, guards.FENCE
-    own = [each.state for each in coordinator.records.operations() if each.state.kind in kinds and name in each.hosts]
+    own = [
+        operation.state
+        for operation in coordinator.records.operations()
+        if operation.state.kind in kinds and name in operation.hosts
+    ]
     return not own or own[-1].status in ("succeeded", "aborted")
 
 
@@ -209,11 +215,12 @@ def warnings(arguments: PowerArguments, coordinator: Coordinator) -> tuple[str, 
 
 def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
     """Refuse to cut the power on an operator's old request: the host may have been repaired since."""
-    host, arguments = coordinator.records.host(stopped.hosts[0]), stopped.arguments
+    host = coordinator.records.host(stopped.hosts[0])
+    arguments = stopped.arguments
     has_cycled = arguments.get("action") == "cycle" and host is not None and host.power.switched_by == stopped.state.id
     if has_cycled or arguments.get("action") == "on":
         return "none"
-    cuts = any(each.name == PowerOff.name for each in stopped.state.phases)
+    cuts = any(phase.name == PowerOff.name for phase in stopped.state.phases)
     return "refused" if cuts and not arguments.get("unattended") else "destructive"  # those gather evidence again
 
 

@@ -33,10 +33,12 @@ def has_booted(records: Records, name: str, boot_id: str) -> bool:
 
 def record_boot(coordinator: Coordinator, name: str) -> None:
     """Store the boot that a host has just reported, and note an outage if it is the coordinator's own host."""
-    records, status = coordinator.records, coordinator.sessions.session(name).status
+    records = coordinator.records
+    status = coordinator.sessions.session(name).status
     if status is None or not status.boot_id:
         return
-    host, boot = records.require_host(name), BootRecord(name, status.boot_id)
+    host = records.require_host(name)
+    boot = BootRecord(name, status.boot_id)
     is_own = host.address == records.settings().address
     record = records.cluster()
     if is_own and record and record.cluster.fencing.enabled and has_booted(records, name, boot.boot_id):

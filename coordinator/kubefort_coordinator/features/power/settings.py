@@ -55,7 +55,7 @@ def check(arguments: PowerSettingsArguments, coordinator: Coordinator) -> None:
 
 
 def title(arguments: PowerSettingsArguments) -> str:
-    bmcs = [f"the BMC of {format_names([*arguments.bmcs], 20)}"] if arguments.bmcs else []
+    bmcs = [f"the BMC of {format_names(list(arguments.bmcs), 20)}"] if arguments.bmcs else []
     return f"Configure {' and '.join([*bmcs, *(['fencing'] if arguments.fencing else [])]) or 'no BMC'}"
 
 

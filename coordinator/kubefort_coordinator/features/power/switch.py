@@ -95,7 +95,8 @@ async def ask_without_leader(records: Records, pki: Pki, host: HostRecord, actio
 
 def record_uuid(coordinator: Coordinator, name: str) -> None:
     """Store the system UUID that a host with a BMC now reports: its disks may have moved to another machine."""
-    host, status = coordinator.records.require_host(name), coordinator.sessions.session(name).status
+    host = coordinator.records.require_host(name)
+    status = coordinator.sessions.session(name).status
     if host.bmc and status and (uuid := status.facts.product_uuid) not in ("", host.facts.product_uuid):
         coordinator.publisher.update_host(name, facts=replace(host.facts, product_uuid=uuid))
         coordinator.memory(PowerMemory).readings.pop(name, None)

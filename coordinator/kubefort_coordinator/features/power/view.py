@@ -24,14 +24,18 @@ from kubefort_coordinator.features.power.memory import PowerMemory
 
 AT_ONCE = 8
 """The most BMCs that `Readings`, or all checks together, read at a time. Each takes a process."""
-TICK_S, MISSING_S = 3.0, 5.0
+TICK_S = 3.0
+MISSING_S = 5.0
 """A host is polled once it has been disconnected for MISSING_S, so that the restart of an agent costs nothing."""
-POLLED_HOSTS, POLL_S, POLL_S_PER_HOST = 40, 15.0, 2.0
+POLLED_HOSTS = 40
+POLL_S = 15.0
+POLL_S_PER_HOST = 2.0
 MAX_AGE_S = 120.0
 """An older reading is not shown."""
 REBOOT_S = 900.0
 """A host that has not returned from a reboot in this time is unreachable again."""
-CHECK_S, CHECK_REUSE_S = 15.0, 10.0
+CHECK_S = 15.0
+CHECK_REUSE_S = 10.0
 
 
 def _reading(coordinator: Coordinator, host: HostRecord, max_age_s: float) -> PowerReading | None:
@@ -82,7 +86,7 @@ def due(coordinator: Coordinator) -> list[HostRecord]:
     def is_due(host: HostRecord) -> bool:
         return not switch.refused_login(coordinator, host) and _since_disconnect(coordinator, host, interval) is None
 
-    return _oldest_first(coordinator, [*filter(is_due, polled)])
+    return _oldest_first(coordinator, list(filter(is_due, polled)))
 
 
 def _oldest_first(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> list[HostRecord]:
@@ -142,7 +146,7 @@ def _of_readings(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Itera
             continue
         groups.setdefault(key, {})[host.name] = reading.message if reading else ""
     for (reason, failure), messages in groups.items():
-        names = (*messages,)
+        names = tuple(messages)
         what, todo = _WORDS[reason]
         why = "\n".join(f"{name}: {messages[name]}" for name in names[:3] if messages[name])
         what = f"{format_names(names)}: {what}" if len(names) > 1 else what

@@ -71,7 +71,7 @@ def resolve(arguments: RebootArguments, coordinator: Coordinator) -> RebootArgum
     if arguments.all == bool(arguments.hosts):
         raise InvalidInput("expected either host names or --all", "run `kfctl nodes` to list the hosts")
     plan = rollout.resolve(arguments, coordinator)
-    skipped = {*plan.skipped}
+    skipped = set(plan.skipped)
     hosts = [name for name in plan.hosts if name not in skipped]
     if arguments.if_required and not arguments.update:
         hosts = [name for name in hosts if _may_require_reboot(coordinator, name)]
@@ -92,7 +92,8 @@ def check(arguments: RebootArguments, coordinator: Coordinator) -> None:
 
 
 def _warnings(arguments: RebootArguments, coordinator: Coordinator) -> Iterator[str]:
-    cluster, planes = coordinator.records.require_cluster().cluster, coordinator.hosts.control_planes()
+    cluster = coordinator.records.require_cluster().cluster
+    planes = coordinator.hosts.control_planes()
     hosts = [coordinator.records.require_host(name) for name in arguments.hosts]
     if any(host.role == CONTROL_PLANE for host in hosts):
         if len(planes) == 1:
@@ -120,7 +121,9 @@ async def live_warnings(arguments: RebootArguments, coordinator: Coordinator) ->
 
 def satisfied(arguments: RebootArguments, coordinator: Coordinator) -> bool:
     """Return whether there is nothing to do. After a failure, a run without hosts lets the schedule continue."""
-    return not arguments.hosts and not suspends_schedule(each.state for each in coordinator.records.operations())
+    return not arguments.hosts and not suspends_schedule(
+        operation.state for operation in coordinator.records.operations()
+    )
 
 
 def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bool:
@@ -133,7 +136,7 @@ def replan(arguments: RebootArguments, coordinator: Coordinator) -> RebootArgume
     if arguments.scheduled:
         gate = gate_settings(coordinator.records.require_cluster().cluster.reboot_schedule)
         ignored = dict.fromkeys((*arguments.gate.ignored_workloads, *gate.ignored_workloads))  # a resume may add some
-        arguments = replace(arguments, gate=replace(gate, ignored_workloads=(*ignored,)))
+        arguments = replace(arguments, gate=replace(gate, ignored_workloads=tuple(ignored)))
     return rollout.without_removed(arguments, coordinator)
 
 
@@ -199,7 +202,8 @@ class RebootNodes(BatchPhase):
 
     @property
     def title(self) -> str:
-        update, condition = self.arguments.update, " if required" if self.arguments.if_required else ""
+        update = self.arguments.update
+        condition = " if required" if self.arguments.if_required else ""
         return f"Drain{', update' if update else ''} and reboot {format_names(self.hosts)}{condition}"
 
     def unchanged(self, coordinator: Coordinator) -> tuple[str, ...]:

@@ -31,8 +31,8 @@ async def due(coordinator: Coordinator) -> RebootArguments | None:
     opened = windows.opened(map(windows.parse, schedule.windows), datetime.fromtimestamp(coordinator.clock()))
     if opened is None:
         return None
-    operations = [each.state for each in coordinator.records.operations()]
-    if any(each.status == "running" for each in operations) or suspends_schedule(operations):
+    operations = [operation.state for operation in coordinator.records.operations()]
+    if any(operation.status == "running" for operation in operations) or suspends_schedule(operations):
         return None
     members = sorted(coordinator.hosts.members(), key=lambda host: host.reboot.ended)  # a window may be too short
     waiting = [
@@ -42,7 +42,8 @@ async def due(coordinator: Coordinator) -> RebootArguments | None:
     ]
     if not waiting or clocks.compare(coordinator).differ or not await _is_healthy(coordinator, members):
         return None
-    hosts, workers = rollout_order(coordinator, waiting), {host.name for host in members if host.role != CONTROL_PLANE}
+    hosts = rollout_order(coordinator, waiting)
+    workers = {host.name for host in members if host.role != CONTROL_PLANE}
     size = max_unavailable_count(str(schedule.max_unavailable), len(workers)) if hosts[0] in workers else 1
     return RebootArguments(
         hosts=hosts[:size],

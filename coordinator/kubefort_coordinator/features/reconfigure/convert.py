@@ -54,7 +54,7 @@ def resolve(arguments: ConvertArguments, coordinator: Coordinator) -> ConvertArg
 
 
 def _hosts_running(components: tuple[str, ...], coordinator: Coordinator) -> list[str]:
-    return [host.name for host in coordinator.hosts.members() if {*components} & {*components_of(host.role)}]
+    return [host.name for host in coordinator.hosts.members() if set(components) & set(components_of(host.role))]
 
 
 def satisfied(arguments: ConvertArguments, coordinator: Coordinator) -> bool:
@@ -189,7 +189,10 @@ class Convert(ChangeHosts):
 
     async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
         return next(
-            filter(None, [await host_health.started_blocker(coordinator, name, each) for each in self.components]), ""
+            filter(
+                None, [await host_health.started_blocker(coordinator, name, component) for component in self.components]
+            ),
+            "",
         )
 
     def hint(self, coordinator: Coordinator) -> str:

@@ -68,7 +68,8 @@ def resolve(arguments: LoadBalancerArguments, coordinator: Coordinator) -> LoadB
 
 def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """Return two rollouts. The second has all hosts in one batch, because the endpoint is a setting of the cluster."""
-    record, members = coordinator.records.require_cluster(), coordinator.hosts.members()
+    record = coordinator.records.require_cluster()
+    members = coordinator.hosts.members()
     balancer = kind_of(arguments.to)
     replaces = arguments.previous in BALANCERS and arguments.to in BALANCERS  # they use the same port
     moves = replaces and record.cluster.vip is not None
@@ -93,7 +94,7 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
         WaitForKubeProxy(max_unavailable=arguments.max_unavailable),
         *install_phases(content.using_endpoint(coordinator)),
     )
-    balanced = (each.name for each in members if kind_for(arguments.to, each.role))
+    balanced = (member.name for member in members if kind_for(arguments.to, member.role))
     starting = rollout.batches(arguments, coordinator, (name for name in balanced if not keeps_balancer(name)))
     everyone = tuple(host.name for host in members)
     return (
@@ -150,7 +151,7 @@ def check(
         changed = with_fields(changed, {"bgp": earlier.fields["bgp"]})
     planes = [host.address for host in coordinator.hosts.control_planes()]
     found = (*validate(in_version(changed)), *address_problems(changed, planes))
-    problems = [str(each) for each in found if each.severity == "error"] or [*_conflicts(coordinator, changed)]
+    problems = [str(each) for each in found if each.severity == "error"] or list(_conflicts(coordinator, changed))
     if problems:
         raise InvalidInput("; ".join(problems), _FIX)
     bgp_peers.require(changed, coordinator.hosts.control_planes(), earlier.nodes if earlier else {})
@@ -159,8 +160,11 @@ def check(
 
 def _conflicts(coordinator: Coordinator, new: Cluster) -> Iterator[str]:
     """Yield what is wrong with valid settings, given the hosts and what they serve now."""
-    old, members = coordinator.records.require_cluster().cluster, coordinator.hosts.members()
-    if new.vip and (owners := [each.name for each in members if canonical(each.address) == canonical(new.vip.address)]):
+    old = coordinator.records.require_cluster().cluster
+    members = coordinator.hosts.members()
+    if new.vip and (
+        owners := [member.name for member in members if canonical(member.address) == canonical(new.vip.address)]
+    ):
         yield f"vip.address: {new.vip.address} is the address of host {owners[0]}; choose an unused address"
     if old.vip is None:
         yield from islice(split_control_plane(coordinator, coordinator.hosts.control_planes(), new, ()), 1)
@@ -174,20 +178,21 @@ def _conflicts(coordinator: Coordinator, new: Cluster) -> Iterator[str]:
 
 def _released(coordinator: Coordinator, new: Cluster) -> set[str]:
     """Return the virtual IPs that are served now, and not with the settings `new`."""
-    served = {canonical(each.address) for each in coordinator.records.require_cluster().vips}
+    served = {canonical(vip.address) for vip in coordinator.records.require_cluster().vips}
     return served - {canonical(new.vip.address) if new.vip else ""}
 
 
 def warnings(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Name the hosts that cannot switch, and say what the new endpoint does not survive."""
-    members, new = coordinator.hosts.members(), requested(coordinator, arguments)
+    members = coordinator.hosts.members()
+    new = requested(coordinator, arguments)
     away = [host.name for host in members if not coordinator.sessions.session(host.name).connections]
     why = "the agent is not connected; the node keeps the old API endpoint, which may stop working, until it is"
     if new.endpoint != coordinator.records.require_cluster().cluster.endpoint:
         why += "; a node that is off stops the operation at kube-proxy's rollout, so start or remove it first"
     found = [f"{format_names(away)}: {why}"] if away else []
     address = split_endpoint(new.endpoint)[0]
-    if host := next((each.name for each in members if each.address == address), ""):
+    if host := next((member.name for member in members if member.address == address), ""):
         unused = '; to use the virtual IP, set `endpoint: ""`' if new.vip else ""
         if unused or len(coordinator.hosts.control_planes()) > 1:
             found.append(f"the endpoint {new.endpoint} is unavailable whenever {host} is{unused}")
@@ -198,7 +203,8 @@ def warnings(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tupl
 
 async def consequences(arguments: LoadBalancerArguments, coordinator: Coordinator) -> list[Loss]:
     """Return the addresses and the port at which the API stops answering."""
-    old, new = coordinator.records.require_cluster().cluster, requested(coordinator, arguments)
+    old = coordinator.records.require_cluster().cluster
+    new = requested(coordinator, arguments)
     gone = sorted(_released(coordinator, new))
     if public_port(old) not in (public_port(new), API_PORT):
         gone.append(f"port {public_port(old)}")
@@ -221,7 +227,8 @@ def requested(coordinator: Coordinator, arguments: LoadBalancerArguments) -> Clu
 
 
 def title(arguments: LoadBalancerArguments) -> str:
-    old, new = arguments.previous_vip, arguments.vip
+    old = arguments.previous_vip
+    new = arguments.vip
     if arguments.to != arguments.previous:
         return f"Change the load balancer from {arguments.previous} to {arguments.to}"
     if new and new != old:
@@ -244,8 +251,10 @@ class CheckAddresses(_EndpointPhase):
     timeout_hint: ClassVar[str] = "nothing was changed; run `kfctl doctor`, fix the problem, and re-run the command"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        new, found = requested(coordinator, self.arguments), list[preflight.Found]()
-        record, planes = coordinator.records.require_cluster(), coordinator.hosts.control_planes()
+        new = requested(coordinator, self.arguments)
+        found = list[preflight.Found]()
+        record = coordinator.records.require_cluster()
+        planes = coordinator.hosts.control_planes()
         if away := [host.name for host in planes if not coordinator.sessions.session(host.name).connections]:
             return Wait(f"the agent on {away[0]} to connect", POLL_INTERVAL_S)
         if self.arguments.changes_vip and new.vip:
@@ -257,7 +266,7 @@ class CheckAddresses(_EndpointPhase):
         # What this operation is about to serve is left to CheckEndpoint.
         later = [self.arguments.vip.address] if self.arguments.vip else []
         if port == public_port(new):
-            later += [each.address for each in planes] + [each.address for each in record.vips]
+            later += [plane.address for plane in planes] + [vip.address for vip in record.vips]
         try:
             if (await _addresses(address)).isdisjoint(map(canonical, later)):
                 await _connect(coordinator, address, port, None)
@@ -283,7 +292,7 @@ class AddEndpointSANs(_EndpointPhase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
         with coordinator.publisher.transaction():
-            for host in (each for each in coordinator.hosts.members() if not each.balancer):
+            for host in (member for member in coordinator.hosts.members() if not member.balancer):
                 kind: BalancerKind | Literal["none"] = kind_on(record, host) or "none"
                 modes: dict[str, RunMode] = {} if kind == "none" else {kind: record.cluster.component(kind).run_mode}
                 coordinator.publisher.update_host(host.name, balancer=kind, run_modes={**modes, **host.run_modes})
@@ -292,14 +301,15 @@ class AddEndpointSANs(_EndpointPhase):
             for each in (record.cluster, requested(coordinator, self.arguments))
         )
         names = old ^ new | ({LOOPBACK} if self.arguments.to == "local" else set())
-        if not names <= {*record.endpoint_sans}:
+        if not names <= set(record.endpoint_sans):
             coordinator.publisher.update_cluster(endpoint_sans=tuple(sorted(names.union(record.endpoint_sans))))
         return await wait_for_sans(coordinator, names)
 
 
 async def wait_for_sans(coordinator: Coordinator, names: Iterable[str]) -> Outcome:
     """Add `names` to the certificate SANs, and wait until every API server serves a certificate valid for them."""
-    needed, cluster = sorted({*names}), coordinator.records.require_cluster().cluster
+    needed = sorted(set(names))
+    cluster = coordinator.records.require_cluster().cluster
     sans = (*cluster.cert_sans, *(name for name in needed if name not in cluster.cert_sans))
     coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=sans))
     hosts = coordinator.hosts.control_planes()
@@ -440,7 +450,8 @@ class StopOldEndpoint(_EndpointPhase):
     title: ClassVar[str] = "Stop serving the old API endpoint"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        arguments, hosts = self.arguments, coordinator.hosts.members()
+        arguments = self.arguments
+        hosts = coordinator.hosts.members()
         with coordinator.publisher.transaction():
             coordinator.publisher.update_cluster(other_vips=())
             for host in hosts:

@@ -18,7 +18,8 @@ from kubefort_coordinator.core.phases.restart import Restart, now
 def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArguments:
     """Choose the hosts and their order. Raises InvalidInput if no host runs the component."""
     coordinator.records.require_bootstrapped_cluster()
-    component, hosts = arguments.component, arguments.hosts
+    component = arguments.component
+    hosts = arguments.hosts
     if not hosts:
         running = {host.name: run_modes(coordinator.publisher.spec(host.name)) for host in coordinator.hosts.members()}
         hosts = tuple(name for name, components in running.items() if component in components)

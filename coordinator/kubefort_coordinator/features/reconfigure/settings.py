@@ -66,7 +66,8 @@ def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> Configur
 
     A return to the recorded settings has no health checks between hosts: the bad ones may still be doing damage.
     """
-    members, cluster = coordinator.hosts.members(), coordinator.records.require_bootstrapped_cluster().cluster
+    members = coordinator.hosts.members()
+    cluster = coordinator.records.require_bootstrapped_cluster().cluster
     unfinished = [host.name for host in members if host.settings or host.fields]
     new = with_fields(with_settings(cluster, arguments.components), arguments.fields)
     if unfinished and not arguments.kubelets and not restarted_by(cluster, new):
@@ -88,7 +89,9 @@ def replan(arguments: ConfigureArguments, coordinator: Coordinator) -> Configure
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """Record the settings only after the last gate, so that the recorded ones are known to work."""
     arguments = msgspec.structs.replace(arguments, fields=_fields(arguments, "rollout"))  # `begin` records the others
-    components, modes, fields = arguments.components, arguments.run_modes, arguments.fields
+    components = arguments.components
+    modes = arguments.run_modes
+    fields = arguments.fields
     record = RecordSettings(components=components, run_modes=modes, fields=fields, skipped=arguments.skipped)
     at_once = _without_restart(arguments, coordinator)
     proxy = WaitForKubeProxy(max_unavailable=arguments.max_unavailable)
@@ -168,7 +171,9 @@ async def live_warnings(arguments: ConfigureArguments, coordinator: Coordinator)
 
 
 def _rollout(arguments: ConfigureArguments, coordinator: Coordinator, hosts: list[str]) -> tuple[Phase, ...]:
-    components, fields, kubelets = arguments.components, arguments.fields, arguments.kubelets
+    components = arguments.components
+    fields = arguments.fields
+    kubelets = arguments.kubelets
     requested_at = coordinator.records.require_cluster().restarts
 
     def step(batch: rollout.Batch) -> Iterator[Phase]:
@@ -215,7 +220,8 @@ def _without_restart(arguments: ConfigureArguments, coordinator: Coordinator) ->
     def restarted(old: Cluster) -> set[str]:
         return restarted_by(old, with_fields(old, arguments.fields))
 
-    common, found = restarted(cluster), dict[str, None]()
+    common = restarted(cluster)
+    found = dict[str, None]()
     for name in (name for name in arguments.hosts if name not in arguments.skipped):
         host = coordinator.records.require_host(name)
         names = common
@@ -261,10 +267,10 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator, version: str 
     for host in coordinator.hosts.members() if not problems else ():
         own = arguments.kubelets.get(host.name, host.kubelet)
         errors = host_errors(changed, host.role, own) if own != HostKubelet() else []
-        errors = errors or [
-            *change_errors(for_host(record.cluster, host.kubelet), for_host(changed, own), host.address)
-        ]
-        problems += [f"{host.name}: {each}" for each in errors] if not problems else []
+        errors = errors or list(
+            change_errors(for_host(record.cluster, host.kubelet), for_host(changed, own), host.address)
+        )
+        problems += [f"{host.name}: {error}" for error in errors] if not problems else []
     if problems:
         raise InvalidInput("; ".join(problems), "fix cluster.yaml and re-run the command")
     if "bgp" in arguments.fields:
@@ -281,7 +287,8 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator, version: str 
 
 def _try_files(coordinator: Coordinator, old: Cluster, new: Cluster) -> None:
     """Raise Refused if a binary rejects a configuration file that changes. Other files must not block a repair."""
-    stored, name = coordinator.pki.stored_file, file_probe.SCHEDULER
+    stored = coordinator.pki.stored_file
+    name = file_probe.SCHEDULER
     is_new = file_probe.of_scheduler(new, stored) not in ("", file_probe.of_scheduler(old, stored))
     changes = msgspec.structs.replace(
         new,
@@ -314,7 +321,8 @@ def turned_off(old: Cluster, fields: Mapping[str, object]) -> list[str]:
 async def consequences(arguments: ConfigureArguments, coordinator: Coordinator) -> list[Loss]:
     """Return what the settings take away. Only the operator knows whether an add-on replaces kube-proxy or CoreDNS."""
     old = coordinator.records.require_cluster().cluster
-    new, uses = with_fields(old, arguments.fields), {"kube-proxy": "reach Services", "coredns": "resolve names"}
+    new = with_fields(old, arguments.fields)
+    uses = {"kube-proxy": "reach Services", "coredns": "resolve names"}
     found = [
         Loss("service", f"{name} is deleted: pods cannot {uses[name]} unless a replacement runs")
         for name in turned_off(old, arguments.fields)
@@ -335,10 +343,10 @@ async def consequences(arguments: ConfigureArguments, coordinator: Coordinator) 
 
 
 def title(arguments: ConfigureArguments) -> str:
-    fields = (each.encode_name for each in msgspec.structs.fields(Cluster) if each.name in arguments.fields)
-    what = [
-        *dict.fromkeys((*arguments.components, *arguments.run_modes, *fields, *arguments.nodes, *arguments.kubelets))
-    ]
+    fields = (field.encode_name for field in msgspec.structs.fields(Cluster) if field.name in arguments.fields)
+    what = list(
+        dict.fromkeys((*arguments.components, *arguments.run_modes, *fields, *arguments.nodes, *arguments.kubelets))
+    )
     return f"Reconfigure {format_names(what, 20) or 'the API servers'}"
 
 
@@ -406,7 +414,8 @@ class RestartWithSettings(_ChangeSettings):
         return self.component == "etcd"
 
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
-        cluster, name = coordinator.records.require_cluster().cluster, self.component
+        cluster = coordinator.records.require_cluster().cluster
+        name = self.component
         own, wanted = (with_settings(cluster, each).component(name) for each in (host.settings, {name: self.settings}))
         if own == wanted:
             return {}
@@ -427,7 +436,9 @@ def restarted_by(old: Cluster, new: Cluster) -> set[str]:
     names = {name for name in (*old.components, *new.components) if old.component(name) != new.component(name)}
     changed = (setting for name, setting in SETTINGS.items() if getattr(old, name) != getattr(new, name))
     names.update(name for setting in changed for name in setting.restarts)
-    return names.union(*(host_files.users(each, file) for each in (old, new) for file in {*old.files} ^ {*new.files}))
+    return names.union(
+        *(host_files.users(each, file) for each in (old, new) for file in set(old.files) ^ set(new.files))
+    )
 
 
 def _restarts(
@@ -488,10 +499,12 @@ class Reconfigure(_ChangeSettings):
 
     def _sessions(self, coordinator: Coordinator, name: str) -> str:
         """Wait for the BGP sessions of a host that got new BGP settings."""
-        host, spec = coordinator.records.require_host(name), coordinator.publisher.spec(name)
+        host = coordinator.records.require_host(name)
+        spec = coordinator.publisher.spec(name)
         if "bgp" not in self.fields or "bgp" not in host.fields or not bgp.peers_of(spec.cluster.bgp, spec.node):
             return ""
-        key, now = (name, coordinator.publisher.generation(name)), coordinator.monotonic()
+        key = (name, coordinator.publisher.generation(name))
+        now = coordinator.monotonic()
         if wait := bgp_peers.not_established(coordinator, name):
             self._established.pop(key, None)
             return wait
@@ -522,7 +535,8 @@ class RepairMembers(Phase):
         fields = {key: each for key, each in self.fields.items() if key == "files" or "etcd" in SETTINGS[key].restarts}
         # The flags of another component may depend on those fields.
         components = {name: each for name, each in self.components.items() if fields or name == "etcd"}
-        change, repaired = Reconfigure(fields=fields, components=components), []
+        change = Reconfigure(fields=fields, components=components)
+        repaired = []
         with coordinator.publisher.transaction():
             for host in _exited_without_quorum(coordinator):
                 if "etcd" in (_restarts(coordinator, host, components, fields) or ()):
@@ -536,7 +550,7 @@ def _exited_without_quorum(coordinator: Coordinator) -> list[HostRecord]:
     """Return the hosts whose etcd member keeps exiting, unless any connected host reports a healthy member."""
     members = coordinator.hosts.control_planes("etcd")
     reports = (coordinator.sessions.condition_of(host.name, "etcd") for host in members)
-    if any(each and each.ok for each in reports):
+    if any(report and report.ok for report in reports):
         return []
     return [host for host in members if etcd_members.has_exited(coordinator, host.name)]
 

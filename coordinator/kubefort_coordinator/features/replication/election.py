@@ -25,7 +25,9 @@ class Leadership:
 
     def __init__(self, keys: Keyspace, lease: int, token: bytes, since: float) -> None:
         self.fence = {LEADER: token}
-        self._keys, self._lease, self._until = Keyspace(keys.access, keys.prefix), lease, since + LEASE_S
+        self._keys = Keyspace(keys.access, keys.prefix)
+        self._lease = lease
+        self._until = since + LEASE_S
         self._resigned = threading.Event()
         self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
         self._thread.start()
@@ -53,7 +55,8 @@ def campaign(keys: Keyspace, name: str) -> Leadership | None:
     """Try to become the leader. Return None if another coordinator leads. Raises Unavailable."""
     if keys.get(LEADER):
         return None
-    since, lease = time.monotonic(), keys.grant(LEASE_S)
+    since = time.monotonic()
+    lease = keys.grant(LEASE_S)
     token = f"{name} {lease:x}".encode()
     won = keys.write({LEADER: b""}, {LEADER: token}, lease=lease) or keys.get(LEADER) == token
     return Leadership(keys, lease, token, since) if won else None

@@ -81,12 +81,15 @@ class EtcdStore(SqliteStore):
     ) -> None:
         super().__init__(path)
         self.leadership: Leadership | None = None
-        self._keys, self._cipher, self._with_commit = keys, AESGCM(key), with_commit
+        self._keys = keys
+        self._cipher = AESGCM(key)
+        self._with_commit = with_commit
         self._changes: list[Change] | None = None
         self._documents = self._logged_bytes = 0
         self._queued: list[Change] = []
         self._written = self._accepted = 0  # numbers of changes
-        self._progress, self._failure = Notifier(), ""
+        self._progress = Notifier()
+        self._failure = ""
         self._writer: asyncio.Task[None] | None = None
 
     @property
@@ -114,7 +117,8 @@ class EtcdStore(SqliteStore):
         Raises Unavailable, or KubefortError if etcd has lost entries.
         Raises Refused, and leaves the file as it is, if a newer coordinator has migrated the store.
         """
-        head, applied = _head(self._keys.get(HEAD)), self.applied_index
+        head = _head(self._keys.get(HEAD))
+        applied = self.applied_index
         if head == applied or head.successor:
             return head
         if head.last < applied.last:
@@ -138,7 +142,8 @@ class EtcdStore(SqliteStore):
         """Close and delete the log, and name the coordinator that continues from its local file."""
         while not self.is_durable:
             await self.durable()
-        last, closed = self._stored_head(), {HEAD: encode(Head(successor=successor))}
+        last = self._stored_head()
+        closed = {HEAD: encode(Head(successor=successor))}
         await self._keys.in_thread(lambda: self._write(last, closed, ("log/", "log0")))
 
     @contextlib.contextmanager
@@ -232,7 +237,8 @@ class EtcdStore(SqliteStore):
         """Append the queued changes to the log until there are none left."""
         try:
             while self._queued and not self._failure:
-                changes, self._queued = self._queued, []
+                changes = self._queued
+                self._queued = []
                 await self._commit(changes)
         except Exception as error:  # noqa: BLE001 - whatever went wrong, the writes must never count as durable
             why = error.message if isinstance(error, KubefortError) else describe(error)
@@ -243,7 +249,9 @@ class EtcdStore(SqliteStore):
 
     async def _commit(self, changes: list[Change]) -> None:
         """Append one entry. Then commit these changes to the file, without those that were queued meanwhile."""
-        last, applied, entry = self._stored_head(), self.applied_index, changes
+        last = self._stored_head()
+        applied = self.applied_index
+        entry = changes
         head = Head(applied.first, applied.last + 1, os.urandom(8).hex())
         if not applied.last or self._is_long(head.last - head.first):
             documents = self._execute("SELECT kind, name, body FROM documents WHERE kind!=? ORDER BY number", (HEAD,))
@@ -267,7 +275,8 @@ class EtcdStore(SqliteStore):
         drop = ("log/", _name(head.last, 0)) if head.first == head.last else None
         packed = _compress(msgspec.msgpack.encode(entry))
         for part, start in enumerate(range(0, len(packed), PART)):
-            name, nonce = _name(head.last, part), os.urandom(NONCE)
+            name = _name(head.last, part)
+            nonce = os.urandom(NONCE)
             put = {name: nonce + self._cipher.encrypt(nonce, packed[start : start + PART], name.encode())}
             if start + PART < len(packed):
                 self._write(last, put)
@@ -286,8 +295,9 @@ class EtcdStore(SqliteStore):
 
         Raises Unavailable, also if the outcome is unknown. The next leader reads the authoritative state from etcd.
         """
-        name, value = [*put.items()][-1]
-        why, end = _EXPIRED, time.monotonic() + TIMEOUT_S
+        name, value = list(put.items())[-1]
+        why = _EXPIRED
+        end = time.monotonic() + TIMEOUT_S
         while self.leadership is not None and self.is_leader and time.monotonic() < end:
             try:
                 if self._keys.write(self.leadership.fence | {HEAD: last}, put, drop) or self._keys.get(name) == value:
@@ -299,7 +309,8 @@ class EtcdStore(SqliteStore):
         raise Unavailable(why)
 
     def _read(self, number: int) -> list[Change]:
-        unpacker, parts = lzma.LZMADecompressor(), list[bytes]()
+        unpacker = lzma.LZMADecompressor()
+        parts = list[bytes]()
         while not unpacker.eof:
             name = _name(number, len(parts))
             value = self._keys.get(name)

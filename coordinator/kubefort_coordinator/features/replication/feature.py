@@ -28,7 +28,7 @@ class Replication(Feature):
 
     def check(self, coordinator: Coordinator, request: hooks.Request) -> None:
         if isinstance(request, BootstrapArguments) and request.cluster.store == "etcd":
-            store.require_three_control_planes(sum(each.role == CONTROL_PLANE for each in entries(request)))
+            store.require_three_control_planes(sum(entry.role == CONTROL_PLANE for entry in entries(request)))
 
     def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
         match point:
@@ -41,7 +41,7 @@ class Replication(Feature):
     def notice(self, coordinator: Coordinator, event: hooks.Event) -> None:
         if not isinstance(event, hooks.HostRevoked | hooks.HostRemoved) or coordinator.store_kind != "etcd":
             return
-        planes = {each.address: each.name for each in coordinator.records.control_plane_hosts()}
+        planes = {host.address: host.name for host in coordinator.records.control_plane_hosts()}
         # A removal that began under a single coordinator has no phase that moves the leader.
         if planes and planes.get(coordinator.records.settings().address, event.host) == event.host:
             coordinator.memory(Switch).resigns.set()
@@ -51,5 +51,6 @@ class Replication(Feature):
 
 
 def _has_coordinator(coordinator: Coordinator, host: str) -> bool:
-    record, planes = coordinator.records.cluster(), coordinator.hosts.control_planes("enrolled")
-    return record is not None and bool(record.store_epoch) and any(each.name == host for each in planes)
+    record = coordinator.records.cluster()
+    planes = coordinator.hosts.control_planes("enrolled")
+    return record is not None and bool(record.store_epoch) and any(plane.name == host for plane in planes)

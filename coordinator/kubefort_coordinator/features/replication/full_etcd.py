@@ -41,11 +41,12 @@ class FullEtcd:
 
     async def repair_if_due(self, replica: Replica) -> None:
         """Free space if an attempt is due and etcd is full. Raises KubefortError if etcd does not respond."""
-        config, record = replica.initial_config, Records(replica.store).cluster()
+        config = replica.initial_config
+        record = Records(replica.store).cluster()
         if record is None or record.cluster.external_etcd:
             return
         if self._due is None:
-            self._due = time.monotonic() + TURN_S * sum(each < config.address for each in config.addresses)
+            self._due = time.monotonic() + TURN_S * sum(address < config.address for address in config.addresses)
         if time.monotonic() < self._due:
             return
         try:
@@ -72,7 +73,8 @@ async def _is_down(address: str) -> bool:
 
 async def _free_space(etcd: EtcdClient, records: Records, config: Coordinators) -> str:
     """Compact and defragment etcd. If no member is left, clear the alarm and return the message for EtcdNoSpace."""
-    hosts, free = {host.address: host.name for host in records.control_plane_hosts()}, {}
+    hosts = {host.address: host.name for host in records.control_plane_hosts()}
+    free = {}
     if (own := hosts.pop(config.address, "")) and paths.ETCD_DATA.exists():
         free[own] = (await asyncio.to_thread(shutil.disk_usage, paths.ETCD_DATA)).free
     others = [name for address, name in hosts.items() if address in config.addresses and not await _is_down(address)]

@@ -30,7 +30,8 @@ class Keyspace:
     """
 
     def __init__(self, access: Callable[[], Access], prefix: str) -> None:
-        self.access, self.prefix = access, prefix
+        self.access = access
+        self.prefix = prefix
         self._channel: grpc.Channel | None = None
         self._endpoints: Sequence[str] = ()
         self._index = 0
@@ -79,7 +80,9 @@ class Keyspace:
     def renew(self, lease: int) -> int:
         """Renew a lease and return its TTL in seconds, or 0 if it has expired."""
         requests = [rpc.LeaseKeepAliveRequest(ID=lease)]
-        responses = self._call(lambda channel: [*LeaseStub(channel).LeaseKeepAlive(iter(requests), timeout=TIMEOUT_S)])
+        responses = self._call(
+            lambda channel: list(LeaseStub(channel).LeaseKeepAlive(iter(requests), timeout=TIMEOUT_S))
+        )
         return max(0, responses[0].TTL) if responses else 0
 
     def revoke(self, lease: int) -> None:

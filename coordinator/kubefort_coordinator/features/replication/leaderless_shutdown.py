@@ -50,7 +50,8 @@ async def serve_if_requested(
 
 
 async def _until_over(coordinator: Coordinator, directory: Path) -> None:
-    orders, changed = coordinator.shutdown, coordinator.changed
+    orders = coordinator.shutdown
+    changed = coordinator.changed
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(REQUEST_S):
             while orders.countdown is None:

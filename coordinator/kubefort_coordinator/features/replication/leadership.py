@@ -153,7 +153,8 @@ class LeaderElection:
                     raise
                 self._full_etcd.reset()
                 self._lost_quorum.reset()
-                self._last_error, self.sees_leader = "", replica.sees_leader
+                self._last_error = ""
+                self.sees_leader = replica.sees_leader
                 if replica.sees_leader or replica.is_leader:  # or it would force a takeover at some later restart
                     files.remove(self.directory / paths.FORCE_TAKEOVER.name)
                 if replica.is_leader:
@@ -189,14 +190,16 @@ class LeaderElection:
 
     async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
         """Serve until the state must migrate to the other store, or until the replica loses the lease or resigns."""
-        server, tasks = Server(coordinator), list[asyncio.Task[object]]()
+        server = Server(coordinator)
+        tasks = list[asyncio.Task[object]]()
         if (countdown := self._countdown()) is not None:  # continue what an earlier leader or process began
             coordinator.shutdown.begin(countdown)
         if self._has_moved:  # this process has closed the agents' connections to change the store
             coordinator.sessions.expect_reconnect()
         try:
             await server.start(self.listen)
-            self.serving, self.server = coordinator, server
+            self.serving = coordinator
+            self.server = server
             notify("READY=1")
             tasks += map(
                 asyncio.create_task,

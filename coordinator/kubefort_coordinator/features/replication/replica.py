@@ -46,13 +46,16 @@ class Replica:
     """A coordinator replica. `initial_config` is the content of the file `config` when the replica was created."""
 
     def __init__(self, directory: Path, config: Path, initial_config: Coordinators) -> None:
-        self.initial_config, self._directory, self._config = initial_config, directory, config
+        self.initial_config = initial_config
+        self._directory = directory
+        self._config = config
         self._keys = Keyspace(self.access, f"{PREFIX}{initial_config.epoch}/")
         self.store = EtcdStore(
             directory / paths.REPLICA.name, self._keys, _read(initial_config.key), self._store_key_files
         )
         self.in_thread = self._keys.in_thread
-        self._files_index, self._vacant_since = 0, math.inf
+        self._files_index = 0
+        self._vacant_since = math.inf
         self._replicated: object = None
         self.sees_leader = False  # as of the last step
 
@@ -96,14 +99,16 @@ class Replica:
         A host that was removed while it was away never leads, because no agent or kfctl looks for a leader there.
         If the state has none of the addresses that this host knows, they have all changed instead.
         """
-        records, config = Records(self.store), self.config
+        records = Records(self.store)
+        config = self.config
         planes = {each.address: each for each in records.control_plane_hosts()}
         if config.address not in planes and planes.keys() & config.addresses:
             return math.inf
         if host := planes.get(config.address):
             if not host.key_hashes:
                 return coordinators.ELECTION_S
-            spec, running = records.spec(host.name), records.running()
+            spec = records.spec(host.name)
+            running = records.running()
             has_bundles = all(map(Bundles(self._directory / "bundles").has, spec.bundles if spec else ()))
             if not has_bundles or any(each.state.kind == "reset" and host.name in each.hosts for each in running):
                 return RELUCTANCE_S
@@ -176,7 +181,8 @@ class Replica:
 
     def _key_files(self) -> dict[str, tuple[int, int, int]]:
         """Return the inode, size and change time of each replicated file, by its path in the state directory."""
-        found, names = {}, [*REPLICATED_FILES]
+        found = {}
+        names = list(REPLICATED_FILES)
         while names:
             name = names.pop()
             with contextlib.suppress(FileNotFoundError):
@@ -194,8 +200,10 @@ class Replica:
         """Add changed key files to the transaction, so that a key is replicated no later than a record that uses it."""
         if (versions := self._key_files()) == self._replicated:
             return
-        on_disk, recorded = self._on_disk(), dict(store.items("file"))
-        changed, missing = on_disk.items() - recorded.items(), recorded.keys() - on_disk.keys()
+        on_disk = self._on_disk()
+        recorded = dict(store.items("file"))
+        changed = on_disk.items() - recorded.items()
+        missing = recorded.keys() - on_disk.keys()
         # Only a comparison that leaves nothing to do is remembered, because this transaction may still fail.
         self._replicated = None if changed or any(name.startswith(_PRUNED) for name in missing) else versions
         for name, content in changed:
@@ -207,7 +215,8 @@ class Replica:
 
     def _write_key_files(self) -> None:
         self._replicated = None
-        on_disk, recorded = self._on_disk(), dict(self.store.items("file"))
+        on_disk = self._on_disk()
+        recorded = dict(self.store.items("file"))
         for name, content in recorded.items() - on_disk.items():
             files.make_directory((self._directory / name).parent, 0o700)
             files.write(self._directory / name, content, 0o600)
@@ -218,7 +227,8 @@ class Replica:
 
 def move(directory: Path, source: Path, target: Path) -> None:
     """Rename the database file. Its name (see kubefort.system.paths) selects standalone or replica mode atomically."""
-    old, new = directory / source.name, directory / target.name
+    old = directory / source.name
+    new = directory / target.name
     SqliteStore(old).checkpoint_and_close()
     for suffix in ("-wal", "-shm"):
         files.remove(new.with_name(new.name + suffix))

@@ -14,12 +14,13 @@ from kubefort_coordinator.features.replication.etcd_store import HEAD, PREFIX, H
 
 def describe(records: Records, directory: Path, *, sees_leader: bool = False) -> ReplicaStatus:
     """Describe the state in a coordinator's `directory`. Raises Refused without a cluster."""
-    cluster, planes = records.require_cluster(), records.control_plane_hosts()
+    cluster = records.require_cluster()
+    planes = records.control_plane_hosts()
     head = decode(records.store.get(HEAD, f"{PREFIX}{cluster.store_epoch}/") or b"{}", Head, "the head of the log")
     return ReplicaStatus(
-        control_planes={each.name: each.address for each in planes},
+        control_planes={plane.name: plane.address for plane in planes},
         position=(cluster.term, cluster.store_epoch, head.last),
-        keep_off=tuple(each.name for each in planes if each.power.before_restore or not each.key_hashes),
+        keep_off=tuple(plane.name for plane in planes if plane.power.before_restore or not plane.key_hashes),
         sees_leader=sees_leader,
         taking_over=(directory / paths.FORCE_TAKEOVER.name).exists(),
     )

@@ -18,8 +18,11 @@ from kubefort_coordinator.features.health import hosts
 from kubefort_coordinator.features.replication.memory import Switch
 from kubefort_coordinator.features.replication.store_phases import StartCoordinators, begin_epoch, delete_old_state
 
-POLL_S, RETRY_S, DISK_RETRY_S = 0.25, 5.0, 60.0
-QUIET_S, MAX_DELAY_S = 1.0, 30.0
+POLL_S = 0.25
+RETRY_S = 5.0
+DISK_RETRY_S = 60.0
+QUIET_S = 1.0
+MAX_DELAY_S = 30.0
 """The coordinator restarts when it has had no request for QUIET_S. Clients can postpone that for MAX_DELAY_S."""
 _LEAVE_ETCD = ("store", "self-upgrade", "etcd-restore")
 
@@ -34,7 +37,8 @@ class Replicas(Controller):
         self._epoch = 0  # any other may already have a log in etcd, from before a restore
 
     async def check(self) -> None:
-        coordinator, self._seen = self._coordinator, self._coordinator.changed.count
+        coordinator = self._coordinator
+        self._seen = self._coordinator.changed.count
         if coordinator.store_kind != "sqlite" or coordinator.memory(Switch).moves.is_set():
             return
         try:
@@ -50,12 +54,13 @@ class Replicas(Controller):
 
     async def step(self) -> Wait | None:
         """Take the next step, and return what to wait for. Return None if one coordinator is right."""
-        coordinator, record = self._coordinator, self._coordinator.records.cluster()
+        coordinator = self._coordinator
+        record = self._coordinator.records.cluster()
         if record is None or not replication.wanted(coordinator):
             return None
         if why := self._operation_blocker():
             return Wait(why, 1.0)
-        planes = [each.name for each in coordinator.hosts.control_planes("node")]
+        planes = [plane.name for plane in coordinator.hosts.control_planes("node")]
         if len(planes) < MIN_CONTROL_PLANES and record.store_epoch:
             coordinator.publisher.update_cluster(store_epoch=0)  # the other hosts delete their copies
         if why := replication.blocker(coordinator):
@@ -64,7 +69,7 @@ class Replicas(Controller):
             return await self._begin(planes)
         if isinstance(outcome := await StartCoordinators().run(coordinator), Wait):
             return Wait(outcome.what, 0.5)
-        is_in_use = any(each.state.status == "running" for each in coordinator.records.operations())
+        is_in_use = any(operation.state.status == "running" for operation in coordinator.records.operations())
         is_in_use = is_in_use or coordinator.requests.idle_s < QUIET_S
         if is_in_use and coordinator.timers.elapsed("ready-to-move", str(self._epoch)) < MAX_DELAY_S:
             return Wait("a pause between requests", POLL_S)
@@ -104,13 +109,14 @@ class Replicas(Controller):
         )
 
     def _operation_blocker(self) -> str:
-        coordinator, record = self._coordinator, self._coordinator.records.require_cluster()
+        coordinator = self._coordinator
+        record = self._coordinator.records.require_cluster()
         if record.unconfirmed or record.data_problem:
             return (
                 "an operator to confirm the restored state" if record.unconfirmed else "the data in etcd to be accepted"
             )
         if coordinator.hosts.are_changing():
             return "the running operation to finish"
-        states = (each.state for each in reversed(coordinator.records.operations()))
-        last = next((each for each in states if each.kind in _LEAVE_ETCD), None)
+        states = (operation.state for operation in reversed(coordinator.records.operations()))
+        last = next((state for state in states if state.kind in _LEAVE_ETCD), None)
         return f"the paused operation {last.id} to finish" if last is not None and last.status == "paused" else ""

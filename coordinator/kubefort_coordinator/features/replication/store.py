@@ -46,7 +46,8 @@ def require_three_control_planes(control_planes: int) -> None:
 def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
     coordinator.records.require_bootstrapped_cluster()
     if arguments.to == "etcd":
-        planes, own = coordinator.hosts.control_planes("node"), coordinator.records.settings().address
+        planes = coordinator.hosts.control_planes("node")
+        own = coordinator.records.settings().address
         require_three_control_planes(len(planes))
         if coordinator.records.are_operators_unconfirmed():
             raise Refused("the restored operators have not been confirmed", "run `kfctl restore` first")

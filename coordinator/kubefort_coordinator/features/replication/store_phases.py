@@ -89,7 +89,7 @@ class MoveCoordinator(Phase):
         return f"Hand over the coordinator of {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        others = [each for each in coordinator.hosts.control_planes("node") if each.name != self.host]
+        others = [plane for plane in coordinator.hosts.control_planes("node") if plane.name != self.host]
         leads = all(each.address != coordinator.records.settings().address for each in others)
         if coordinator.store_kind == "etcd" and leads and others:
             waits = [host_health.health_blocker(coordinator, each.name) for each in others]

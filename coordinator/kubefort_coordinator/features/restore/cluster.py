@@ -80,7 +80,8 @@ class DeleteLostNodes(Phase):
 
 
 def phases(arguments: RestoreClusterArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    host, snapshot = arguments.host, arguments.snapshot
+    host = arguments.host
+    snapshot = arguments.snapshot
     from_snapshot = (
         etcd.TryRestore(host, snapshot, (host,)),
         etcd.RestoreEtcd(host, snapshot=snapshot),

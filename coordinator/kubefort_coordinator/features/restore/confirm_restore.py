@@ -50,13 +50,16 @@ class ConfirmOperators(Phase):
 
 def operators_with_access(coordinator: Coordinator) -> str:
     """Return the names and roles of the operators that have a valid key, admins first."""
-    operators = [each for each in coordinator.records.operators() if each.key_hashes]
-    return ", ".join(f"{each.name} ({role})" for role in reversed(ROLES) for each in operators if each.role == role)
+    operators = [operator for operator in coordinator.records.operators() if operator.key_hashes]
+    return ", ".join(
+        f"{operator.name} ({role})" for role in reversed(ROLES) for operator in operators if operator.role == role
+    )
 
 
 def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """List what the backup has brought back, although an operator may have revoked or removed it since."""
-    records, found = coordinator.records, []
+    records = coordinator.records
+    found = []
     found.append(
         f"these operators have access: {operators_with_access(coordinator)}; "
         "if you revoked one after the backup, first run `kfctl operator revoke NAME`"
@@ -71,7 +74,7 @@ def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str,
         found.append(f"these hosts are not connected: {format_names(away, LISTED_HOSTS)}; wait unless they are lost")
     if not records.is_unconfirmed():  # the rest is in effect already
         return tuple(found)
-    if addons := [each.name for each in records.require_cluster().cluster.all_addons]:
+    if addons := [addon.name for addon in records.require_cluster().cluster.all_addons]:
         found.append(
             f"the backup has these add-ons: {', '.join(addons)}; "
             "if you changed or removed one after the backup, run `kfctl apply` with your current cluster.yaml"

@@ -58,7 +58,7 @@ def _is_replaced(coordinator: Coordinator) -> bool:
     """Return whether a host has already been told to start the restored cluster."""
     record = coordinator.records.require_cluster()
     members = (host.etcd for host in coordinator.hosts.control_planes("etcd") if host.etcd)
-    return record.restored == record.etcd_token or any(each.token == record.etcd_token for each in members)
+    return record.restored == record.etcd_token or any(member.token == record.etcd_token for member in members)
 
 
 @dataclass(frozen=True)
@@ -197,7 +197,8 @@ def _not_stopped(coordinator: Coordinator, name: str) -> str:
     An agent removes before it applies, and what it reports until then names no resource. So a resource that keeps
     failing, such as a snapshot copy on a full disk, does not hold up the restore with etcd stopped.
     """
-    wait, status = not_converged(coordinator, name), coordinator.sessions.session(name).status
+    wait = not_converged(coordinator, name)
+    status = coordinator.sessions.session(name).status
     if status is None or status.observed_generation != coordinator.publisher.generation(name):
         return wait
     removed = status.pending and all(each.resource and each.reason != reasons.UNWANTED for each in status.pending)
@@ -217,7 +218,8 @@ class RestoreEtcd(Phase):
         return f"Restore etcd on {self.host} from {self.snapshot or 'its local data'}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        record, host = coordinator.records.require_cluster(), coordinator.records.require_host(self.host)
+        record = coordinator.records.require_cluster()
+        host = coordinator.records.require_host(self.host)
         if host.etcd is None:
             members = ((host.name, peer_url(host)),)
             membership = EtcdMembership(members, "new", record.etcd_token, self._source(coordinator))
@@ -256,10 +258,13 @@ class RestoreEtcd(Phase):
 
     def _move_endpoint(self, coordinator: Coordinator) -> None:
         """Point the API endpoint at this host if it is the address of a disconnected control-plane host."""
-        record, host = coordinator.records.require_cluster(), coordinator.records.require_host(self.host)
+        record = coordinator.records.require_cluster()
+        host = coordinator.records.require_host(self.host)
         known = split_endpoint(record.cluster.endpoint)[0] if record.cluster.endpoint else ""
         disconnected = [
-            each for each in coordinator.hosts.control_planes() if coordinator.sessions.disconnected_for(each.name) > 0
+            plane
+            for plane in coordinator.hosts.control_planes()
+            if coordinator.sessions.disconnected_for(plane.name) > 0
         ]
         if any(known == each.address for each in disconnected):
             cluster = msgspec.structs.replace(record.cluster, endpoint="")
@@ -283,7 +288,8 @@ class ReportOldNodes(Phase):
     title: ClassVar[str] = "Compare the restored nodes with the hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        removed, cordoned = list[str](), list[str]()
+        removed = list[str]()
+        cordoned = list[str]()
         async for page in coordinator.kubernetes().pages("Node"):
             for node in page:
                 if coordinator.records.host(name := node["metadata"]["name"]) is None:
@@ -439,13 +445,14 @@ def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str
 
 def _changes_since(snapshot: SnapshotRecord, coordinator: Coordinator) -> Iterator[str]:
     record = coordinator.records.require_cluster()
-    version, taken = record.cluster.kubernetes_version, time.gmtime(snapshot.created)
+    version = record.cluster.kubernetes_version
+    taken = time.gmtime(snapshot.created)
     yield f"all changes made after {time.strftime('%Y-%m-%d %H:%M:%S UTC', taken)} will be lost"
     if snapshot.kubernetes_version != version:
         found = f"Kubernetes {snapshot.kubernetes_version}" if snapshot.kubernetes_version else "an unknown version"
         yield f"the snapshot is from {found}, but the hosts run {version}"
     current = ca_digests(coordinator.credentials.ca("kubernetes").certificate.encode())
-    if snapshot.cas and not {*snapshot.cas} & {*current}:
+    if snapshot.cas and not set(snapshot.cas) & set(current):
         yield "the snapshot has a different cluster CA: it is from another cluster, or from before a CA rotation"
     if "service-account" in record.key_versions:
         yield "if the service account key was rotated after the snapshot, recreate your service account token Secrets"
@@ -477,7 +484,7 @@ def ended(coordinator: Coordinator) -> None:
 
 def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
     """Let a restore finish once it has stopped etcd. Until then, it would discard all that was written meanwhile."""
-    if any(each.name == STOP_PHASE and each.started for each in stopped.state.phases):
+    if any(phase.name == STOP_PHASE and phase.started for phase in stopped.state.phases):
         return "none"
     return "refused" if stopped.arguments.get("discard") else "destructive"  # see RequireLostQuorum
 

@@ -40,7 +40,9 @@ class Restore(Feature):
         if not (away := [host for host in hosts if host.power.before_restore]):
             return {}
         restores = [
-            each.state for each in coordinator.records.operations() if each.state.kind == etcd.OPERATION_TYPE.name
+            operation.state
+            for operation in coordinator.records.operations()
+            if operation.state.kind == etcd.OPERATION_TYPE.name
         ]
         is_restoring = bool(restores) and restores[-1].status not in ("succeeded", "aborted")
         return {

@@ -47,21 +47,24 @@ def check(arguments: ForceSyncArguments, coordinator: Coordinator) -> None:
 
 def warnings(arguments: ForceSyncArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Name what the host loses. Values are left out, because settings can hold secrets."""
-    host, held = arguments.host, coordinator.terms.newer_spec(arguments.host)
-    fields, found = coordinator.terms.diverged_fields(host), []
+    host = arguments.host
+    held = coordinator.terms.newer_spec(arguments.host)
+    fields = coordinator.terms.diverged_fields(host)
+    found = []
     if held is not None and "cluster" in fields:
         published = coordinator.publisher.spec(host).cluster
         names = [
-            each.encode_name
-            for each in msgspec.structs.fields(published)
-            if getattr(held.cluster, each.name) != getattr(published, each.name) and each.name != "kubernetes_version"
+            field.encode_name
+            for field in msgspec.structs.fields(published)
+            if getattr(held.cluster, field.name) != getattr(published, field.name)
+            and field.name != "kubernetes_version"
         ]
         if names:
             found.append(
                 f"these settings on {host} revert to the backup, which restarts the components that use them: "
                 f"{', '.join(names)}; afterwards, run `kfctl apply` with your current cluster.yaml"
             )
-    if {"peers", "routes"} & {*fields}:
+    if {"peers", "routes"} & set(fields):
         found.append(
             f"{host} loses its routes to the hosts that joined after the backup, unless you add them again first"
         )

@@ -68,7 +68,7 @@ def _unique(key: Key, claims: Sequence[tuple[int, bytes]]) -> dict[int, bytes]:
 def _by_public_key(contents: Iterable[bytes]) -> dict[bytes, bytes]:
     """Leave out what cannot be parsed: a host also sets aside a file that was damaged."""
     found = {}
-    for each in {*contents}:
+    for each in set(contents):
         with contextlib.suppress(InvalidInput):
             found[_public_key(each)] = each
     return found

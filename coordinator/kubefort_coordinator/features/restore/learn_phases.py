@@ -45,7 +45,8 @@ class LearnKeys(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if self.host and not coordinator.sessions.session(self.host).connections:
             return Wait(f"the agent on {self.host} to connect")
-        record, planes = coordinator.records.require_cluster(), coordinator.records.control_plane_hosts()
+        record = coordinator.records.require_cluster()
+        planes = coordinator.records.control_plane_hosts()
         held = _newer_specs(coordinator, planes)
         known = [coordinator.publisher.spec(host.name) for host in planes]
         keys = [key for key in SECRETS if any(_progress(each, key) > _furthest(known, key) for each in held.values())]
@@ -53,7 +54,7 @@ class LearnKeys(Phase):
         if not keys and vip is None:
             return DONE
         names = [name for key in keys for name in SECRETS[key] if name != SIGNING]
-        names += [each.secret for each in vip.vip_keys] if vip else []
+        names += [key.secret for key in vip.vip_keys] if vip else []
         files: list[tuple[str, bytes]] = []
         for name in held:
             try:
@@ -100,7 +101,7 @@ def _progress(spec: NodeSpec, key: Key) -> int:
 
 
 def _furthest(specs: list[NodeSpec], key: Key) -> int:
-    return max(_progress(each, key) for each in specs)
+    return max(_progress(spec, key) for spec in specs)
 
 
 def _learn_cluster_keys(coordinator: Coordinator, keys: list[Key], held: Mapping[str, NodeSpec], files: Files) -> None:
@@ -110,12 +111,12 @@ def _learn_cluster_keys(coordinator: Coordinator, keys: list[Key], held: Mapping
     specs |= _newer_specs(coordinator, [host for host in records.hosts() if host.role != CONTROL_PLANE]) | {**held}
     planes = {host.name: specs[host.name] for host in records.control_plane_hosts()}
     present = [host.name for host in records.control_plane_hosts() if host.joined and _is_present(coordinator, host)]
-    furthest = {key: _furthest([*planes.values()], key) for key in SECRETS}
+    furthest = {key: _furthest(list(planes.values()), key) for key in SECRETS}
     for key in keys:
         # A step starts only when every control-plane host has completed the one before.
         if behind := [name for name in present if _progress(specs[name], key) < furthest[key] - 1]:
             raise InvalidInput(f"{', '.join(behind)} never received the newer {key} key")
-    found = {key: complete_versions(key, [*held.values()], files) for key in keys}
+    found = {key: complete_versions(key, list(held.values()), files) for key in keys}
     for key, versions in found.items():
         current, step = divmod(furthest[key], 3)
         if step == 1 and current + 1 not in versions:
@@ -209,7 +210,7 @@ class KeepRunningNode(Preflight):
             coordinator.terms.force_sync(name)
             return Wait(f"{name} to report its preflight checks")
         index = pod_index_of(records.require_cluster().cluster, held.node.pod_cidrs)
-        other = next((each for each in records.hosts() if each.pod_index == index and each.name != name), None)
+        other = next((host for host in records.hosts() if host.pod_index == index and host.name != name), None)
         if other is not None and other.stage != "enrolled":
             raise Refused(
                 f"{name} uses the same pod addresses as {other.name}",
@@ -231,7 +232,8 @@ def _version(spec: NodeSpec) -> str:
 
 def _changes(coordinator: Coordinator, host: HostRecord, held: NodeSpec, is_node: bool) -> HostChanges:
     """Return what to copy from a host's spec into its record. A host's word changes only its own record."""
-    changes, published = HostChanges(), coordinator.publisher.spec(host.name)
+    changes = HostChanges()
+    published = coordinator.publisher.spec(host.name)
     if host.stage == "absent" or (host.stage == "enrolled" and not is_node):
         return changes
     if (version := _version(held)) != _version(published):
@@ -247,8 +249,8 @@ def _changes(coordinator: Coordinator, host: HostRecord, held: NodeSpec, is_node
     # With the token of an earlier membership, the agent would set the member's data aside.
     if held.etcd is not None and (host.etcd is not None or is_further):
         changes["etcd"] = held.etcd
-    image = {each.ref for each in held.running.artifacts if each.name == "etcd" and each.ref}
-    if not image <= {each.ref for each in coordinator.publisher.artifacts(version, host)}:
+    image = {artifact.ref for artifact in held.running.artifacts if artifact.name == "etcd" and artifact.ref}
+    if not image <= {artifact.ref for artifact in coordinator.publisher.artifacts(version, host)}:
         sources = [
             each.kubernetes_version
             for each in coordinator.bundles.all()
@@ -265,7 +267,8 @@ def _changes(coordinator: Coordinator, host: HostRecord, held: NodeSpec, is_node
 
 def _learn_cluster_version(coordinator: Coordinator, held: Mapping[str, NodeSpec]) -> None:
     """Take the oldest version of the connected control-plane hosts. Every other host keeps its own version."""
-    records, spec = coordinator.records, coordinator.publisher.spec
+    records = coordinator.records
+    spec = coordinator.publisher.spec
     planes = [host.name for host in records.control_plane_hosts() if host.name in held or _is_synced(coordinator, host)]
     version = min((_version(held.get(name) or spec(name)) for name in planes), key=lambda each: sort_key(parse(each)))
     for host in records.hosts():

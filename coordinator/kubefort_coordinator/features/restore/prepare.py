@@ -63,7 +63,8 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
     """Fill the empty `directory`, and verify the snapshot and the bundles. Raises KubefortError."""
     where = (request.source, request.s3_endpoint, request.downloads)
     found, contents, unverified = await _read(directory, *where, secret, request.ca_cert_hashes)
-    file, name = Path(found.file), found.name
+    file = Path(found.file)
+    name = found.name
     require_disk_space(directory, 3 * sum(map(len, contents.values())), "unpacking the backup")
     old_coordinator = backup.restore(contents, directory, request.facts.address)
     with contextlib.closing(Coordinator(directory)) as coordinator:
@@ -80,7 +81,7 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
         if snapshot is not None:
             await _require_intact(coordinator, snapshot, name)
         planes = coordinator.records.control_plane_hosts()
-        moved = not any(_is_local(request, each.address) for each in planes)
+        moved = not any(_is_local(request, plane.address) for plane in planes)
         lost = [each for each in coordinator.records.hosts() if _is_lost(each, request)]
         _settle_operations(coordinator)
         cluster = _settings(coordinator.records.require_cluster().cluster, request, planes, moved=moved)
@@ -90,11 +91,11 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
                 coordinator.publisher.update_host(each.name, left_behind=not _is_local(request, each.address))
         workers = tuple(each.name for each in coordinator.records.hosts() if each.name != host.name)
         notes = (*origin, *_consequences(coordinator, old, snapshot, lost, host))
-        addresses = {old_coordinator, *(each.address for each in planes)}
+        addresses = {old_coordinator, *(plane.address for plane in planes)}
         spec = coordinator.publisher.spec(host.name)
         cas = _cas(coordinator)
         plan = RestorePlan(request, tuple(sorted(addresses)), cas, workers, notes, spec, cluster.trusted_keys)
-        given = {read_manifest(Path(each)).kubernetes_version for each in request.bundles}
+        given = {read_manifest(Path(bundle)).kubernetes_version for bundle in request.bundles}
         if missing := {cluster.kubernetes_version, *host.overrides.values()} - given:
             return replace(plan, missing_bundles=tuple(sorted(missing)))
         notes += await _add_bundles(coordinator, request, host)
@@ -102,12 +103,13 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
             await snapshots.verify(coordinator, snapshot)
         nodes = tuple(each.name for each in lost if each.name != host.name)
         addons = content.using_endpoint(coordinator) if cluster.endpoint != old.endpoint else []
-        names = tuple(each.name for each in addons)
+        names = tuple(addon.name for addon in addons)
         arguments = RestoreClusterArguments(host.name, snapshot.name if snapshot else "", nodes, names)
         state = Runner(coordinator, {OPERATION_TYPE.name: OPERATION_TYPE}).begin(
             "restore", arguments, requested_by="local/root"
         )
-        steps, spec = tuple(phase.title for phase in state.phases), coordinator.publisher.spec(host.name)
+        steps = tuple(phase.title for phase in state.phases)
+        spec = coordinator.publisher.spec(host.name)
         return replace(plan, consequences=notes, spec=spec, operation=state.id, steps=steps)
 
 
@@ -123,7 +125,8 @@ async def describe_backup(
 
 def describe(coordinator: Coordinator) -> StoredState:
     """Return what `kfctl restore` must know about a coordinator that is down. Raises Refused without a cluster."""
-    records, last = coordinator.records, backup_coverage.last_backup(coordinator.directory, coordinator.records)
+    records = coordinator.records
+    last = backup_coverage.last_backup(coordinator.directory, coordinator.records)
     return StoredState(
         address=records.settings().address,
         replica=replica_status.describe(records, coordinator.directory),
@@ -153,7 +156,7 @@ async def _read(
 def _whose(coordinator: Coordinator, address: str) -> str:
     """Say which cluster saved the backup. A restored copy has the name and the keys of its original."""
     record = coordinator.records.require_cluster()
-    planes = format_names([f"{each.name} ({each.address})" for each in coordinator.records.control_plane_hosts()])
+    planes = format_names([f"{host.name} ({host.address})" for host in coordinator.records.control_plane_hosts()])
     text = f"it is from the cluster {record.cluster.name} on {planes}, with its coordinator at {address}"
     if record.reverted_term:
         restored = etcd_data.utc(record.reverted_term)
@@ -165,7 +168,7 @@ def _cas(coordinator: Coordinator) -> str:
     ca = coordinator.credentials.ca  # an external etcd may still run at the address of a lost host
     is_external = coordinator.records.require_cluster().cluster.external_etcd
     signers = (ca("kubernetes"), *(() if is_external else (ca("etcd"),)))
-    return "\n".join((coordinator.pki.fleet_bundle, *(each.certificate for each in signers)))
+    return "\n".join((coordinator.pki.fleet_bundle, *(signer.certificate for signer in signers)))
 
 
 def _take_snapshot(coordinator: Coordinator, file: Path, described: bytes | None) -> SnapshotRecord | None:
@@ -187,7 +190,8 @@ def _take_snapshot(coordinator: Coordinator, file: Path, described: bytes | None
     backup_file.copy_snapshot(file, member)
     backup_file.write(target, member)  # without the state, which the hosts need not keep
     member.unlink()
-    size, sha256 = target.stat().st_size, files.sha256(target)
+    size = target.stat().st_size
+    sha256 = files.sha256(target)
     record = replace(record, size=size, sha256=sha256, imported=True, uploaded=False, backup=False)
     SNAPSHOT_TABLE.put(coordinator.records, record)
     return record
@@ -210,7 +214,7 @@ async def _require_intact(coordinator: Coordinator, snapshot: SnapshotRecord, na
 def _is_local(request: RestoreRequest, address: str) -> bool:
     own = ipaddress.ip_address(address.partition("/")[0])
     networks = (*request.networks, request.facts.address)  # no route contains an address on lo, or a /32
-    return any(own in ipaddress.ip_network(each, strict=False) for each in networks)
+    return any(own in ipaddress.ip_network(network, strict=False) for network in networks)
 
 
 def _is_lost(host: HostRecord, request: RestoreRequest) -> bool:
@@ -252,7 +256,8 @@ def _settle_operations(coordinator: Coordinator) -> None:
 
 def _settings(old: Cluster, request: RestoreRequest, planes: list[HostRecord], *, moved: bool) -> Cluster:
     """Return the settings for the new host. Raises Refused if an address that they keep is on another network."""
-    vip, pool = old.vip, old.service_load_balancer
+    vip = old.vip
+    pool = old.service_load_balancer
     stale = {}
     if request.vip and vip is not None:
         vip = replace(vip, address=request.vip, interface="" if moved else vip.interface)
@@ -293,7 +298,9 @@ def _replace_hosts(
     coordinator: Coordinator, cluster: Cluster, lost: list[HostRecord], request: RestoreRequest
 ) -> HostRecord:
     """Delete the lost hosts, and record the new one. With a lost host's name, it takes over that host's Node."""
-    records, facts, record = coordinator.records, request.facts, coordinator.records.require_cluster()
+    records = coordinator.records
+    facts = request.facts
+    record = coordinator.records.require_cluster()
     names = {each.name for each in lost}
     metadata = {each.name: LabelsAndTaints(each.labels, each.taints, each.untainted) for each in lost}
     metadata = {name: each for name, each in metadata.items() if each != LabelsAndTaints()}
@@ -374,9 +381,9 @@ def _consequences(
         yield f"all changes made after {etcd_data.utc(snapshot.created)} will be lost"
     dropped = format_names([f"{each.name} ({each.address})" for each in lost], 20)
     yield f"these hosts are removed, with the data on their disks, and must stay powered off: {dropped}"
-    if workers := [each.name for each in coordinator.hosts.members()]:
+    if workers := [member.name for member in coordinator.hosts.members()]:
         yield f"these workers stay, and get secrets once you confirm them: {format_names(workers, 20)}"
-    if away := [each.name for each in coordinator.hosts.members() if each.left_behind]:
+    if away := [member.name for member in coordinator.hosts.members() if member.left_behind]:
         yield f"these workers are on another subnet, and get pod routes when they connect: {format_names(away, 20)}"
     yield f"these operators can read, and act once you confirm them: {operators_with_access(coordinator)}"
     address = canonical(split_endpoint(cluster.endpoint)[0])

@@ -53,7 +53,8 @@ def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[P
 
 def _coordinator_host(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]:
     """Return the coordinator's host if the upgrade includes it."""
-    address, hosts = coordinator.records.settings().address, map(coordinator.records.require_host, arguments.hosts)
+    address = coordinator.records.settings().address
+    hosts = map(coordinator.records.require_host, arguments.hosts)
     return [host.name for host in hosts if address in (host.address, *host.facts.addresses)]
 
 
@@ -94,7 +95,8 @@ def _is_installing(host: HostRecord) -> bool:
 
 def _staged(coordinator: Coordinator, name: str, version: str, rollback_timeout_s: int) -> SelfUpgradeSpec:
     """Return a host's self-upgrade from the version that it runs. Keep the staged one if it has the same packages."""
-    host, keys = coordinator.records.require_host(name), coordinator.records.require_cluster().cluster.trusted_keys
+    host = coordinator.records.require_host(name)
+    keys = coordinator.records.require_cluster().cluster.trusted_keys
     new, former = (
         packages.for_host(stored_packages(coordinator).of(each, keys), each, name, host.facts.architecture)
         for each in (version, coordinator.sessions.version_of(name))
@@ -149,7 +151,8 @@ class StagePackages(Phase):
     title: ClassVar[str] = "Start downloading the packages to the workers"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        version, included = self.arguments.version, {*self.arguments.hosts} - {*self.arguments.skipped}
+        version = self.arguments.version
+        included = set(self.arguments.hosts) - set(self.arguments.skipped)
 
         def stage(name: str) -> None:
             staged = _staged(coordinator, name, version, self.arguments.rollback_timeout_s)
@@ -179,7 +182,8 @@ class InstallPackages(BatchPhase):
         return wait_for_all([self._upgrade_host(coordinator, name) for name in self.hosts])
 
     def _upgrade_host(self, coordinator: Coordinator, name: str) -> str:
-        host, wait = coordinator.records.require_host(name), host_health.health_blocker(coordinator, name)
+        host = coordinator.records.require_host(name)
+        wait = host_health.health_blocker(coordinator, name)
         if host.self_upgrade_error:
             raise KubefortError(
                 f"{name} {host.self_upgrade_error}",
@@ -191,7 +195,7 @@ class InstallPackages(BatchPhase):
                 return wait
             coordinator.hosts.require_unpaused(name)
             members = etcd_repair.reported(coordinator)  # the new agent may reconfigure and restart etcd
-            if name in members and (blocker := stop_blocker((*members.values(),), members[name].id)):
+            if name in members and (blocker := stop_blocker(tuple(members.values()), members[name].id)):
                 return f"etcd to tolerate stopping a member ({blocker})"
             staged = _staged(coordinator, name, self.version, self.rollback_timeout_s)
             coordinator.publisher.update_host(name, self_upgrade=replace(staged, staged=False))

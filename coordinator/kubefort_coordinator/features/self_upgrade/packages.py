@@ -51,9 +51,12 @@ class PackageStore:
         Raises InvalidInput if a checksum is wrong, and Refused if there are `keys` and none of them signed the release.
         """
         release = read_release(source, keys)
-        fresh, target = self._directory / ".new", self._directory / release.version
+        fresh = self._directory / ".new"
+        target = self._directory / release.version
         shutil.rmtree(fresh, ignore_errors=True)
-        require_disk_space(self._directory, sum(each.size for each in release.packages), f"Kubefort {release.version}")
+        require_disk_space(
+            self._directory, sum(package.size for package in release.packages), f"Kubefort {release.version}"
+        )
         try:
             files.make_directory(fresh, 0o700)
             for each in release.packages:
@@ -83,7 +86,7 @@ class PackageStore:
             raise missing(version) from error
         sums.verify(keys, SIGN_HINT)
         signed = {(line["file"], line["sha256"]) for line in listed(sums)}
-        return tuple(each for each in packages if (each.name, each.sha256) in signed)
+        return tuple(package for package in packages if (package.name, package.sha256) in signed)
 
     def find(self, sha256: str) -> Path | None:
         """Return the file with this checksum, or None."""

@@ -58,7 +58,8 @@ def allocate(
     """
     pools = {each.name: each for each in (pool.all_pools if pool else ())}
     usable = {a: name for name, each in pools.items() for a in usable_addresses(each.addresses) if a not in reserved}
-    result, wants = Allocation(), list[_Want]()
+    result = Allocation()
+    wants = list[_Want]()
     foreign: set[str] = set()
     for service in sorted(services, key=lambda each: (each.created, each.key)):
         own = service.own_status or (
@@ -96,7 +97,8 @@ def _why_left(
         why = f"its address is in Kubefort's pool, but its loadBalancerClass is not {pool.load_balancer_class}"
         remedy = "create the Service again with that class"
     elif service.claimed_in:
-        why, remedy = f"it has the annotation {service.claimed_in}", "remove the annotation"
+        why = f"it has the annotation {service.claimed_in}"
+        remedy = "remove the annotation"
     elif not own and not all(each in usable for each in service.ingress):
         why = "its status has an address outside Kubefort's pool"
         remedy = "add the address to serviceLoadBalancer.addresses, or create the Service again"
@@ -156,10 +158,13 @@ class _Owners:
         self.services: list[LoadBalancerService] = []
         self._address = address
         self._ports: set[tuple[str, int]] = set()
-        self._by_key, self._by_request, self._by_both = Counter[str](), Counter[str](), Counter[tuple[str, str]]()
+        self._by_key = Counter[str]()
+        self._by_request = Counter[str]()
+        self._by_both = Counter[tuple[str, str]]()
 
     def add(self, want: _Want) -> None:
-        service, requests = want.service, self._address in want.requests.values()
+        service = want.service
+        requests = self._address in want.requests.values()
         self.services.append(service)
         self._ports |= service.ports
         self._by_request[service.namespace] += requests
@@ -173,7 +178,8 @@ class _Owners:
         Each owner must have its sharing key, or request the address from the same namespace. Otherwise a tenant could
         open ports on another's address. With Local, one node must suit all.
         """
-        new, first = want.service, self.services[0]
+        new = want.service
+        first = self.services[0]
         consenting = self._by_key[new.sharing_key]
         if self._address in want.requests.values():
             consenting += self._by_request[new.namespace] - self._by_both[new.namespace, new.sharing_key]
@@ -202,7 +208,10 @@ class _Allocator:
         recorded: Mapping[str, str],
         foreign: set[str],
     ) -> None:
-        self._pools, self._usable, self._recorded, self._foreign = pools, usable, recorded, foreign
+        self._pools = pools
+        self._usable = usable
+        self._recorded = recorded
+        self._foreign = foreign
         self._automatic = [name for name, pool in pools.items() if pool.auto_assign]
         self._free = dict(usable)
         self._owners: dict[str, _Owners] = {}

@@ -37,7 +37,9 @@ _SHARING = (SHARING_ANNOTATION, "metallb.io/allow-shared-ip", "metallb.universe.
 _CLAIMS = ("metallb.io/", "metallb.universe.tf/", "kube-vip.io/vipHost")
 """The prefixes of annotations that give a Service to another load balancer, unless they are in the lists above."""
 _UNPROXIED = ("service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless")
-_MAX_TEXT, _MAX_INGRESS, MAX_SHARED_PORTS = 200, 16, 1000
+_MAX_TEXT = 200
+_MAX_INGRESS = 16
+MAX_SHARED_PORTS = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +118,8 @@ class NodeState:
 
 def service_of(found: Object) -> LoadBalancerService | None:
     """Summarize a Service, or return None if it does not concern a load balancer."""
-    metadata, spec = found["metadata"], found.get("spec") or {}
+    metadata = found["metadata"]
+    spec = found.get("spec") or {}
     ingress = ((found.get("status") or {}).get("loadBalancer") or {}).get("ingress") or ()
     own_status = bool(ingress) and any(map(_owns_ingress, metadata.get("managedFields") or ()))
     if spec.get("type") != "LoadBalancer" and not own_status:
@@ -134,13 +137,13 @@ def service_of(found: Object) -> LoadBalancerService | None:
         created=metadata.get("creationTimestamp", ""),
         balanced=spec.get("type") == "LoadBalancer",
         load_balancer_class=spec.get("loadBalancerClass") or "",
-        families=tuple(dict.fromkeys(6 if each == "IPv6" else 4 for each in families)),
+        families=tuple(dict.fromkeys(6 if family == "IPv6" else 4 for family in families)),
         needs_all=spec.get("ipFamilyPolicy") == "RequireDualStack",
         requested=annotations.get(requested_in, "").strip()[:_MAX_TEXT],
         requested_ip=spec.get("loadBalancerIP", "").strip()[:_MAX_TEXT],
         requested_in=requested_in,
         sharing_key=next(filter(None, map(annotations.get, _SHARING)), "")[:_MAX_TEXT],
-        ports=frozenset((each.get("protocol", "TCP"), each["port"]) for each in ports),
+        ports=frozenset((port.get("protocol", "TCP"), port["port"]) for port in ports),
         selector=hash(frozenset(spec["selector"].items())) if spec.get("selector") else None,
         local=local,
         health_check_node_port=spec.get("healthCheckNodePort", 0) if local else 0,
@@ -167,7 +170,9 @@ def _canonical(text: str) -> str:
 
 def endpoints_of(found: Object) -> Endpoints:
     """Summarize an EndpointSlice. An endpoint without a condition is ready, as the API defines."""
-    metadata, ready, unready = found["metadata"], set[str](), set[str]()
+    metadata = found["metadata"]
+    ready = set[str]()
+    unready = set[str]()
     for each in found.get("endpoints") or ():
         conditions = each.get("conditions") or {}
         if node := each.get("nodeName"):
@@ -192,7 +197,7 @@ async def write_status(api: KubernetesClient, service: LoadBalancerService, addr
     """
     namespace, _, name = service.key.partition("/")
     path = f"{object_path('v1', KNOWN['v1', 'Service'], namespace, name)}/status?fieldManager={MANAGER}"
-    status = {"loadBalancer": {"ingress": [{"ip": each, "ipMode": "VIP"} for each in addresses] or None}}
+    status = {"loadBalancer": {"ingress": [{"ip": address, "ipMode": "VIP"} for address in addresses] or None}}
     await api.request("PATCH", path, {"metadata": {"resourceVersion": service.version}, "status": status}, MERGE)
 
 

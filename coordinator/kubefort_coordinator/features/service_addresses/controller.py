@@ -32,9 +32,12 @@ from kubefort_coordinator.features.service_addresses.progress import ServiceProg
 
 LOG = log.get("service-addresses")
 
-BATCH_S, BACKOFF_FACTOR = 0.1, 10
+BATCH_S = 0.1
+BACKOFF_FACTOR = 10
 """After a pass, sleep BATCH_S or this multiple of its duration, so that busy tenants cannot occupy the coordinator."""
-BUSY_INTERVAL_S, IDLE_INTERVAL_S, RETRY_S = 2.0, 60.0, 5.0
+BUSY_INTERVAL_S = 2.0
+IDLE_INTERVAL_S = 60.0
+RETRY_S = 5.0
 MAX_SELECTED = 100
 """With more Local Services than this, all EndpointSlices are watched instead of listing their names in the request."""
 EVENTS_PER_PASS = 20
@@ -60,8 +63,11 @@ class Addresses(Controller):
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         super().__init__(coordinator, runner)
-        self._wake, self._decided = asyncio.Event(), asyncio.Event()
-        self._seen, self._is_busy, self._has_failed = -1, False, False
+        self._wake = asyncio.Event()
+        self._decided = asyncio.Event()
+        self._seen = -1
+        self._is_busy = False
+        self._has_failed = False
         self._reset()
 
     def _reset(self) -> None:
@@ -81,7 +87,8 @@ class Addresses(Controller):
         self._announced: dict[tuple[str, Problem], float] = {}
 
     async def check(self) -> None:
-        coordinator, self._seen = self._coordinator, self._coordinator.changed.count
+        coordinator = self._coordinator
+        self._seen = self._coordinator.changed.count
         while (session := _session(coordinator)) != self._session:
             await self._begin(session)
         if session is None:
@@ -91,8 +98,10 @@ class Addresses(Controller):
             if task.done() and (error := task.exception()):
                 raise RuntimeError(f"cannot follow the Services: {error!r}") from error
         self._wake.clear()
-        began, self._is_busy = time.monotonic(), True
-        self._is_busy, self._has_failed = self._pass(), False
+        began = time.monotonic()
+        self._is_busy = True
+        self._is_busy = self._pass()
+        self._has_failed = False
         self.interval_s = max(BATCH_S, BACKOFF_FACTOR * min(time.monotonic() - began, 0.5))
 
     async def idle(self) -> None:
@@ -133,7 +142,9 @@ class Addresses(Controller):
 
     def _pass(self) -> bool:
         """Decide, and hand the writes to `_write`. Return whether the passing of time can change the result."""
-        coordinator, services, nodes = self._coordinator, self._services.items, self._nodes.items
+        coordinator = self._coordinator
+        services = self._services.items
+        nodes = self._nodes.items
         progress = coordinator.memory(ServiceProgress)
         errors = (each.error for each in (self._services, self._nodes, self._slices) if each is not None)
         progress.error = next(filter(None, errors), self._refused)
@@ -148,7 +159,7 @@ class Addresses(Controller):
             coordinator.records.delete_services()
         # What hosts report must last before it becomes an Event: a fail-over looks like a fault for a moment.
         now = coordinator.monotonic()
-        self._noticed = {each: self._noticed.get(each, now) for each in holders.faults(coordinator)}
+        self._noticed = {fault: self._noticed.get(fault, now) for fault in holders.faults(coordinator)}
         lasting = [each for each, since in self._noticed.items() if now - since >= holders.SETTLE_S]
         self._events = [(services[each.subject], each) for each in (*progress.problems, *lasting)]
         self._decided.set()
@@ -169,7 +180,8 @@ class Addresses(Controller):
         """Watch the EndpointSlices of these Services, and of no others."""
         if local == self._local:
             return
-        self._local, self._slices = local, None
+        self._local = local
+        self._slices = None
         if task := self.tasks.pop("slices", None):
             task.cancel()
         if local:
@@ -202,15 +214,18 @@ class Addresses(Controller):
 
     async def _write_statuses(self) -> str:
         """Write the statuses that differ. Return why one was refused, which does not hold up the others."""
-        self._written &= {*self._statuses}
-        todo = [each for each in self._statuses if each not in self._written]
+        self._written &= set(self._statuses)
+        todo = [status for status in self._statuses if status not in self._written]
         if not todo:
             return ""
-        client, refused = self._coordinator.kubernetes(), ""
-        known, current = self._statuses, {*self._statuses}
+        client = self._coordinator.kubernetes()
+        refused = ""
+        known = self._statuses
+        current = set(self._statuses)
         for service, addresses in in_turns(todo, lambda each: each[0].key):
             if known is not self._statuses:
-                known, current = self._statuses, {*self._statuses}
+                known = self._statuses
+                current = set(self._statuses)
             if (service, addresses) not in current:  # a later pass has decided otherwise
                 continue
             try:
@@ -229,7 +244,8 @@ class Addresses(Controller):
 
     async def _write_events(self) -> None:
         """Keep one Event for each problem, however long it lasts."""
-        now, current = self._coordinator.monotonic(), {(service.uid, problem) for service, problem in self._events}
+        now = self._coordinator.monotonic()
+        current = {(service.uid, problem) for service, problem in self._events}
         self._announced = {
             key: at for key, at in self._announced.items() if key in current and now < at + EVENT_CHECK_S
         }

@@ -56,8 +56,10 @@ def decide(
 
     `endpoints` has the endpoints of each Local Service. If it lacks one, they are not known yet.
     """
-    record, hosts = coordinator.records.require_cluster(), coordinator.records.hosts()
-    pool, old = record.cluster.service_load_balancer, {e.address: e for e in coordinator.records.service_addresses()}
+    record = coordinator.records.require_cluster()
+    hosts = coordinator.records.hosts()
+    pool = record.cluster.service_load_balancer
+    old = {e.address: e for e in coordinator.records.service_addresses()}
     reserved = {address for host in hosts for address in (host.address, second_address(record.cluster, host) or "")}
     allocation = allocate(pool, services.values(), {each.address: each.service for each in old.values()}, reserved)
     owners = {each: allocation.owners[each][0] for addresses in allocation.addresses.values() for each in addresses}
@@ -65,10 +67,11 @@ def decide(
     old = {address: entry for address, entry in old.items() if entry.bgp == (address in routed)}
     before = {each: old.get(each) or ServiceAddress(each, owners[each].key, bgp=each in routed) for each in owners}
     trusted = {host.address: host for host in hosts if host.stage == "node" and host.key_hashes and not host.leaving}
-    reports, new = holders.Reports(coordinator), list[ServiceAddress]()
+    reports = holders.Reports(coordinator)
+    new = list[ServiceAddress]()
     _track_lapses(coordinator, trusted.values(), nodes, by_node(old.values()))
     peers = _peers(coordinator, trusted.values() if routed else ())
-    members = [*_members(coordinator, trusted, nodes, reports, peers)]
+    members = list(_members(coordinator, trusted, nodes, reports, peers))
     in_network = _networks(coordinator, members)
     with_peer = {
         ipv6: frozenset(n for n in peers for each in peers[n] if (":" in each) == ipv6) for ipv6 in (False, True)
@@ -82,9 +85,9 @@ def decide(
         for address, owner in owners.items()
         if not owner.local or owner.key in endpoints
     ]
-    placed = place(members, [each for each in demands if each.address not in routed])
-    placed |= spread(members, [each for each in demands if each.address in routed])
-    staying = {each.address for each in members if each.ready and not each.leaving}
+    placed = place(members, [demand for demand in demands if demand.address not in routed])
+    placed |= spread(members, [demand for demand in demands if demand.address in routed])
+    staying = {member.address for member in members if member.ready and not member.leaving}
     for address, owner in owners.items():
         entry = replace(
             before[address],
@@ -115,11 +118,13 @@ def decide(
             draining.sort(key=lambda node: not (node == former or reports.may_use(node, address)))
         new.append(replace(entry, candidates=candidates, draining=tuple(draining[:MAX_CANDIDATES]), former=former))
     # After a restore, the hosts keep their own addresses until the term is stored. That needs the nodes of all of them.
-    complete, stored = len(demands) == len(owners), coordinator.records.services()
+    complete = len(demands) == len(owners)
+    stored = coordinator.records.services()
     term = record.term if complete or stored is None else stored.term
     _store(coordinator, ServicesRecord(tuple(sorted(new, key=_order)), term), hosts)
     progress = coordinator.memory(ServiceProgress)
-    progress.pool, progress.problems = pool, tuple(allocation.problems)
+    progress.pool = pool
+    progress.problems = tuple(allocation.problems)
     progress.changed = {address: time for address, time in progress.changed.items() if address in owners}
     if complete:
         progress.leaving = frozenset(host.name for host in hosts if host.cordon is not None)
@@ -136,7 +141,8 @@ def _with_announcers(entry: ServiceAddress, former: Iterable[str], reports: hold
 
 def _peers(coordinator: Coordinator, hosts: Iterable[HostRecord]) -> dict[str, tuple[str, ...]]:
     """Return host name → the addresses of its BGP peers. Matching 5,000 hosts is too slow to repeat in each pass."""
-    settings, known = coordinator.records.require_cluster().cluster.bgp, {}
+    settings = coordinator.records.require_cluster().cluster.bgp
+    known = {}
     for host in hosts:
         entry = coordinator.memory(ServiceProgress).peers.get(host.name)
         if entry is None or entry[0] is not settings or entry[1] != host.labels:
@@ -184,13 +190,15 @@ def _track_lapses(
     coordinator: Coordinator, hosts: Iterable[HostRecord], nodes: Mapping[str, NodeState], in_use: Collection[str]
 ) -> None:
     """Follow each node with addresses from when it is not Ready until it has been Ready for the grace period."""
-    pool, now = coordinator.records.require_cluster().cluster.service_load_balancer, coordinator.monotonic()
+    pool = coordinator.records.require_cluster().cluster.service_load_balancer
+    now = coordinator.monotonic()
     until = now + (pool.node_grace_seconds if pool else 0)
     # If no node is Ready, the fault is the API's. The first node that recovers is no better than the others.
     none_ready = not any(each.ready for each in nodes.values())
     lapses: dict[str, Lapse] = {}
     for host in hosts:
-        node, lapse = nodes.get(host.name), coordinator.memory(ServiceProgress).lapses.get(host.name)
+        node = nodes.get(host.name)
+        lapse = coordinator.memory(ServiceProgress).lapses.get(host.name)
         if node is None or host.cordon is not None or (lapse is None and (node.ready or host.address not in in_use)):
             continue
         if lapse is None or lapse.ready != node.ready or none_ready:
@@ -207,15 +215,19 @@ def _members(
     reports: holders.Reports,
     peers: Mapping[str, tuple[str, ...]],
 ) -> Iterator[EligibleNode]:
-    now, silent = coordinator.clock(), {node for each in reports.by_node.values() for node in each.silent_peers}
+    now = coordinator.clock()
+    silent = {node for each in reports.by_node.values() for node in each.silent_peers}
     for host in hosts.values():
-        node, lapse = nodes.get(host.name, NodeState()), coordinator.memory(ServiceProgress).lapses.get(host.name)
+        node = nodes.get(host.name, NodeState())
+        lapse = coordinator.memory(ServiceProgress).lapses.get(host.name)
         if host.role == CONTROL_PLANE or not node.excluded:
             connected = coordinator.sessions.session(host.name).connections > 0
             reachable = connected and host.paused_until <= now and not coordinator.terms.diverged_fields(host.name)
             # A node that its peers no longer hear is down, and not just late with its status.
             excused = lapse is not None and coordinator.monotonic() < lapse.until and host.address not in silent
-            ready, steady, leaving = node.ready or excused, reachable and lapse is None, host.cordon is not None
+            ready = node.ready or excused
+            steady = reachable and lapse is None
+            leaving = host.cordon is not None
             rack = " ".join((host.labels.get(_ZONE, ""), *peers.get(host.name, ())))
             yield EligibleNode(host.name, host.address, ready, steady, node.cordoned, leaving, node.excluded, rack)
 
@@ -224,7 +236,8 @@ def _store(coordinator: Coordinator, record: ServicesRecord, hosts: list[HostRec
     old = coordinator.records.services()
     if record == old:
         return
-    before, after = by_node(old.addresses if old else ()), by_node(record.addresses)
+    before = by_node(old.addresses if old else ())
+    after = by_node(record.addresses)
     concerned = [host.name for host in hosts if before.get(host.address) != after.get(host.address)]
     with coordinator.records.transaction():
         coordinator.records.put_services(record)

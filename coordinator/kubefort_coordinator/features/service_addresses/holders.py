@@ -64,7 +64,7 @@ def _exported(coordinator: Coordinator, name: str, *, leaving: bool) -> frozense
     if status is None or status.bgp is None or (status.bgp.unknown and not status.bgp.sessions):
         return None
     prefixes = status.bgp.announced if leaving else (*status.bgp.normal, *status.bgp.reduced)
-    return frozenset(each.partition("/")[0] for each in prefixes)
+    return frozenset(prefix.partition("/")[0] for prefix in prefixes)
 
 
 class Reports:
@@ -73,7 +73,8 @@ class Reports:
     def __init__(self, coordinator: Coordinator) -> None:
         self.by_node: dict[str, HolderReport] = {}
         for host in involved(coordinator):
-            session, status = coordinator.sessions.session(host.name), reported(coordinator, host.name)
+            session = coordinator.sessions.session(host.name)
+            status = reported(coordinator, host.name)
             status = status or ServiceAddressStatus()
             known = session.connections > 0 and session.status is not None
             lists = (frozenset(status.held), frozenset(status.draining), frozenset(status.unable))
@@ -110,7 +111,8 @@ def is_settling(coordinator: Coordinator, address: str) -> bool:
 
 def overview(coordinator: Coordinator) -> tuple[ServiceAddressOverview, ...]:
     """Return each address with its nodes, once for each Service that has it."""
-    reports, record = Reports(coordinator), coordinator.records.cluster()
+    reports = Reports(coordinator)
+    record = coordinator.records.cluster()
     settings = record.cluster.service_load_balancer if record else None
     return tuple(
         ServiceAddressOverview(
@@ -137,15 +139,17 @@ def faults(coordinator: Coordinator) -> Iterator[Problem]:
 
 
 def _fault(entry: ServiceAddress, reports: Reports) -> tuple[Reason, str] | None:
-    address, holders, nodes = entry.address, reports.holders(entry), reports.of(*entry.candidates)
+    address = entry.address
+    holders = reports.holders(entry)
+    nodes = reports.of(*entry.candidates)
     if entry.bgp:
-        return None if holders or not all(each.known for each in nodes) else _not_announced(entry, nodes)
+        return None if holders or not all(node.known for node in nodes) else _not_announced(entry, nodes)
     if len(holders) > 1:
         return Reason.ADDRESS_HELD_TWICE, f"{address} is held by {' and '.join(sorted(holders))}"
     for each in nodes:
         if mac := each.conflicts.get(address):
             return Reason.ADDRESS_CONFLICT, f"{each.name} reports that another machine ({mac}) answers for {address}"
-    if not all(each.known for each in nodes):  # a disconnected host is a finding of its own
+    if not all(node.known for node in nodes):  # a disconnected host is a finding of its own
         return None
     if holders:
         # A holder that cannot forward new connections keeps the address if no other node can take it.
@@ -154,30 +158,33 @@ def _fault(entry: ServiceAddress, reports: Reports) -> tuple[Reason, str] | None
         if entry.health_check_node_port:
             return Reason.NO_ELIGIBLE_NODE, f"{holders[0]} keeps {address}, but no eligible node has a ready endpoint"
         return Reason.ADDRESS_NOT_HELD, f"{holders[0]} keeps {address}, but kube-proxy has no rules for the address"
-    if entry.health_check_node_port and all(address in each.unable for each in nodes):
+    if entry.health_check_node_port and all(address in node.unable for node in nodes):
         return Reason.NO_ELIGIBLE_NODE, f"no node holds {address}: no eligible node has a ready endpoint"
     if not nodes:
         return Reason.ADDRESS_NOT_HELD, f"no node holds {address}: no node is Ready and eligible"
-    return Reason.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(each.name for each in nodes))} holds {address}"
+    return Reason.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(node.name for node in nodes))} holds {address}"
 
 
 def _not_announced(entry: ServiceAddress, nodes: list[HolderReport]) -> tuple[Reason, str]:
-    address, start = entry.address, f"no node announces {entry.address}"
-    if offering := sorted(each.name for each in nodes if address in each.held):
+    address = entry.address
+    start = f"no node announces {entry.address}"
+    if offering := sorted(node.name for node in nodes if address in node.held):
         return Reason.ADDRESS_NOT_HELD, f"{start}: no BGP session of {', '.join(offering)} carries the route"
-    if entry.health_check_node_port and all(address in each.unable for each in nodes):
+    if entry.health_check_node_port and all(address in node.unable for node in nodes):
         return Reason.NO_ELIGIBLE_NODE, f"{start}: no eligible node with a BGP peer has a ready endpoint"
     if not nodes:
         peer = f"an IPv{6 if ':' in address else 4} peer in bgp.peers"
         return Reason.ADDRESS_NOT_HELD, f"{start}: no node that is Ready and eligible has {peer}"
-    return Reason.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(each.name for each in nodes))} announces {address}"
+    return Reason.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(node.name for node in nodes))} announces {address}"
 
 
 def problems(coordinator: Coordinator) -> tuple[Problem, ...]:
     """Return the lines for `kfctl doctor`, errors first."""
-    progress, found = coordinator.memory(ServiceProgress), list[Problem]()
+    progress = coordinator.memory(ServiceProgress)
+    found = list[Problem]()
     if progress.error:
-        message, todo = "changes to Services of type LoadBalancer are not applied", (fixes.logs("kube-apiserver"),)
+        message = "changes to Services of type LoadBalancer are not applied"
+        todo = (fixes.logs("kube-apiserver"),)
         found.append(Problem(Reason.SERVICES_NOT_WATCHED, message, progress.error, todo, severity="warning"))
     every = in_turns((*faults(coordinator), *progress.problems), lambda each: each.subject)
     every.sort(key=lambda each: each.severity != "error")
@@ -217,7 +224,8 @@ def _unmoved(coordinator: Coordinator, host: HostRecord) -> str:
         if entry.bgp and entry.draining:
             return f"another node to announce {entry.address} ({entry.service})"
         if entry.candidates and host.address in entry.draining:
-            what, holders = f"{entry.address} ({entry.service})", reports.holders(entry)
+            what = f"{entry.address} ({entry.service})"
+            holders = reports.holders(entry)
             if not holders or host.name in holders:
                 return f"another node to take {what} from {host.name}"
             if reports.may_use(host.address, entry.address):

@@ -66,7 +66,7 @@ class _Choice:
     """The ready nodes that an address may use, in tiers from best to worst. Each tier is sorted by name."""
 
     def __init__(self, members: Iterable[EligibleNode]) -> None:
-        ready = sorted((each for each in members if each.ready), key=lambda each: each.name)
+        ready = sorted((member for member in members if member.ready), key=lambda each: each.name)
         staying = [each for each in ready if not each.leaving]
         if sum(each.steady and not each.reserve and not each.cordoned for each in staying) >= ENOUGH:
             staying = [each for each in staying if not each.reserve]
@@ -101,12 +101,13 @@ def place(members: Sequence[EligibleNode], demands: Sequence[Demand]) -> dict[st
 
     `demands` are in order of age. To even out the load, the newest addresses move, which are the least relied on.
     """
-    by_address, by_name = {each.address: each for each in members}, {each.name: each for each in members}
+    by_address = {member.address: member for member in members}
+    by_name = {member.name: member for member in members}
     choices = {
         nodes: _Choice(members if nodes is None else (by_name[name] for name in nodes if name in by_name))
-        for nodes in {each.nodes for each in demands}
+        for nodes in {demand.nodes for demand in demands}
     }
-    slots = [_keep(each, choices[each.nodes], by_address) for each in demands]
+    slots = [_keep(demand, choices[demand.nodes], by_address) for demand in demands]
     load = Counter(slot.holder for slot in slots if slot.holder)
     for slot in sorted(slots, key=lambda each: len(each.choice.best)):  # those with little choice first
         if not slot.holder and slot.choice.best:
@@ -145,8 +146,8 @@ def _move_one(slots: Sequence[_Slot], load: Counter[str]) -> bool:
 def _candidates(slot: _Slot, members: Mapping[str, EligibleNode]) -> tuple[str, ...]:
     chosen = slot.fixed
     if slot.holder and not chosen:
-        backups = [*slot.choice.backups(members[slot.holder])][: MAX_CANDIDATES - 1]
-        if len({slot.choice.rank[each] for each in backups}) == 1 and zlib.crc32(slot.demand.address.encode()) & 1:
+        backups = list(slot.choice.backups(members[slot.holder]))[: MAX_CANDIDATES - 1]
+        if len({slot.choice.rank[backup] for backup in backups}) == 1 and zlib.crc32(slot.demand.address.encode()) & 1:
             backups.reverse()  # so that a failed node's addresses do not all go to one node
         chosen = [slot.holder, *backups]
     return _with_unready(chosen, slot.demand, members)[:MAX_CANDIDATES]
@@ -162,7 +163,8 @@ def _with_unready(chosen: Sequence[str], demand: Demand, members: Mapping[str, E
 
 def spread(members: Sequence[EligibleNode], demands: Sequence[Demand]) -> dict[str, tuple[str, ...]]:
     """Return address → the advertise addresses of the nodes that announce it over BGP."""
-    by_address, by_name = {each.address: each for each in members}, {each.name: each for each in members}
+    by_address = {member.address: member for member in members}
+    by_name = {member.name: member for member in members}
     tiers = {
         nodes: _tiers(members if nodes is None else (by_name[name] for name in sorted(nodes) if name in by_name))
         for nodes in {each.nodes for each in demands}
@@ -186,7 +188,7 @@ class _Tier:
     """Ready nodes that are equally suitable. The cost of `offer` does not depend on their number."""
 
     def __init__(self, members: Iterable[EligibleNode], *, any_steady: bool) -> None:
-        self._members = {each.address: each for each in members}
+        self._members = {member.address: member for member in members}
         self._new: dict[str, list[EligibleNode]] = {}
         for each in self._members.values():
             if each.steady or not any_steady:
@@ -212,7 +214,7 @@ def _some(items: Sequence[_T], start: int) -> Iterator[_T]:
 
 
 def _tiers(members: Iterable[EligibleNode]) -> list[_Tier]:
-    ready = [each for each in members if each.ready]
+    ready = [member for member in members if member.ready]
     usable = [each for each in ready if not each.leaving] or ready
     any_steady = any(each.steady for each in usable)
     return [

@@ -38,9 +38,11 @@ class SetPool(Phase):
     deadline: ClassVar[float] = 300.0
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        old, new = coordinator.records.require_cluster().cluster.service_load_balancer, self.arguments.pool
-        known, found = old.all_pools if old else (), list[preflight.Found]()
-        if new and (added := tuple(each for each in new.all_pools if each.mode == "layer2" and each not in known)):
+        old = coordinator.records.require_cluster().cluster.service_load_balancer
+        new = self.arguments.pool
+        known = old.all_pools if old else ()
+        found = list[preflight.Found]()
+        if new and (added := tuple(pool for pool in new.all_pools if pool.mode == "layer2" and pool not in known)):
             asked = replace(new, addresses=(), pools=added)
             names = (host.name for host in coordinator.hosts.members())
             found = await preflight.of_settings(coordinator, "VirtualIP", dict.fromkeys(names, asked))
@@ -109,9 +111,11 @@ def check(arguments: ServicePoolArguments, coordinator: Coordinator) -> None:
 
 async def consequences(arguments: ServicePoolArguments, coordinator: Coordinator) -> list[Loss]:
     """Name the Services that lose their addresses, or whose addresses change their pool or mode."""
-    settings, found = coordinator.records.require_cluster().cluster.service_load_balancer, dict[str, list[str]]()
+    settings = coordinator.records.require_cluster().cluster.service_load_balancer
+    found = dict[str, list[str]]()
     for each in coordinator.records.service_addresses():
-        old, new = pool_of(settings, each.address), pool_of(arguments.pool, each.address)
+        old = pool_of(settings, each.address)
+        new = pool_of(arguments.pool, each.address)
         if new is None:
             what = "lose their addresses and open connections"
         elif each.bgp != (new.mode == "bgp"):

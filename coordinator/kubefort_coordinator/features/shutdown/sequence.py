@@ -69,9 +69,9 @@ class AnnounceShutdown(_TimedPhase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if behind := _behind(coordinator, "prepare"):
             return _wait_for(behind)
-        answers = [found for each in coordinator.records.hosts() if (found := _progress(coordinator, each.name))]
+        answers = [found for host in coordinator.records.hosts() if (found := _progress(coordinator, host.name))]
         if answers:
-            coordinator.shutdown.skip(skippable({*TIERS}.intersection(*(each.empty_tiers for each in answers))))
+            coordinator.shutdown.skip(skippable(set(TIERS).intersection(*(answer.empty_tiers for answer in answers))))
         return DONE
 
 
@@ -142,15 +142,17 @@ def plan(coordinator: Coordinator, countdown: Countdown) -> OperationState:
         replace(state, title=phase.timed_title(countdown))
         for phase, state in zip(PHASES, journal.of_phases(PHASES), strict=True)
     )
-    hosts, sessions = [each.name for each in coordinator.records.hosts()], coordinator.sessions
+    hosts = [host.name for host in coordinator.records.hosts()]
+    sessions = coordinator.sessions
     warnings = [
-        f"operation {each.state.id} ({each.state.title}) is interrupted, and continues after power-on"
-        for each in coordinator.records.operations()
-        if each.state.status == "running"
+        f"operation {operation.state.id} ({operation.state.title}) is interrupted, and continues after power-on"
+        for operation in coordinator.records.operations()
+        if operation.state.status == "running"
     ]
     if absent := [name for name in hosts if sessions.disconnected_for(name) > _answer_timeout(coordinator)]:
         warnings.append(f"not connected, and not stopped unless that changes: {format_names(absent)}")
-    title, now = "Shut down the cluster", coordinator.clock()
+    title = "Shut down the cluster"
+    now = coordinator.clock()
     return OperationState("shutdown", "shutdown", title, "running", phases, now, warnings=tuple(first_lines(warnings)))
 
 
@@ -158,7 +160,8 @@ async def watch(coordinator: Coordinator) -> AsyncIterator[OperationState]:
     """Yield the state of the shutdown that has begun whenever it changes, until its last phase has ended."""
     last = None
     while last is None or last.status == "running":
-        seen, state = coordinator.changed.count, coordinator.shutdown.state
+        seen = coordinator.changed.count
+        state = coordinator.shutdown.state
         if state is not None and state != last:
             yield (last := state)
         else:
@@ -174,11 +177,12 @@ class ShutdownSequence(Controller):
     essential = True
 
     async def check(self) -> None:
-        coordinator, orders = self._coordinator, self._coordinator.shutdown
+        coordinator = self._coordinator
+        orders = self._coordinator.shutdown
         if orders.countdown is None:
             return
         await _carry_out(coordinator, orders.countdown)
-        heard = {each.name for each in coordinator.records.hosts() if _progress(coordinator, each.name)}
+        heard = {host.name for host in coordinator.records.hosts() if _progress(coordinator, host.name)}
         while not _is_over(coordinator, heard):  # noqa: ASYNC110 - a deadline passes without an event
             await asyncio.sleep(POLL_INTERVAL_S)
         orders.end()
@@ -215,7 +219,9 @@ async def _carry_out(coordinator: Coordinator, countdown: Countdown) -> None:
 
 async def _within_limit(coordinator: Coordinator, index: int) -> str:
     """Run a phase until it ends or its time is up, and return its warnings. The limit can move forward meanwhile."""
-    phase, orders, waiting = PHASES[index], coordinator.shutdown, "it to finish"
+    phase = PHASES[index]
+    orders = coordinator.shutdown
+    waiting = "it to finish"
 
     async def until_done() -> str:
         nonlocal waiting
@@ -266,7 +272,9 @@ def _behind(coordinator: Coordinator, step: Step) -> list[str]:
     A host that has heard of the shutdown counts even if it is silent now. It follows the schedule, and its
     applications may need the others.
     """
-    sessions, timeout, countdown = coordinator.sessions, _answer_timeout(coordinator), coordinator.shutdown.countdown
+    sessions = coordinator.sessions
+    timeout = _answer_timeout(coordinator)
+    countdown = coordinator.shutdown.countdown
     elapsed = coordinator.monotonic() - _requested(countdown) if countdown else 0.0
 
     def is_behind(name: str) -> bool:
@@ -274,7 +282,7 @@ def _behind(coordinator: Coordinator, step: Step) -> list[str]:
             return not has_reached(progress.done, step)
         return (elapsed if sessions.session(name).connections else sessions.disconnected_for(name)) < timeout
 
-    return [each.name for each in coordinator.records.hosts() if is_behind(each.name)]
+    return [host.name for host in coordinator.records.hosts() if is_behind(host.name)]
 
 
 def _wait_for(names: list[str]) -> Outcome:
@@ -283,13 +291,13 @@ def _wait_for(names: list[str]) -> Outcome:
 
 def _problems(coordinator: Coordinator) -> tuple[str, ...]:
     """Return the hosts that have not confirmed the last step, and what went wrong on the others."""
-    found = {name: _progress(coordinator, name) for name in sorted(each.name for each in coordinator.records.hosts())}
+    found = {name: _progress(coordinator, name) for name in sorted(host.name for host in coordinator.records.hosts())}
     lines = []
     if unaware := [name for name, progress in found.items() if progress is None]:
         lines.append(f"did not answer, and may still be running: {format_names(unaware)}")
     if silent := [name for name, progress in found.items() if progress and progress.done != "power-off"]:
         lines.append(f"stopped answering, and will power off by the deadline: {format_names(silent)}")
-    lines += [f"{name}: {each}" for name, progress in found.items() if progress for each in progress.warnings]
+    lines += [f"{name}: {warning}" for name, progress in found.items() if progress for warning in progress.warnings]
     return tuple(first_lines(lines))
 
 
@@ -298,6 +306,9 @@ def _is_over(coordinator: Coordinator, heard: set[str]) -> bool:
     countdown = coordinator.shutdown.countdown
     is_late = countdown is None or coordinator.monotonic() > countdown.deadline
     sessions = (
-        coordinator.sessions.session(each.name) for each in coordinator.records.hosts() if is_late or each.name in heard
+        coordinator.sessions.session(host.name) for host in coordinator.records.hosts() if is_late or host.name in heard
     )
-    return any(each.connections and each.is_current and each.status and not each.status.shutdown for each in sessions)
+    return any(
+        session.connections and session.is_current and session.status and not session.status.shutdown
+        for session in sessions
+    )

@@ -38,7 +38,8 @@ class AcceptNewKey(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
-        keys, sent = record.vip_keys, vip.send_key(record.vip_keys, record.vip_send_key)
+        keys = record.vip_keys
+        sent = vip.send_key(record.vip_keys, record.vip_send_key)
         if not keys:
             key = VipKeyReference(1, coordinator.pki.ensure_vip_key(1))
             coordinator.publisher.update_cluster(vip_keys=(key,), vip_send_key=key.id, vip_auth="receive-only")
@@ -103,7 +104,7 @@ def _wait_for_candidates(coordinator: Coordinator, ready: Callable[[VipStatus], 
             return f"kubefort-vip on {name} to respond"
         return "" if ready(status) else f"kubefort-vip on {name} to {what}"
 
-    return wait_for_all([waited_for(each.name) for each in vip.candidates(coordinator)])
+    return wait_for_all([waited_for(candidate.name) for candidate in vip.candidates(coordinator)])
 
 
 @dataclass(frozen=True)
@@ -160,7 +161,7 @@ def _applied(coordinator: Coordinator) -> Outcome:
     waits = []
     for host in participants(coordinator):
         status = reported(coordinator, host.name)
-        if status is None or (status.send_key_id, {*status.key_ids}) != wanted:
+        if status is None or (status.send_key_id, set(status.key_ids)) != wanted:
             coordinator.hosts.require_unpaused(host.name)
             waits.append(f"kubefort-vip on {host.name} to load the keys for Service addresses")
     return wait_for_all(waits)
@@ -202,14 +203,15 @@ def rotation_due(coordinator: Coordinator) -> bool:
 
     One operation rotates the keys of the virtual IP and of the Service addresses, so it always needs those hosts.
     """
-    record, services = coordinator.records.cluster(), keys.rotation_due(coordinator, ROTATE_AFTER_S)
+    record = coordinator.records.cluster()
+    services = keys.rotation_due(coordinator, ROTATE_AFTER_S)
     if record is None or record.cluster.vip is None or record.announces_vip or not record.bootstrapped:
         return services
     if not services and record.vip_keys and coordinator.clock() - record.vip_rotated < ROTATE_AFTER_S:
         return False
     if coordinator.hosts.are_busy():
         return False
-    hosts = [each.name for each in vip.candidates(coordinator)]
+    hosts = [candidate.name for candidate in vip.candidates(coordinator)]
     if any(coordinator.hosts.is_paused(name) for name in hosts):
         return False
     settled = not any(not_converged(coordinator, name) for name in hosts)

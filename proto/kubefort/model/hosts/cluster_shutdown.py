@@ -51,12 +51,15 @@ TIERS: dict[Step, Tier] = {
 }
 """The bounds are fixed, so that hosts agree on them without a coordinator."""
 
-MIN_DEADLINE_S, MAX_DEADLINE_S = 30.0, 3600.0
+MIN_DEADLINE_S = 30.0
+MAX_DEADLINE_S = 3600.0
 SAME_DEADLINE_S = 5.0
 """Deadlines that differ by less are the same one, heard twice."""
 
-_PREPARE_SHARE, _MAX_PREPARE_S = 0.2, 60.0
-_RESERVE_SHARE, _MAX_RESERVE_S = 0.4, 90.0
+_PREPARE_SHARE = 0.2
+_MAX_PREPARE_S = 60.0
+_RESERVE_SHARE = 0.4
+_MAX_RESERVE_S = 90.0
 """The time that the shares below refer to. Each says how much of it is left when a step's time is up."""
 _RESERVE_LEFT: dict[Step, float] = {"node-critical": 0.75, "control-plane": 0.5, "power-off": 0.35}
 _FORCED_LEFT = 0.1
@@ -129,7 +132,7 @@ def tier_of(priority: int) -> Step:
 
 def skippable(names: Collection[str]) -> tuple[Step, ...]:
     """Return the tiers among `names`, in order, except the last one, which stops whatever pods are left."""
-    return tuple(name for name in [*TIERS][:-1] if name in names)
+    return tuple(name for name in list(TIERS)[:-1] if name in names)
 
 
 def has_reached(step: Step | None, wanted: Step) -> bool:

@@ -289,7 +289,7 @@ class NodeSpec(Document, frozen=True):
     @property
     def runs_vrrp(self) -> bool:
         """Return whether this host takes part in an election for the virtual IP."""
-        return any(each.mode == "layer2" for each in self.vips)
+        return any(vip.mode == "layer2" for vip in self.vips)
 
     @property
     def serves_api(self) -> bool:
@@ -301,7 +301,7 @@ class NodeSpec(Document, frozen=True):
     def restored_snapshots(self) -> tuple[Artifact, ...]:
         """Return the decrypted snapshots that the host needs for a restore."""
         sources = (self.restore_check, self.etcd.restore if self.etcd else None)
-        return tuple(each.snapshot for each in sources if each and each.snapshot)
+        return tuple(source.snapshot for source in sources if source and source.snapshot)
 
     @property
     def is_first(self) -> bool:

@@ -263,7 +263,7 @@ class BgpStatus(AgentReport, frozen=True):
 
     @property
     def established(self) -> tuple[BgpSession, ...]:
-        return tuple(each for each in self.sessions if each.established)
+        return tuple(session for session in self.sessions if session.established)
 
     @property
     def announced(self) -> tuple[str, ...]:

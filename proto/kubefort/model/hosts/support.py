@@ -26,8 +26,8 @@ CONFIGS = (
     *("kube-apiserver.yaml", "kube-controller-manager.yaml", "kube-scheduler.yaml"),
 )
 FILES = frozenset(
-    ("spec.json", "health.json", *(f"logs/{each}.log" for each in LOGS), *(f"facts/{each}.txt" for each in FACTS))
-) | {f"config/{each}" for each in CONFIGS}
+    ("spec.json", "health.json", *(f"logs/{log}.log" for log in LOGS), *(f"facts/{each}.txt" for each in FACTS))
+) | {f"config/{config}" for config in CONFIGS}
 """The only names that a host's files can have in an archive."""
 
 

@@ -23,7 +23,8 @@ CONTROL_SOCKET = Path("/run/kubefort-bird/bird.ctl")
 BGP_PORT = 179
 LISTEN_PORT = 7179
 """BIRD always listens. Hosts open the sessions, so this port only keeps BGP_PORT free for the host's owner."""
-BFD_PORT, MULTIHOP_BFD_PORT = 3784, 4784
+BFD_PORT = 3784
+MULTIHOP_BFD_PORT = 4784
 
 ANNOUNCE_TABLE = 17900
 """No rule consults this table, so its routes affect no packet. Write them as blackhole routes, with any protocol

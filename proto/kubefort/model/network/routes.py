@@ -97,7 +97,8 @@ def pack_network(cidr: str) -> bytes:
 
 def pack_route(cidr: str, via: str) -> tuple[bytes, bytes]:
     """Return a route's destination (see `pack_network`) and gateway. Raises InvalidInput."""
-    destination, gateway = pack_network(cidr), _pack(via)
+    destination = pack_network(cidr)
+    gateway = _pack(via)
     if len(gateway) != len(destination) - 1:
         raise InvalidInput(f'the gateway for {cidr} is "{printable(via, 80)}", expected an address of the same family')
     return destination, gateway

@@ -153,7 +153,8 @@ def parse_range(text: str) -> AddressRange:
         network = ipaddress.ip_network(text.strip())
         return AddressRange(network[0], network[-1])
     start, dash, end = text.partition("-")
-    first, last = parse_address(start), parse_address(end if dash else start)
+    first = parse_address(start)
+    last = parse_address(end if dash else start)
     if first.version != last.version:
         raise ValueError(f"{text!r} mixes IPv4 and IPv6")
     if int(first) > int(last):

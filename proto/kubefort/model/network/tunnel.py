@@ -15,5 +15,6 @@ PORT = 7447
 VNI = 75
 OVERHEAD = {4: 50, 6: 70}
 """IP version of the advertise addresses → the bytes that the tunnel adds to a packet."""
-MIN_MTU, MAX_MTU = 1280, 1500
+MIN_MTU = 1280
+MAX_MTU = 1500
 """The limits of the device's MTU: the minimum of IPv6, and the largest default MTU of pods."""

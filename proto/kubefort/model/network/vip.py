@@ -19,7 +19,8 @@ CONFIG_PATH = Path("/etc/kubefort/vip.json")
 SOCKET_PATH = Path("/run/kubefort-vip/vip.sock")
 ADVERTISEMENT_INTERVAL_MS = 100
 DRAIN_S = 30
-MOVE_AFTER_S, RESET_AFTER_S = 3, 10
+MOVE_AFTER_S = 3
+RESET_AFTER_S = 10
 """The defaults of `vip.intervalMs` and `failover` in cluster.yaml. kubefort-vip does not import the cluster's model."""
 CONNECTIONS_PORT = 7445
 """The UDP port on which the holder of the virtual IP tells the backups its connections."""

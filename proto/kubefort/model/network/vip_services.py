@@ -90,7 +90,7 @@ class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
             raise ValueError(f"vrid {self.vrid} must be between 1 and 255")
         if self.interval_ms % 10 or not 10 <= self.interval_ms <= 1000:
             raise ValueError(f"interval_ms {self.interval_ms} must be a multiple of 10 between 10 and 1000")
-        nodes = {node for each in self.addresses for node in (*each.candidates, *each.draining)}
+        nodes = {node for address in self.addresses for node in (*address.candidates, *address.draining)}
         if any((":" in node) != (":" in self.source) for node in nodes):
             raise ValueError("source, candidates and draining must not mix IPv4 and IPv6")
 

@@ -644,4 +644,4 @@ class Plan(Document, frozen=True):
 
 def etcd_questions(steps: Iterable[EtcdStep]) -> tuple[str, ...]:
     """Return the text of each step that the operator must confirm."""
-    return tuple(str(each) for each in steps if each.asks)
+    return tuple(str(step) for step in steps if step.asks)

@@ -54,7 +54,8 @@ def summarized(state: OperationState, around: int = 5) -> OperationState:
     if len(state.phases) <= MANY:
         return _without_batches(state)
     current = current_position(state)
-    start, end = max(0, current - around), min(len(state.phases), current + around + 1)
+    start = max(0, current - around)
+    end = min(len(state.phases), current + around + 1)
     kept = replace(state, phases=state.phases[start:end], earlier_phases=start, later_phases=len(state.phases) - end)
     return _without_batches(kept)
 

@@ -46,5 +46,5 @@ def gate_settings(schedule: RebootSchedule) -> GateSettings:
 
 def suspends_schedule(operations: Iterable[OperationState]) -> OperationState | None:
     """Return the last reboot if it failed, paused or was aborted. `operations` are in the order of the journal."""
-    reboots = [each for each in operations if each.kind == "reboot"]
+    reboots = [operation for operation in operations if operation.kind == "reboot"]
     return reboots[-1] if reboots and reboots[-1].status in ("failed", "paused", "aborted") else None

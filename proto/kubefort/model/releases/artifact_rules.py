@@ -36,7 +36,8 @@ def path_problem(path: str) -> str:
 
 def problem(artifact: Artifact) -> str:
     """Return what is wrong with an artifact, or "" if nothing is."""
-    name, ref = artifact.name, artifact.ref
+    name = artifact.name
+    ref = artifact.ref
     if found := path_problem(name) if artifact.kind == "file" else name_problem("artifact", name):
         return found
     if not _DIGEST.fullmatch(artifact.sha256):

@@ -79,12 +79,12 @@ class Manifest(Document, frozen=True):
     @property
     def size(self) -> int:
         """Return the total size of the artifacts in bytes."""
-        return sum(each.size for each in self.artifacts)
+        return sum(artifact.size for artifact in self.artifacts)
 
     def lacks(self, other: Manifest, addons: Collection[str]) -> list[BundleArtifact]:
         """Return the charts and images that `other` has for any of these add-ons, and that this bundle does not."""
-        found = {(each.kind, each.ref or each.name) for each in self.artifacts}
-        needed = (each for each in other.artifacts if any(name in addons for name in each.addons))
+        found = {(artifact.kind, artifact.ref or artifact.name) for artifact in self.artifacts}
+        needed = (artifact for artifact in other.artifacts if any(name in addons for name in artifact.addons))
         return [each for each in needed if (each.kind, each.ref or each.name) not in found]
 
     def require_architecture(self, host: str, machine: str) -> None:

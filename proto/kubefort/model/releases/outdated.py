@@ -62,7 +62,8 @@ def today() -> str:
 
 def warning(product: Product, version: str) -> str:
     """Return why `version` should be replaced, or "". A distribution's suffix, as in 1.7.24~ds1, is ignored."""
-    found, now = numbers(version), today()
+    found = numbers(version)
+    now = today()
     minor = ".".join(map(str, found[:2]))
     if (end := END_OF_LIFE[product].get(minor)) and now[: len(end)] > end:
         return f"{product} {version} is out of support (end of life: {end}), and gets no more upstream fixes"

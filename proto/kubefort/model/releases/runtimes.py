@@ -43,9 +43,11 @@ def unmet_requirement(kubernetes: Version, containerd: str) -> str:
 
 def artifacts_of(part: Part, artifacts: Iterable[Artifact]) -> tuple[Artifact, ...]:
     """Return the artifacts of a part, or () if a required one is missing. The part's main binary is the first."""
-    found = {each.name: each for each in artifacts if each.kind == ("cni" if part == "cni" else "runtime")}
+    found = {
+        artifact.name: artifact for artifact in artifacts if artifact.kind == ("cni" if part == "cni" else "runtime")
+    }
     required = BINARIES.get(part, CNI_PLUGINS)
-    if not found.keys() >= {*required}:
+    if not found.keys() >= set(required):
         return ()
     return tuple(found.values()) if part == "cni" else tuple(found[name] for name in required)
 

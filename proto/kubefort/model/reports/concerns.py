@@ -76,7 +76,7 @@ def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Conc
     if host.connected and abs(clock_ahead(host)) > MAX_CLOCK_SKEW_S:
         yield Concern(Reason.CLOCK_SKEW), None
     elif host.connected:  # all clocks can be equally wrong
-        ca = next((each for each in status.certificates if each.name == "ca"), None)
+        ca = next((certificate for certificate in status.certificates if certificate.name == "ca"), None)
         if ca is not None and 0 < status.facts.time < ca.not_before:
             yield Concern(Reason.CLOCK_SKEW, ca.name), ca
     for condition in status.conditions:
@@ -128,7 +128,7 @@ def _is_working(host: HostOverview, status: NodeStatus, now: float) -> bool:
 
     This cannot last, because each step of an agent has a timeout, and a download fails if it receives no data.
     """
-    if not host.connected or any(each.failed for each in status.conditions):
+    if not host.connected or any(condition.failed for condition in status.conditions):
         return False
     step = status.pending[0].reason if status.pending else ""
     if step == reasons.APPLYING and status.observed_generation <= host.generation:
@@ -169,7 +169,7 @@ def _bgp(status: NodeStatus) -> Iterator[tuple[Concern, Evidence]]:
         return
     if not status.bgp.sessions and status.converged:
         yield Concern(Reason.BGP_NOT_RESPONDING), None
-    all_down = all(each.state == "down" for each in status.bgp.sessions)
+    all_down = all(session.state == "down" for session in status.bgp.sessions)
     for each in status.bgp.sessions:
         if each.state == "down":
             yield Concern(Reason.BGP_SESSION_DOWN, each.failure or "", "error" if all_down else "warning"), each
@@ -182,7 +182,7 @@ def next_change(host: HostOverview, now: float) -> float:
     times = [host.paused_until, host.published + DELIVERY_S]
     for each in host.status.certificates if host.status else ():
         times += each.not_after - EXPIRES_SOON_S, each.served_not_after - EXPIRES_SOON_S
-    return min([each for each in times if each >= now], default=math.inf)
+    return min([time for time in times if time >= now], default=math.inf)
 
 
 def grouped(hosts: Iterable[tuple[str, Sequence[Concern]]]) -> tuple[HostGroup, ...]:

@@ -129,12 +129,12 @@ def filled(templates: Iterable[Fix], **values: object) -> Fixes:
     """Replace fields such as {host} in constant fixes. The values must be safe in a shell, as host names are."""
     return tuple(
         replace(
-            each,
-            arguments=tuple(word.format(**values) for word in each.arguments),
-            host=each.host.format(**values),
-            description=each.description.format(**values),
+            template,
+            arguments=tuple(word.format(**values) for word in template.arguments),
+            host=template.host.format(**values),
+            description=template.description.format(**values),
         )
-        for each in templates
+        for template in templates
     )
 
 

@@ -55,7 +55,9 @@ class HostQuery(Document, frozen=True):
     brief: bool = False
 
 
-ALL_HOSTS, NO_HOSTS, CONTROL_PLANES = HostQuery(), HostQuery(limit=0), HostQuery(role="control-plane")
+ALL_HOSTS = HostQuery()
+NO_HOSTS = HostQuery(limit=0)
+CONTROL_PLANES = HostQuery(role="control-plane")
 BRIEF_HOSTS = HostQuery(brief=True)
 
 
@@ -101,7 +103,7 @@ def host_state(host: HostOverview, now: float) -> HostState:
         return "NotReady"
     if host.status.observed_generation != host.generation or not host.status.converged:
         return "Converging"
-    if any(each.failed for each in host.status.conditions):
+    if any(condition.failed for condition in host.status.conditions):
         return "NotReady"
     return "Ready" if host.status.healthy else "Unknown"
 
@@ -111,9 +113,13 @@ def row_of(host: HostOverview, now: float, version: str = "") -> Row:
     status = host.status
     agent, runtime = (status.version, status.runtime) if status else ("", None)
     containerd = (runtime.bundled_containerd or runtime.own_containerd) if runtime else ""
-    traits = Traits(host.role, host.kubernetes_version, agent, (*host.run_modes.items(),), containerd)
-    expiries = [(each.not_after, each.name) for each in status.certificates if each.not_after > 0] if status else []
-    found = [*concerns.of_host(host, now, version)]
+    traits = Traits(host.role, host.kubernetes_version, agent, tuple(host.run_modes.items()), containerd)
+    expiries = (
+        [(certificate.not_after, certificate.name) for certificate in status.certificates if certificate.not_after > 0]
+        if status
+        else []
+    )
+    found = list(concerns.of_host(host, now, version))
     return Row(
         host.name,
         host_state(host, now),
@@ -161,7 +167,9 @@ def with_states(overview: Overview) -> Overview:
 
 def matching(rows: Iterable[Row], query: HostQuery) -> list[Row]:
     """Return all rows that match, in order, ignoring `offset` and `limit`. Raises InvalidInput for a bad selector."""
-    names, states, found = frozenset(query.names), frozenset(query.states), list(rows)
+    names = frozenset(query.names)
+    states = frozenset(query.states)
+    found = list(rows)
     if names:
         found = [row for row in found if row.name in names]
     if query.role:
@@ -203,7 +211,7 @@ def select(rows: Sequence[Row], query: HostQuery) -> tuple[list[Row], FleetSumma
         containerd_versions={version: count for version, count in containerd.items() if version},
         run_modes=modes,
         earliest_expiry=CertificateExpiry(first[1], first[0][1], first[0][0]) if first else None,
-        not_found=tuple(sorted({*query.names} - {row.name for row in rows})) if query.names else (),
+        not_found=tuple(sorted(set(query.names) - {row.name for row in rows})) if query.names else (),
     )
     return matched[query.offset :][: query.limit], summary
 
@@ -230,7 +238,8 @@ def with_hosts(
         return tuple(found)
 
     hosts = described(page, page_bytes, brief=query.brief)
-    listed, examples = {host.name for host in hosts}, {name for each in groups for name in each.hosts[:EXAMPLES]}
+    listed = {host.name for host in hosts}
+    examples = {name for group in groups for name in group.hosts[:EXAMPLES]}
     planes = [row for row in rows if row.traits.role == CONTROL_PLANE and row.name not in listed]
     workers = [row for row in rows if row.name in examples and row.traits.role != CONTROL_PLANE]
     differing = _with_different_causes(rows) - examples
@@ -246,7 +255,7 @@ def _with_different_causes(rows: Iterable[Row]) -> set[str]:
     for row in rows:
         for concern, cause in zip(row.concerns, row.causes, strict=True):
             hosts.setdefault(concern, {}).setdefault(cause, row.name)
-    return {name for by_cause in hosts.values() for name in [*by_cause.values()][: MAX_MESSAGES + 1]}
+    return {name for by_cause in hosts.values() for name in list(by_cause.values())[: MAX_MESSAGES + 1]}
 
 
 def queried(overview: Overview, query: HostQuery = ALL_HOSTS) -> Overview:

@@ -271,9 +271,13 @@ class Overview(Document, frozen=True):
     @property
     def running(self) -> list[OperationState]:
         """The running operations, oldest first."""
-        return sorted((each for each in self.operations if each.status == "running"), key=lambda each: each.created)
+        return sorted(
+            (operation for operation in self.operations if operation.status == "running"), key=lambda each: each.created
+        )
 
     @property
     def failed(self) -> list[OperationState]:
         """The operations that failed, and were not resumed, aborted or replaced."""
-        return [each for each in self.operations if each.status == "failed" and not each.superseded_by]
+        return [
+            operation for operation in self.operations if operation.status == "failed" and not operation.superseded_by
+        ]

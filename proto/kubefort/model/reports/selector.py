@@ -10,7 +10,8 @@ from kubefort.errors import InvalidInput
 
 MAX_LENGTH = 4096
 
-_KEY, _VALUE = r"[A-Za-z0-9][\w./-]*", r"[\w.-]*"
+_KEY = r"[A-Za-z0-9][\w./-]*"
+_VALUE = r"[\w.-]*"
 _TERM = re.compile(
     rf"!\s*(?P<absent>{_KEY})"
     rf"|(?P<key>{_KEY})(?:\s*(?P<sign>==?|!=)\s*(?P<value>{_VALUE})|\s+(?P<word>in|notin)\s*\((?P<set>[\w.,\s-]*)\))?",

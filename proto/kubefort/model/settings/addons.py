@@ -23,7 +23,9 @@ TIMEOUT_S = 300
 MAX_BYTES = 2 << 20
 """The size limit of a chart archive, a values file or a compressed entry of `manifests`."""
 
-API_HOST, API_PORT, POD_SUBNET = "${KUBEFORT_API_HOST}", "${KUBEFORT_API_PORT}", "${KUBEFORT_POD_SUBNET}"
+API_HOST = "${KUBEFORT_API_HOST}"
+API_PORT = "${KUBEFORT_API_PORT}"
+POD_SUBNET = "${KUBEFORT_POD_SUBNET}"
 """Placeholders in values and manifests, which the coordinator replaces."""
 
 
@@ -124,11 +126,14 @@ def api_versions_of(found: Object) -> list[str]:
         return []
     if found.get("kind") == "APIService":
         return [f"{spec.get('group')}/{spec.get('version')}"]
-    names, versions = spec.get("names"), spec.get("versions")
+    names = spec.get("names")
+    versions = spec.get("versions")
     if found.get("kind") != "CustomResourceDefinition" or not isinstance(names, dict) or not isinstance(versions, list):
         return []
     served = (
-        f"{spec.get('group')}/{each.get('name')}" for each in versions if isinstance(each, dict) and each.get("served")
+        f"{spec.get('group')}/{version.get('name')}"
+        for version in versions
+        if isinstance(version, dict) and version.get("served")
     )
     return [api for version in served for api in (version, f"{version}/{names.get('kind')}")]
 

@@ -507,8 +507,8 @@ class Cluster(Document, frozen=True):
         """Return the add-ons in installation order, with their sources. `pod_network_manifests` comes first."""
         self_signed = self.kubelet_serving_certificates == "unmanaged" and not self.kubelet.get("serverTLSBootstrap")
         listed = tuple(
-            named_addons.resolve(each, self_signed_kubelets=self_signed, has_network=self.pod_network != "external")
-            for each in self.addons
+            named_addons.resolve(addon, self_signed_kubelets=self_signed, has_network=self.pod_network != "external")
+            for addon in self.addons
         )
         if self.pod_network != "manifest" or not self.pod_network_manifests:
             return listed
@@ -520,7 +520,7 @@ class Cluster(Document, frozen=True):
 
         Those go first, because the others may need volumes, unless the others may provide the network or Services.
         """
-        added = tuple(Addon(name) for name in named_addons.BASIC if all(each.name != name for each in self.addons))
+        added = tuple(Addon(name) for name in named_addons.BASIC if all(addon.name != name for addon in self.addons))
         has_network = self.pod_network == "routed" and self.kube_proxy.get("mode") != "none"
         return (*added, *self.addons) if has_network else (*self.addons, *added)
 

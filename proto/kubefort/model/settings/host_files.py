@@ -74,7 +74,7 @@ def sources(cluster: Cluster) -> tuple[str, ...]:
 
 def bmc_sources(bmcs: Iterable[Bmc | None]) -> list[str]:
     """Return the names of the files of BMCs. They are not among `sources`, because no host may fetch them."""
-    return [source for each in bmcs if each for source in (each.password_file, each.ca_file) if source]
+    return [source for bmc in bmcs if bmc for source in (bmc.password_file, bmc.ca_file) if source]
 
 
 def with_stored_bmcs(hosts: Iterable[HostEntry], stored: Mapping[str, str]) -> tuple[HostEntry, ...]:
@@ -84,7 +84,7 @@ def with_stored_bmcs(hosts: Iterable[HostEntry], stored: Mapping[str, str]) -> t
         password, ca = (stored.get(each, each) for each in (bmc.password_file, bmc.ca_file))
         return replace(bmc, password_file=password, ca_file=ca)
 
-    return tuple(replace(each, bmc=new(each.bmc)) if each.bmc else each for each in hosts)
+    return tuple(replace(host, bmc=new(host.bmc)) if host.bmc else host for host in hosts)
 
 
 def mirror_logins(cluster: Cluster, name: str) -> dict[str, Registry]:
@@ -100,7 +100,8 @@ def users(cluster: Cluster, file: HostFile) -> set[str]:
     """
     settings: dict[str, object] = {name: (each.extra_args, each.patch) for name, each in cluster.components.items()}
     settings["kubelet"] = (settings.get("kubelet"), cluster.kubelet)
-    path, found = PurePosixPath(file.path), {*file.components}
+    path = PurePosixPath(file.path)
+    found = set(file.components)
     for name, each in settings.items():
         volumes = (volume for volume in cluster.component(name).extra_volumes if path.is_relative_to(volume.host_path))
         paths = (path, *(volume.mount_path / path.relative_to(volume.host_path) for volume in volumes))

@@ -15,7 +15,7 @@ _PRIVATE = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.
 
 def exceptions(cluster: Cluster, addresses: Iterable[str] = (), name: str = "") -> tuple[str, ...]:
     """Return the destinations that bypass the proxy on the host with these addresses and this name."""
-    own = [each for each in addresses if each]
+    own = [address for address in addresses if address]
     networks = [str(block) for block in _PRIVATE if any(ipaddress.ip_address(each) in block for each in own)]
     found = (
         *(*LOOPBACK, name, *own, *networks),
@@ -42,7 +42,8 @@ def proxy_for(url: str, environment: Mapping[str, str]) -> str:
         return environment.get(name.upper()) or environment.get(name, "")
 
     parts = urlsplit(url)
-    host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+    host = parts.hostname or ""
+    port = parts.port or (443 if parts.scheme == "https" else 80)
     proxy = value(f"{parts.scheme}_proxy")
     if not proxy or any(_covers(each.strip(), host, port) for each in (*LOOPBACK, *value("no_proxy").split(","))):
         return ""

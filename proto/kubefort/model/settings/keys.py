@@ -82,5 +82,7 @@ def restarted_for(keys: Iterable[Key]) -> tuple[str, ...]:
     """Return the components that must restart to load new versions of `keys`."""
     secrets = {secret for key in keys for secret in SECRETS[key]}
     return tuple(
-        dict.fromkeys(each.name for each in READERS if each.reload_method == "restart" and each.secret in secrets)
+        dict.fromkeys(
+            reader.name for reader in READERS if reader.reload_method == "restart" and reader.secret in secrets
+        )
     )

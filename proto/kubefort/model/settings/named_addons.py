@@ -12,7 +12,9 @@ from msgspec.structs import asdict, replace
 
 from kubefort.model.settings.addons import Addon, Chart
 
-METRICS_SERVER, LOCAL_PATH, ENFORCER = "metrics-server", "local-path", "kube-network-policies"
+METRICS_SERVER = "metrics-server"
+LOCAL_PATH = "local-path"
+ENFORCER = "kube-network-policies"
 BASIC = (METRICS_SERVER, LOCAL_PATH)
 """What `kfctl init --basic-addons` installs."""
 
@@ -49,7 +51,8 @@ class Named(Addon, frozen=True):
 
 
 _WITHOUT_WORKERS = [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists", "effect": "NoSchedule"}]
-_BUSYBOX, _BUSYBOX_TAG = "docker.io/library/busybox", "1.37.0"
+_BUSYBOX = "docker.io/library/busybox"
+_BUSYBOX_TAG = "1.37.0"
 KNOWN = {
     METRICS_SERVER: Named(
         METRICS_SERVER,

@@ -117,8 +117,8 @@ def uuid_forms(text: str) -> frozenset[str]:
     except ValueError:
         return frozenset()
     forms = {UUID(bytes=each) for each in (given.bytes, given.bytes_le)}
-    forms |= {UUID(bytes=each.bytes[::-1]) for each in forms}
-    forms |= {UUID(bytes=each.bytes_le) for each in forms}
-    if len(set(given.bytes)) <= 2 or any(each.hex in _PLACEHOLDERS for each in forms):
+    forms |= {UUID(bytes=form.bytes[::-1]) for form in forms}
+    forms |= {UUID(bytes=form.bytes_le) for form in forms}
+    if len(set(given.bytes)) <= 2 or any(form.hex in _PLACEHOLDERS for form in forms):
         return frozenset()
     return frozenset(map(str, forms))

@@ -229,7 +229,8 @@ Gates = Mapping[str, int]
 def in_version(cluster: Cluster, version: str = "", gates: Gates | None = None) -> Cluster:
     """Return the cluster at `version` (default: its own), without the extra arguments that this version has removed."""
     version = version or cluster.kubernetes_version
-    minor, values = parse(version).minor, _values(gates)
+    minor = parse(version).minor
+    values = _values(gates)
     components = {name: _known(name, settings, minor, values) for name, settings in cluster.components.items()}
     documents = {name: _known_gates(getattr(cluster, name), minor, values) for name in ("kubelet", "kube_proxy")}
     return msgspec.structs.replace(cluster, kubernetes_version=version, components=components, **documents)
@@ -242,7 +243,8 @@ def _values(gates: Gates | None) -> Mapping[str, Gates]:
 
 
 def _known_gates(document: dict[str, object], minor: int, values: Mapping[str, Gates]) -> dict[str, object]:
-    gates, removed = document.get("featureGates"), values["feature-gates"]
+    gates = document.get("featureGates")
+    removed = values["feature-gates"]
     if not isinstance(gates, dict):
         return document
     return {
@@ -253,7 +255,8 @@ def _known_gates(document: dict[str, object], minor: int, values: Mapping[str, G
 
 def unknown(cluster: Cluster, version: str, gates: Gates | None = None) -> list[str]:
     """Describe each of the cluster's extra arguments that `version` has removed."""
-    minor, values = parse(version).minor, _values(gates)
+    minor = parse(version).minor
+    values = _values(gates)
     return [
         f"--{flag}{part and '='}{part} of {name}"
         for name, settings in cluster.components.items()
@@ -271,7 +274,7 @@ def removed_from_etcd(cluster: Cluster, version: tuple[int, ...]) -> list[str]:
     """Return the cluster's extra arguments of etcd that etcd `version` is known to reject."""
     patterns = [each for since, found in REMOVED_ETCD_FLAGS.items() if version >= since for each in found]
     given = dict(arguments(cluster.component("etcd").extra_args))
-    return [f"--{flag}" for flag in given if any(fnmatchcase(flag, each) for each in patterns)]
+    return [f"--{flag}" for flag in given if any(fnmatchcase(flag, pattern) for pattern in patterns)]
 
 
 def _unknown(

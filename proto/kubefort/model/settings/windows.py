@@ -33,8 +33,10 @@ class Window:
         if day.weekday() not in self.days:
             return None
         end = day if self.closes > self.opens else day + timedelta(days=1)
-        first, last = datetime.combine(day, self.opens), datetime.combine(end, self.closes)
-        opens, closes = _reached(first), _reached(last)
+        first = datetime.combine(day, self.opens)
+        last = datetime.combine(end, self.closes)
+        opens = _reached(first)
+        closes = _reached(last)
         return opens, closes if opens < closes else opens + (last - first).total_seconds()
 
 
@@ -61,7 +63,8 @@ def parse(text: str) -> Window:
 def _days(text: str) -> Iterable[int]:
     for part in text.lower().split(","):
         first, _, last = part.partition("..")
-        begin, end = DAYS.index(first), DAYS.index(last or first)
+        begin = DAYS.index(first)
+        end = DAYS.index(last or first)
         yield from (day % 7 for day in range(begin, (end if end >= begin else end + 7) + 1))
 
 

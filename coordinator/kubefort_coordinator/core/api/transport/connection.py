@@ -14,7 +14,8 @@ from kubefort_coordinator.core.util.budget import TokenBucket
 
 _TCP_NOTSENT_LOWAT = 25
 """From linux/tcp.h. The package's Python was built without this constant."""
-_INBOUND, _OUTBOUND = 32 * KIB, 256 * KIB
+_INBOUND = 32 * KIB
+_OUTBOUND = 256 * KIB
 """Bytes per read."""
 _LAST_RECEIVED = struct.Struct("52x2I")
 """tcpi_last_data_recv and tcpi_last_ack_recv of struct tcp_info, in milliseconds (linux/tcp.h)."""
@@ -35,7 +36,8 @@ class Account:
     """What one host or operator, or the unauthenticated clients at one address, are using."""
 
     def __init__(self, name: str, quota: Quota) -> None:
-        self.name, self.quota = name, quota
+        self.name = name
+        self.quota = quota
         self.connections: list[Connection] = []
         self.calls = 0
         self.downloads = asyncio.Semaphore(quota.downloads)
@@ -44,7 +46,8 @@ class Account:
     def set_quota(self, quota: Quota) -> None:
         """Follow a change of an operator's role."""
         if quota is not self.quota:
-            self.quota, self.budget = quota, TokenBucket(quota.rate, BURST_S * quota.rate)
+            self.quota = quota
+            self.budget = TokenBucket(quota.rate, BURST_S * quota.rate)
 
 
 class Connection:
@@ -62,13 +65,16 @@ class Connection:
         self, client: socket.socket, address: str, account: Account, changed: Callable[[Connection], None]
     ) -> None:
         """`changed` is called after each read from the client, and when the connection closes."""
-        self.address, self.account = address, account
+        self.address = address
+        self.account = account
         self.name = f"{address}_{secrets.token_hex(8)}"
-        self.key, self.closed = "", False
+        self.key = ""
+        self.closed = False
         self.buffered = self.calls = self.answering = 0
         self._loop = asyncio.get_running_loop()
         self.opened = self._last_read = self._loop.time()
-        self._client, self._changed = client, changed
+        self._client = client
+        self._changed = changed
         self._server = socket.socket(socket.AF_UNIX)
         self._unsent: dict[socket.socket, memoryview] = {}
         self._pause: asyncio.TimerHandle | None = None

@@ -5,17 +5,21 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-KIB, MIB = 1 << 10, 1 << 20
+KIB = 1 << 10
+MIB = 1 << 20
 
 BURST_S = 4.0
 """Seconds' worth of a quota's rate that can arrive at once."""
 
-READ_COST, MESSAGE_COST, CALL_COST = 512, 2 * KIB, 16 * KIB
+READ_COST = 512
+MESSAGE_COST = 2 * KIB
+CALL_COST = 16 * KIB
 """Bytes that a read from the socket, a message and a call count as, because small ones cost CPU too."""
 
 VIEWER_BURST_S = 1.0
 """Seconds of the coordinator's time that a viewer can use at once."""
-CALL_S, CHECK_S = 0.002, 0.02
+CALL_S = 0.002
+CHECK_S = 0.02
 """Seconds that a viewer's call counts as in addition, and one that makes the coordinator ask etcd or the hosts."""
 
 

@@ -28,10 +28,12 @@ class FairListener:
 
     def __init__(self, listening: socket.socket, path: str, limits: Limits, is_worker: Callable[[str], bool]) -> None:
         """Take over a listening socket. `path` is gRPC's Unix socket. `is_worker` recognizes a worker's address."""
-        self.limits, self._is_worker = limits, is_worker
+        self.limits = limits
+        self._is_worker = is_worker
         self.port: int = listening.getsockname()[1]
         self.connections: dict[str, Connection] = {}
-        self._socket, self._path = listening, path
+        self._socket = listening
+        self._path = path
         self._loop = asyncio.get_running_loop()
         self._log = SampledLog(log.get("listener"))
         self._silent: dict[socket.socket, tuple[str, asyncio.TimerHandle]] = {}
@@ -76,7 +78,9 @@ class FairListener:
             return
         self._authenticated[name] = account
         account.connections.append(connection)
-        holder, connection.account, connection.key = connection.account, account, key
+        holder = connection.account
+        connection.account = account
+        connection.key = key
         connection.resume()
         self._vacate(connection, holder)
 
@@ -233,7 +237,8 @@ class FairListener:
     def _closed(self, connection: Connection) -> None:
         """Forget a connection. A short one takes up a slot for `turn_s`, unless it was an operator's."""
         del self.connections[connection.name]
-        holder, left = connection.account, connection.opened + self.limits.turn_s - self._loop.time()
+        holder = connection.account
+        left = connection.opened + self.limits.turn_s - self._loop.time()
         if connection.authenticated:
             account = connection.account
             account.connections.remove(connection)

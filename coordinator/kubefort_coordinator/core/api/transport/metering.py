@@ -59,7 +59,10 @@ class _Requests:
     """The decoded messages of one call. The first one counts as buffered until the call ends: handlers keep it."""
 
     def __init__(self, connection: Connection, context: Any, decode: Callable[[bytes], Any], timeout_s: float) -> None:
-        self._connection, self._context, self._decode, self._timeout_s = connection, context, decode, timeout_s
+        self._connection = connection
+        self._context = context
+        self._decode = decode
+        self._timeout_s = timeout_s
         self._kept: int | None = None
 
     def __aiter__(self) -> _Requests:
@@ -101,7 +104,8 @@ class _Viewer:
     """The coordinator's time that one viewer has used. Its calls wait for the budget; none is refused."""
 
     def __init__(self, share: float) -> None:
-        self.calls, self._checks = TokenBucket(share, VIEWER_BURST_S), TokenBucket(share, VIEWER_BURST_S)
+        self.calls = TokenBucket(share, VIEWER_BURST_S)
+        self._checks = TokenBucket(share, VIEWER_BURST_S)
         self._checking = asyncio.Lock()
 
     async def run(self, method: str, request: Any, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
@@ -126,7 +130,9 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
     def __init__(
         self, records: Records, listener: Callable[[], FairListener], turned_away: Callable[[Caller], None]
     ) -> None:
-        self._records, self._listener, self._turned_away = records, listener, turned_away
+        self._records = records
+        self._listener = listener
+        self._turned_away = turned_away
         self._viewers: defaultdict[str, _Viewer] = defaultdict(lambda: _Viewer(listener().limits.viewer_share))
 
     def _connection(self, context: Any, method: str = "") -> Connection:
@@ -149,7 +155,8 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
 
     def _check_stream(self, listener: FairListener, connection: Connection, context: Any) -> None:
         for pem in context.auth_context().get("x509_pem_cert", ()):
-            caller, quota = identify(pem.decode(), connection.address), listener.limits.host
+            caller = identify(pem.decode(), connection.address)
+            quota = listener.limits.host
             others = [each for each in listener.connections_of(f"host/{caller.name}") if each is not connection]
             valid = [each for each in others if self._is_valid(dataclasses.replace(caller, key=each.key))]
             full = len(valid) >= quota.connections or sum(each.calls for each in valid) >= quota.calls
@@ -170,7 +177,8 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
             listener.recognise(connection, account, caller.key, quota)
 
     def _operator_quota(self, name: str) -> Quota:
-        operator, limits = self._records.operator(name), self._listener().limits
+        operator = self._records.operator(name)
+        limits = self._listener().limits
         return limits.operator if operator and operator.role != "viewer" else limits.viewer
 
     def _viewer(self) -> _Viewer | None:

@@ -100,7 +100,8 @@ class EtcdClient:
         before: Callable[[], Awaitable[None]] = _nothing,
     ) -> None:
         self.endpoints = tuple(endpoints)
-        self.timeout, self._before = timeout, before
+        self.timeout = timeout
+        self._before = before
         self._credentials = grpc.ssl_channel_credentials(ca, key, certificate)
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._failed: set[str] = set()  # they are tried last, so that a member that hangs delays only one call
@@ -113,7 +114,8 @@ class EtcdClient:
 
     async def close(self) -> None:
         """Close all connections."""
-        channels, self._channels = self._channels, {}
+        channels = self._channels
+        self._channels = {}
         for channel in channels.values():
             await channel.close()
 
@@ -190,7 +192,7 @@ class EtcdClient:
         """Return the IDs of the members with a NOSPACE alarm. etcd rejects writes while there are any."""
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET, alarm=rpc_pb2.NOSPACE)
         response = await self._call_any(lambda channel: _maintenance(channel).Alarm(request, timeout=self.timeout))
-        return tuple(each.memberID for each in response.alarms if each.alarm == rpc_pb2.NOSPACE)
+        return tuple(alarm.memberID for alarm in response.alarms if alarm.alarm == rpc_pb2.NOSPACE)
 
     async def clear_full(self, member_id: int) -> None:
         """Disarm a member's NOSPACE alarm."""

@@ -31,7 +31,8 @@ APPLY = "application/apply-patch+yaml"
 MERGE = "application/merge-patch+json"
 _METADATA = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1,application/json"
 _TABLE = "application/json;as=Table;g=meta.k8s.io;v=v1"
-_PAGE, PAGE_BYTES = 500, 8 * 1024 * 1024
+_PAGE = 500
+PAGE_BYTES = 8 * 1024 * 1024
 _BUSY = {429, 500, 502, 503, 504}
 _NO_VERDICT = ("ServerTimeout", "ServiceUnavailable", "Timeout", "Unauthorized")
 _BUDGET = "DisruptionBudget"
@@ -49,7 +50,8 @@ class ApiError(KubefortError):
 
     def __init__(self, code: int, reason: str, message: str) -> None:
         super().__init__(f"the API server refused ({code} {reason}): {message}")
-        self.code, self.reason = code, reason
+        self.code = code
+        self.reason = reason
 
 
 class NotServed(Unavailable):
@@ -95,7 +97,8 @@ class KubernetesClient:
         self.servers = tuple(server.rstrip("/") for server in servers)
         self.timeout = timeout
         self._context = http.client_context(ca_pem, certificate_pem, key_pem)
-        self._connections, self._before = connections or http.ConnectionPool(), before
+        self._connections = connections or http.ConnectionPool()
+        self._before = before
         self._kinds = dict(KNOWN)
         self._is_dry = False
 
@@ -254,7 +257,7 @@ class KubernetesClient:
         table = await self._send(_document, "GET", path, accept=_TABLE)
         try:
             names = [each["name"] for each in table["columnDefinitions"]]
-            positions = [names.index(each) for each in columns]
+            positions = [names.index(column) for column in columns]
             return [tuple([str(row["cells"][at]) for at in positions]) for row in table["rows"] or ()]
         except (LookupError, TypeError, ValueError) as error:
             raise Unavailable(f"{self.server} returned no table with the columns {', '.join(columns)}") from error
@@ -292,7 +295,8 @@ class KubernetesClient:
                 page["items"] = [large.reduced(each) for each in page.get("items") or ()]
             return page, len(response.body)
 
-        limit, position = most, {"resourceVersion": "0"} if cached else {}
+        limit = most
+        position = {"resourceVersion": "0"} if cached else {}
         is_retry = False
         while True:
             target = f"{path}?{urlencode({'limit': limit, **query, **position})}"
@@ -301,13 +305,15 @@ class KubernetesClient:
             except (http.TooLarge, TimedOut) as error:  # a server may encode a whole page before it sends any of it
                 if limit == 1 or (isinstance(error, TimedOut) and is_retry):
                     raise
-                limit, is_retry = max(1, limit // 10), True
+                limit = max(1, limit // 10)
+                is_retry = True
                 position.pop("resourceVersion", None)  # the cache ignores the limit
                 continue
             yield page
             if not (following := page.get("metadata", {}).get("continue")):
                 return
-            position, is_retry = {"continue": following}, False
+            position = {"continue": following}
+            is_retry = False
             if size < PAGE_BYTES / 2:
                 limit = min(most, 2 * limit)
 
@@ -335,7 +341,8 @@ class KubernetesClient:
 
         Other rejections, such as a missing namespace, are ignored: an object that is applied earlier can end them.
         """
-        path, query = await self._path_of(wanted), {"dryRun": "All", "fieldManager": manager or FIELD_MANAGER}
+        path = await self._path_of(wanted)
+        query = {"dryRun": "All", "fieldManager": manager or FIELD_MANAGER}
         try:
             if manager is None:
                 await self.request("POST", f"{path.rpartition('/')[0]}?{urlencode(query)}", wanted)
@@ -414,7 +421,8 @@ class KubernetesClient:
         return await self.delete("Node", name)
 
     def _order(self) -> Sequence[int]:
-        count, last = len(self.servers), self._connections.responded.get(self.servers, 0)
+        count = len(self.servers)
+        last = self._connections.responded.get(self.servers, 0)
         return [(last + step) % count for step in range(count)]
 
     async def _path_of(self, wanted: Object) -> str:
@@ -456,7 +464,7 @@ class KubernetesClient:
 def lacks_plugin(node: Object | None) -> bool:
     """Return whether a Node is not Ready because its container runtime has no network configuration."""
     conditions = (node or {}).get("status", {}).get("conditions") or ()
-    ready: Object = next((each for each in conditions if each.get("type") == "Ready"), {})
+    ready: Object = next((condition for condition in conditions if condition.get("type") == "Ready"), {})
     return ready.get("status") == "False" and PLUGIN_NOT_READY in ready.get("message", "")
 
 

@@ -130,7 +130,8 @@ async def request(
     `path` is percent-encoded and includes the query. `timeout` is the deadline in seconds for the whole exchange.
     Raises Unavailable if no complete response arrives; the server may have applied the request anyway.
     """
-    pool, peer = connections or ConnectionPool(), (context, server)
+    pool = connections or ConnectionPool()
+    peer = (context, server)
     headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
     headers |= {"Impersonate-User": user} if user else {}
 
@@ -184,7 +185,8 @@ async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float)
 
 
 def _client(context: ssl.SSLContext, connect_timeout: float | None = None) -> httpx.AsyncClient:
-    timeout, limits = httpx.Timeout(connect_timeout, read=None), httpx.Limits(keepalive_expiry=None)
+    timeout = httpx.Timeout(connect_timeout, read=None)
+    limits = httpx.Limits(keepalive_expiry=None)
     return httpx.AsyncClient(verify=context, trust_env=False, timeout=timeout, limits=limits, headers=_HEADERS)
 
 

@@ -12,7 +12,9 @@ from kubefort.model.document import Object
 
 T = TypeVar("T")
 
-LARGE_BYTES, MAX_ITEMS, MAX_TEXT = 64 * 1024, 100, 256
+LARGE_BYTES = 64 * 1024
+MAX_ITEMS = 100
+MAX_TEXT = 256
 OUTLINED_KINDS = ("Pod", "Deployment", "StatefulSet", "DaemonSet")
 IS_OUTLINE = "isOutline"
 """The key that marks an outline. To use any other part of such an object, get it by name."""

@@ -21,7 +21,9 @@ def label_change_patch(current: Object, change: NodeChange) -> Object:
     labels = {key: value for key, value in change.labels.items() if present.get(key) != value}
     taints = list((current.get("spec") or {}).get("taints") or [])
     fenced = [taint for taint in taints if out_of_service.is_own(taint)]
-    remaining = [each for each in taints if each in fenced or not _named(each["key"], each["effect"], change.untaint)]
+    remaining = [
+        taint for taint in taints if taint in fenced or not _named(taint["key"], taint["effect"], change.untaint)
+    ]
     merged = merge_taints(merge_taints(remaining, [_object(taint) for taint in change.taints]), fenced)
     return _patch(current, {"labels": labels} if labels else {}, {"taints": merged} if merged != taints else {})
 
@@ -55,7 +57,7 @@ def workloads_change(cluster: Cluster, own: tuple[Taint, ...]) -> NodeChange:
 def is_untainted(before: bool, change: NodeChange) -> bool:
     """Return whether an operator has removed the control-plane taint, and not set it again, after this change."""
     removes = _named(ROLE_KEY, "NoSchedule", change.untaint)
-    return (before or removes) and not any(is_role_taint(_object(each)) for each in change.taints)
+    return (before or removes) and not any(is_role_taint(_object(taint)) for taint in change.taints)
 
 
 def is_role_taint(taint: Object) -> bool:
@@ -65,7 +67,8 @@ def is_role_taint(taint: Object) -> bool:
 
 def lost_role_taint(node: Object) -> bool:
     """Return whether this is a control-plane node without its taint."""
-    labels, taints = node["metadata"].get("labels") or {}, (node.get("spec") or {}).get("taints") or ()
+    labels = node["metadata"].get("labels") or {}
+    taints = (node.get("spec") or {}).get("taints") or ()
     return ROLE_KEY in labels and not any(map(is_role_taint, taints))
 
 
@@ -81,7 +84,8 @@ def node_patch(
     What an operator removed stays removed: a node gets the control-plane taint and NO_BALANCERS only together with its
     role label, and its own taints only while `registering`, which means that it joins or was restored from a snapshot.
     """
-    table, is_control_plane = rules(parse(cluster.kubernetes_version)), node.role == CONTROL_PLANE
+    table = rules(parse(cluster.kubernetes_version))
+    is_control_plane = node.role == CONTROL_PLANE
     present = current["metadata"].get("labels") or {}
     is_new = is_control_plane and registering and ROLE_KEY not in present
     reserve = is_new and not cluster.control_plane_workloads
@@ -94,10 +98,11 @@ def node_patch(
         if changes:
             metadata[key] = changes
     spec = current.get("spec") or {}
-    taints, own = list(spec.get("taints") or []), [_object(taint) for taint in node.taints]
-    roles = [each for each in taints if is_control_plane and is_role_taint(each) and each not in own]
+    taints = list(spec.get("taints") or [])
+    own = [_object(taint) for taint in node.taints]
+    roles = [taint for taint in taints if is_control_plane and is_role_taint(taint) and taint not in own]
     if registering and cluster.control_plane_workloads:
-        taints = [each for each in taints if each not in roles]
+        taints = [taint for taint in taints if taint not in roles]
     elif reserve:
         taints = merge_taints(taints, [_object(_ROLE_TAINT)])
     return _patch(current, metadata, _spec(spec, merge_taints(taints, own if registering else []), node.pod_cidrs))

@@ -25,7 +25,7 @@ def is_own(taint: Object) -> bool:
 
 def taint_of(node: Object) -> Object | None:
     """Return the node's out-of-service taint, also if Kubefort did not set it."""
-    return next((each for each in _taints(node) if (each["key"], each["effect"]) == (KEY, "NoExecute")), None)
+    return next((taint for taint in _taints(node) if (taint["key"], taint["effect"]) == (KEY, "NoExecute")), None)
 
 
 def boot_id(node: Object) -> str:
@@ -36,14 +36,14 @@ def boot_id(node: Object) -> str:
 def is_silent(node: Object) -> bool:
     """Return whether Kubernetes has stopped hearing from the node's kubelet."""
     conditions = (node.get("status") or {}).get("conditions") or ()
-    return all(each.get("status") == "Unknown" for each in conditions if each.get("type") == "Ready")
+    return all(condition.get("status") == "Unknown" for condition in conditions if condition.get("type") == "Ready")
 
 
 async def set_taint(kubernetes: KubernetesClient, node: Object, present: bool) -> None:
     """Add or remove Kubefort's taint, and keep someone else's. Raises Unavailable if the node has changed."""
     found = taint_of(node)
     if found is None if present else found is not None and is_own(found):
-        taints = [*_taints(node), TAINT] if present else [each for each in _taints(node) if each is not found]
+        taints = [*_taints(node), TAINT] if present else [taint for taint in _taints(node) if taint is not found]
         version = {"resourceVersion": node["metadata"].get("resourceVersion")}
         await kubernetes.patch_node(node["metadata"]["name"], {"metadata": version, "spec": {"taints": taints}})
 

@@ -46,7 +46,7 @@ class PodOwner(NamedTuple):
 
     def matches(self, patterns: Iterable[str]) -> bool:
         """Return whether a shell pattern of the form NAMESPACE or NAMESPACE/NAME names it."""
-        return any(fnmatchcase(self.full_name, each + "/*" * ("/" not in each)) for each in patterns)
+        return any(fnmatchcase(self.full_name, pattern + "/*" * ("/" not in pattern)) for pattern in patterns)
 
 
 COREDNS = PodOwner("kube-system", _APPS, "Deployment", "coredns")
@@ -65,7 +65,8 @@ def owner_of(pod: Object) -> PodOwner:
 
 def workload_of(pod: Object) -> PodOwner:
     """Return the object that its user knows: the Deployment of a ReplicaSet, and otherwise the pod's controller."""
-    owner, suffix = owner_of(pod), f"-{(pod['metadata'].get('labels') or {}).get('pod-template-hash')}"
+    owner = owner_of(pod)
+    suffix = f"-{(pod['metadata'].get('labels') or {}).get('pod-template-hash')}"
     if owner.kind == "ReplicaSet" and owner.name.endswith(suffix):
         return owner._replace(kind="Deployment", name=owner.name.removesuffix(suffix))
     return owner
@@ -94,11 +95,13 @@ def wanted_pods(owner: PodOwner, found: Object) -> int | None:
         return counts(found)[1]
     if owner[1:3] != ("batch/v1", "Job"):
         return None
-    spec, status = found.get("spec") or {}, found.get("status") or {}
+    spec = found.get("spec") or {}
+    status = found.get("status") or {}
     conditions = (each["type"] for each in status.get("conditions") or () if each.get("status") == "True")
-    if spec.get("suspend") or any(each in _JOB_ENDS for each in conditions):
+    if spec.get("suspend") or any(condition in _JOB_ENDS for condition in conditions):
         return 0
-    parallelism, succeeded = spec.get("parallelism", 1), status.get("succeeded", 0)
+    parallelism = spec.get("parallelism", 1)
+    succeeded = status.get("succeeded", 0)
     return int(min(parallelism, spec.get("completions", succeeded or parallelism) - succeeded))
 
 
@@ -106,7 +109,8 @@ def changed_pods(owner: PodOwner, found: Object) -> int:
     """Return how many pods a StatefulSet or a DaemonSet has replaced in a rolling update that has not finished."""
     if owner[1:3] not in ((_APPS, "StatefulSet"), (_APPS, "DaemonSet")):  # the items of a list do not name their kind
         return 0
-    status, strategy = found.get("status") or {}, found["spec"].get("updateStrategy") or {}
+    status = found.get("status") or {}
+    strategy = found["spec"].get("updateStrategy") or {}
     if strategy.get("type") != "RollingUpdate" or (strategy.get("rollingUpdate") or {}).get("partition"):
         return 0
     if "desiredNumberScheduled" in status:

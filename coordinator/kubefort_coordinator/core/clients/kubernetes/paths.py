@@ -14,7 +14,8 @@ class Kind:
     namespaced: bool
 
 
-_RBAC, _ADMISSION = "rbac.authorization.k8s.io/v1", "admissionregistration.k8s.io/v1"
+_RBAC = "rbac.authorization.k8s.io/v1"
+_ADMISSION = "admissionregistration.k8s.io/v1"
 KNOWN: dict[tuple[str, str], Kind] = {
     ("v1", "ConfigMap"): Kind("configmaps", True),
     ("v1", "Event"): Kind("events", True),

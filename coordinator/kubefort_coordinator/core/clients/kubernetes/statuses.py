@@ -23,7 +23,9 @@ def parse(body: bytes) -> Any:
     """
     with contextlib.suppress(RecursionError):
         return _loads(body)
-    kept, start, depth = [], 0, 0
+    kept = []
+    start = 0
+    depth = 0
     for token in _TOKEN.finditer(body):
         if token[0] in b"[{":
             depth += 1

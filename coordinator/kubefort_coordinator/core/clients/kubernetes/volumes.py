@@ -27,7 +27,7 @@ async def in_use(kubernetes: KubernetesClient, node: Object, staying: Sequence[O
     The names are kubelet's: "kubernetes.io/csi/DRIVER^HANDLE", or "kubernetes.io/TYPE/..." for iSCSI and Fibre
     Channel, which have no VolumeAttachment. If a pod stays that uses such a type, no volume of that type counts.
     """
-    found = {*((node.get("status") or {}).get("volumesInUse") or ())}
+    found = set((node.get("status") or {}).get("volumesInUse") or ())
     if not found:
         return []
     sources = [volume for pod in staying for volume in pod["spec"].get("volumes") or ()]
@@ -72,7 +72,8 @@ async def only_on(kubernetes: KubernetesClient, name: str) -> list[str]:
     """
     node = await kubernetes.get("Node", name)
     labels = _labels(node) if node else {"kubernetes.io/hostname": name}
-    found, host_paths = list[Object](), list[Object]()
+    found = list[Object]()
+    host_paths = list[Object]()
     async for page in kubernetes.pages("PersistentVolume"):
         found += (each for each in page if _allows(each, labels))
         host_paths += (each for each in page if "hostPath" in each["spec"])
@@ -80,9 +81,9 @@ async def only_on(kubernetes: KubernetesClient, name: str) -> list[str]:
         async for page in kubernetes.pages("Node"):
             others = [_labels(each) for each in page if each["metadata"]["name"] != name]
             found = [volume for volume in found if not any(_allows(volume, each) for each in others)]
-    if host_paths := [each for each in host_paths if each not in found]:
+    if host_paths := [path for path in host_paths if path not in found]:
         claimed = await bound_to(kubernetes, await pods_of(kubernetes, name))
-        found += (each for each in host_paths if each["metadata"]["name"] in claimed)
+        found += (path for path in host_paths if path["metadata"]["name"] in claimed)
     return [_describe(each) for each in sorted(found, key=lambda each: "claimRef" not in each["spec"])]
 
 

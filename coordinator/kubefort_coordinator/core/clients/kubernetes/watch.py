@@ -55,9 +55,12 @@ class Mirror(Generic[T]):
     ) -> None:
         self.items: dict[str, T] | None = None
         self.error = ""
-        self._path, self._summarize, self._changed = path, summarize, changed
+        self._path = path
+        self._summarize = summarize
+        self._changed = changed
         self._query = {"labelSelector": labels} if labels else {}
-        self._version, self._turn = "", 0
+        self._version = ""
+        self._turn = 0
 
     async def run(self, connect: Callable[[], KubernetesClient]) -> None:
         """List and watch until cancelled. `connect` is called for each request, because servers and CAs change."""
@@ -71,7 +74,8 @@ class Mirror(Generic[T]):
             except KubefortError as error:
                 if not self.error:
                     LOG.info("cannot watch", path=self._path, error=error.message)
-                self._version, self.error = "", error.message
+                self._version = ""
+                self.error = error.message
                 self._changed()
             await asyncio.sleep(next(pauses))
 
@@ -84,7 +88,9 @@ class Mirror(Generic[T]):
             metadata = page.get("metadata") or {}
             if not metadata.get("resourceVersion"):  # an empty response must not pass for an empty collection
                 raise Unavailable(f"the list of {self._path} has no resource version")
-        self.items, self._version, self.error = items, metadata["resourceVersion"], ""
+        self.items = items
+        self._version = metadata["resourceVersion"]
+        self.error = ""
         self._changed()
 
     async def _watch(self, api: KubernetesClient) -> None:

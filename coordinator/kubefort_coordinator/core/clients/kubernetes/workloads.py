@@ -12,7 +12,7 @@ KEYS = "kubefort.io/keys"
 
 def pod_ready(pod: Object) -> bool:
     conditions = (pod.get("status") or {}).get("conditions") or []
-    return any(each.get("type") == "Ready" and each.get("status") == "True" for each in conditions)
+    return any(condition.get("type") == "Ready" and condition.get("status") == "True" for condition in conditions)
 
 
 def counts(workload: Object) -> tuple[int, int]:
@@ -48,12 +48,15 @@ def rollout_status(workload: Object, absent: int = 0) -> str:
 
     For a DaemonSet, `absent` is the number of nodes whose pods are not expected.
     """
-    spec, status = workload.get("spec") or {}, workload.get("status") or {}
+    spec = workload.get("spec") or {}
+    status = workload.get("status") or {}
     if "desiredNumberScheduled" in status:
-        wanted, new = status["desiredNumberScheduled"] - absent, status.get("updatedNumberScheduled", 0)
+        wanted = status["desiredNumberScheduled"] - absent
+        new = status.get("updatedNumberScheduled", 0)
         available = status.get("numberAvailable", 0)
     else:
-        wanted, new = spec.get("replicas", 1), status.get("updatedReplicas", 0)
+        wanted = spec.get("replicas", 1)
+        new = status.get("updatedReplicas", 0)
         available = status.get("readyReplicas" if "serviceName" in spec else "availableReplicas", 0)
     seen = status.get("observedGeneration", 0) >= workload["metadata"].get("generation", 0)
     by_hand = (spec.get("updateStrategy") or {}).get("type") == "OnDelete" or spec.get("paused")

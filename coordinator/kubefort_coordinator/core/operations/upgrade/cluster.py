@@ -58,7 +58,8 @@ from kubefort_coordinator.core.state.records.documents import OperationRecord, U
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     if arguments.rollback:
         return rollback.phases(arguments, coordinator)
-    version, ignored = arguments.version, arguments.ignored_checks
+    version = arguments.version
+    ignored = arguments.ignored_checks
     proxy = UpdateKubeProxy(max_unavailable=arguments.max_unavailable)
     upgrade = rollout.phases(
         arguments,
@@ -112,7 +113,8 @@ def _writes(arguments: UpgradeArguments, coordinator: Coordinator) -> list[write
 
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
     """Return the record of the upgrade. It continues that of an earlier attempt at the same version."""
-    record, order = coordinator.records.require_cluster(), rollout.batches(arguments, coordinator)
+    record = coordinator.records.require_cluster()
+    order = rollout.batches(arguments, coordinator)
     planes = {host.name for host in coordinator.hosts.control_planes()}
     plan = UpgradeRecord(
         old=record.cluster.kubernetes_version,
@@ -158,7 +160,8 @@ def check(
     `settings` are those that the cluster will have by then, if they are not the current ones. Likewise, `etcd` is the
     bundle that etcd will come from.
     """
-    record, target = coordinator.records.require_bootstrapped_cluster(), parse(arguments.version)
+    record = coordinator.records.require_bootstrapped_cluster()
+    target = parse(arguments.version)
     members = coordinator.hosts.members()
     check_rollout(arguments, coordinator)
     if arguments.rollback:
@@ -192,7 +195,8 @@ def check_bundle(
     etcd: str = "",
 ) -> None:
     """Raise Refused if the bundle is unsigned or incomplete, or its etcd cannot follow `old`'s (default: now)."""
-    record, members = coordinator.records.require_cluster(), coordinator.hosts.members()
+    record = coordinator.records.require_cluster()
+    members = coordinator.hosts.members()
     cluster = settings or record.cluster
     coordinator.bundles.require_signed(arguments.version, cluster.trusted_keys)
     for host in members:
@@ -215,7 +219,7 @@ def check_bundle(
     units = {name: None for each in modes for name, mode in each.items() if mode == "systemd"}
     coordinator.bundles.require_binaries(arguments.version, units)
     require_image(in_version(cluster, arguments.version), artifacts)
-    names = [each.name for each in record.cluster.all_addons]
+    names = [addon.name for addon in record.cluster.all_addons]
     coordinator.bundles.require_addons(arguments.version, record.cluster.kubernetes_version, names)
 
 
@@ -241,7 +245,8 @@ def _etcd_after(coordinator: Coordinator, version: str) -> str:
 
 def _keep_newer_etcd(coordinator: Coordinator, version: str) -> None:
     """Add a version override if the cluster runs a newer etcd than that of bundle `version`."""
-    overrides, kept = coordinator.records.require_cluster().overrides, _etcd_after(coordinator, version)
+    overrides = coordinator.records.require_cluster().overrides
+    kept = _etcd_after(coordinator, version)
     if kept not in (version, overrides.get("etcd")):
         coordinator.publisher.update_cluster(overrides={**overrides, "etcd": kept})
         for host in (each for each in coordinator.records.hosts() if each.role == CONTROL_PLANE):
@@ -251,7 +256,9 @@ def _keep_newer_etcd(coordinator: Coordinator, version: str) -> None:
 
 def removed_gates(coordinator: Coordinator, version: str, settings: Cluster) -> dict[str, int]:
     """Ask the binaries of `version`, and return ClusterRecord.removed_gates for it. Raises like `try_flags`."""
-    record, bundles, minor = coordinator.records.require_cluster(), coordinator.bundles, parse(version).minor
+    record = coordinator.records.require_cluster()
+    bundles = coordinator.bundles
+    minor = parse(version).minor
     etcd = _etcd_after(coordinator, version)
     kubelets = (host.kubelet for host in coordinator.hosts.members())
     cluster = in_version(settings, version, record.removed_gates)
@@ -262,9 +269,10 @@ def removed_gates(coordinator: Coordinator, version: str, settings: Cluster) -> 
 
 def omissions(coordinator: Coordinator, version: str, settings: Cluster) -> list[str]:
     """Return a warning about the settings that `version` has removed, if there are any."""
-    gates, own = removed_gates(coordinator, version, settings), (host.kubelet for host in coordinator.hosts.members())
+    gates = removed_gates(coordinator, version, settings)
+    own = (host.kubelet for host in coordinator.hosts.members())
     variants = (settings, *(for_host(settings, each) for each in own if each.fields or each.flags))
-    found = dict.fromkeys(name for each in variants for name in unknown(each, version, gates))
+    found = dict.fromkeys(name for variant in variants for name in unknown(variant, version, gates))
     return [f"{version} does not support {', '.join(found)}, which will be omitted"] if found else []
 
 
@@ -277,7 +285,7 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
         upgrades.untested_version_warning(parse(arguments.version)),
         outdated.warning("Kubernetes", arguments.version),
         *runtimes.support_warnings(coordinator, arguments.version),
-        *first_lines([*_unreachable_warnings(arguments, coordinator)]),
+        *first_lines(list(_unreachable_warnings(arguments, coordinator))),
     ]
     found.append(version_overrides.etcd_warning(*_etcd(arguments, coordinator)))
     with contextlib.suppress(Refused):  # only in a plan, in which an earlier step corrects the flag
@@ -290,7 +298,7 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
 def _unreachable_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[str]:
     """Yield a warning for each host that is skipped or unreachable."""
     record = coordinator.records.require_cluster()
-    skipped = {*arguments.skipped}
+    skipped = set(arguments.skipped)
     for host in coordinator.hosts.members():
         if host.name in skipped:
             later = f"run `kfctl upgrade apply {arguments.version}` to upgrade it when it is reachable again"
@@ -328,7 +336,8 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         return
     record = coordinator.records.require_cluster()
     before = record.health_baseline if record.upgrade and not record.upgrade.done else None
-    plan, gates = make_plan(arguments, coordinator), removed_gates(coordinator, arguments.version, record.cluster)
+    plan = make_plan(arguments, coordinator)
+    gates = removed_gates(coordinator, arguments.version, record.cluster)
     coordinator.publisher.update_cluster(upgrade=plan, health_baseline=before, removed_gates=gates)
     _keep_newer_etcd(coordinator, arguments.version)
     for host in coordinator.hosts.members():
@@ -343,7 +352,8 @@ def withdraw(coordinator: Coordinator) -> None:
 
     It remains the last upgrade, so that a rollback after the failure does not undo the upgrade before it.
     """
-    record, hosts = coordinator.records.require_cluster(), coordinator.hosts.members()
+    record = coordinator.records.require_cluster()
+    hosts = coordinator.hosts.members()
     if any(has_switched(coordinator, host.name) for host in hosts):
         return
     coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan_of(coordinator), done=True))

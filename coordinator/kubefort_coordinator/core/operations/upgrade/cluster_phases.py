@@ -190,7 +190,8 @@ def left_in_upgrade(coordinator: Coordinator) -> list[str]:
     plan = record.upgrade
     if plan is None or not plan.done:
         return []
-    current, hosts = record.cluster.kubernetes_version, health_gates.participants(coordinator)
+    current = record.cluster.kubernetes_version
+    hosts = health_gates.participants(coordinator)
     return [host.name for host in hosts if host.node_upgrade is not None or host.version == current]
 
 
@@ -231,7 +232,7 @@ class AdvanceEtcdSnapshot(Phase):
                 for member in await list_members(etcd, coordinator.records)
                 for url in member.client_urls[:1]
             ]
-            if any(each.version.startswith("3.5.") for each in states):
+            if any(state.version.startswith("3.5.") for state in states):
                 for _ in range(count // AT_ONCE + 1):
                     await asyncio.gather(*(etcd.full_members() for _ in range(AT_ONCE)))  # alarm reads go through Raft
         return DONE

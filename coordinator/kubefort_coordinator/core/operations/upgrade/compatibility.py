@@ -75,7 +75,8 @@ CHECKS: tuple[Callable[[Coordinator, Version], Awaitable[list[str]]], ...] = (
 
 async def check_compatibility(coordinator: Coordinator, version: str) -> tuple[str, ...]:
     """Return the warnings of all checks, including one if the cluster could not be queried."""
-    by_name, target = {check.__name__: check for check in CHECKS}, parse(version)
+    by_name = {check.__name__: check for check in CHECKS}
+    target = parse(version)
     answers = await fan_out(by_name, lambda name: by_name[name](coordinator, target), timeout=ANSWER_S)
     found = [warning for warnings in answers.results.values() for warning in warnings]
     for error in answers.failures.values():

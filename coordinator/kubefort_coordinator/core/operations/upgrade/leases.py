@@ -35,7 +35,7 @@ class HeldLeases:
 
     async def note(self, coordinator: Coordinator) -> None:
         """Find the leases that the host holds. Call it before the host gets its new spec."""
-        hostnames = {each.name: each.facts.hostname for each in coordinator.hosts.control_planes()}
+        hostnames = {plane.name: plane.facts.hostname for plane in coordinator.hosts.control_planes()}
         own = hostnames.pop(self.host, "")
         with contextlib.suppress(KubefortError):
             for name in NAMES if own and own not in hostnames.values() else ():
@@ -50,7 +50,7 @@ class HeldLeases:
         The write fails if anyone has changed the lease since it was read.
         """
         with contextlib.suppress(KubefortError):
-            for name, holder in [*self.holders.items()]:
+            for name, holder in list(self.holders.items()):
                 api = self._api(coordinator)
                 lease = await api.get("Lease", name, *_PLACE) or {}
                 if lease.get("spec", {}).get("holderIdentity") != holder:
@@ -65,5 +65,5 @@ class HeldLeases:
 
     def _api(self, coordinator: Coordinator) -> KubernetesClient:
         """Avoid the API server that restarts, unless it is the only one."""
-        others = (each.name for each in coordinator.hosts.control_planes() if each.name != self.host)
+        others = (plane.name for plane in coordinator.hosts.control_planes() if plane.name != self.host)
         return coordinator.kubernetes(*others)

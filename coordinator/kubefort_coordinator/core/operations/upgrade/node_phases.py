@@ -97,7 +97,8 @@ class UpgradeNodes(ChangeVersion):
 
     async def _check_late(self, coordinator: Coordinator, hosts: list[HostRecord]) -> Wait | Pause | None:
         """Do what these workers missed at the start of the upgrade, before any host of the batch is drained."""
-        names, resume = [host.name for host in hosts], "then run `kfctl operation resume`"
+        names = [host.name for host in hosts]
+        resume = "then run `kfctl operation resume`"
         if absent := [name for name in names if coordinator.sessions.disconnected_for(name) > RETURN_TIMEOUT_S]:
             hint = f"run `systemctl status kubefort-agent` on the host, {resume}\n{unchecked.SKIP_HINT}"
             return Pause(f"cannot upgrade {format_names(absent)}: the agent is not connected", hint)
@@ -148,7 +149,7 @@ class UpgradeNodes(ChangeVersion):
         if host.role != CONTROL_PLANE:
             return ""
         old = version_of(coordinator.records.require_cluster(), host)
-        workers = [each.name for each in coordinator.hosts.members() if each.role != CONTROL_PLANE]
+        workers = [member.name for member in coordinator.hosts.members() if member.role != CONTROL_PLANE]
         versions = {name: coordinator.publisher.spec(name).running.cluster.kubernetes_version for name in workers}
         if ahead := [name for name, version in versions.items() if parse(version).minor > parse(old).minor]:
             return f"the kubelet on {format_names(ahead)} would be newer than an API server of {old}"

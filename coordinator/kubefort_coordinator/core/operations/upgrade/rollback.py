@@ -106,7 +106,8 @@ def has_upgraded(coordinator: Coordinator, host: HostRecord, upgrade: UpgradeRec
 
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     """Raise Refused if there is nothing to roll back or a rollback is not possible."""
-    upgrade, record = require_upgrade(coordinator), coordinator.records.require_cluster()
+    upgrade = require_upgrade(coordinator)
+    record = coordinator.records.require_cluster()
     if arguments.version != upgrade.old:
         raise Refused(f"cannot roll back to {arguments.version}: the last upgrade started from {upgrade.old}")
     if upgrade.done and record.cluster.kubernetes_version == upgrade.old:
@@ -148,12 +149,14 @@ def losses(coordinator: Coordinator) -> tuple[Loss, ...]:
     upgrade = require_upgrade(coordinator)
     if minor_of(upgrade.old) == minor_of(upgrade.new):
         return ()
-    old, new = minor_of(upgrade.old), minor_of(upgrade.new)
+    old = minor_of(upgrade.old)
+    new = minor_of(upgrade.new)
     return (Loss("data", f"{old} ignores or drops object fields that were added in {new}"),)
 
 
 def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
-    plan, record = make_plan(arguments, coordinator), coordinator.records.require_cluster()
+    plan = make_plan(arguments, coordinator)
+    record = coordinator.records.require_cluster()
     coordinator.publisher.update_cluster(upgrade=plan)
     for host in coordinator.hosts.members():
         coordinator.publisher.update_host(host.name, version=version_of(record, host))

@@ -57,7 +57,7 @@ class TryArtifacts(Phase):
             host.name for host in hosts if CHECK.lower() in map(str.lower, (*self.ignored, *host.ignored_checks))
         ]
         offline = unchecked.offline_workers(coordinator, hosts)
-        left_out = {*skipped}
+        left_out = set(skipped)
         hosts = [host for host in hosts if host.name not in left_out]
         if self.component == "etcd":
             hosts = [host for host in hosts if host.role == CONTROL_PLANE]
@@ -82,7 +82,8 @@ class TryArtifacts(Phase):
 
     def _artifacts(self, coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]:
         """Return the host's artifacts to try, each with the version that it must report."""
-        bundles, overrides = coordinator.bundles, {} if self.component else host.overrides
+        bundles = coordinator.bundles
+        overrides = {} if self.component else host.overrides
         expected = {
             **dict.fromkeys((*CONTROL_PLANE_COMPONENTS, PROXY), self.version),
             "kubelet": version_overrides.source(bundles, self.version, overrides, "kubelet"),

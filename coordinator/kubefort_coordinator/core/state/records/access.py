@@ -297,7 +297,7 @@ class Records:
 
     def running(self) -> list[OperationRecord]:
         """Return the operations that have the status "running", in the order of `operations`."""
-        return [each for each in self.operations() if each.state.status == "running"]
+        return [operation for operation in self.operations() if operation.state.status == "running"]
 
     def operation(self, id: str) -> OperationRecord | None:
         return self._operations.get(id)

@@ -305,7 +305,7 @@ class ClusterRecord(Document, frozen=True):
     @property
     def announces_vip(self) -> bool:
         """Return whether the hosts announce the virtual IPs over BGP. They all have the same mode."""
-        return any(each.mode == "bgp" for each in self.vips)
+        return any(vip.mode == "bgp" for vip in self.vips)
 
     @property
     def awaited(self) -> tuple[HostEntry, ...]:

@@ -38,7 +38,8 @@ class Operations:
 
     def rolled_back(self) -> None:
         if self._written:
-            self._entries, self._written = None, False
+            self._entries = None
+            self._written = False
 
     def all(self) -> list[OperationRecord]:
         return [entry.record for entry in self._loaded().values()]
@@ -49,12 +50,14 @@ class Operations:
 
     def put(self, record: OperationRecord) -> bool:
         """Write a record within a transaction, and return whether it has changed."""
-        id, entries = record.state.id, self._loaded()
+        id = record.state.id
+        entries = self._loaded()
         entry = entries.get(id)
         if entry is not None and _outline(entry.record) == _outline(record):
             positions = changed_positions(entry.record.state.phases, record.state.phases)
             for position in positions:
-                body, self._written = encode(record.state.phases[position]), True
+                body = encode(record.state.phases[position])
+                self._written = True
                 decode(body, PhaseState, f"cannot store operation {id}")  # never store what cannot be read
                 self._store.put("phase", f"{id}/{position}", body)
                 entry.record = record
@@ -89,7 +92,7 @@ class Operations:
                 record = decode(body, OperationRecord, f"record operation/{id}")
                 own = phases.get(id, {})
                 state = with_phases(record.state, own.items())
-                entries[id] = _OperationEntry(replace(record, state=state), {*own})
+                entries[id] = _OperationEntry(replace(record, state=state), set(own))
             self._entries = entries
         return self._entries
 

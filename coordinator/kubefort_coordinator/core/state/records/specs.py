@@ -13,7 +13,8 @@ from kubefort.model.settings.cluster import Cluster
 
 from kubefort_coordinator.core.state.store import Store
 
-SPEC, SHARED = "spec", "shared-spec"
+SPEC = "spec"
+SHARED = "shared-spec"
 
 
 class SharedSpec(Document, frozen=True):
@@ -62,7 +63,8 @@ class Specs:
         return None if found is None else found[1]
 
     def put(self, spec: NodeSpec) -> None:
-        name, key = spec.node.name, self._share(spec)
+        name = spec.node.name
+        key = self._share(spec)
         body = encode(StoredSpec(key, _with_shared(spec, _EMPTY)))
         if b"null" in body:  # how NaN and infinity are encoded: never store a record that cannot be read
             decode(body, StoredSpec, f"cannot store the spec of {name}")

@@ -29,7 +29,8 @@ VERSION_KEY = ("meta", "schema-version")
 
 def require_supported(store: Store, migrations: Sequence[Migration] = MIGRATIONS) -> int:
     """Return the store's schema version (1 for a new store). Raises Refused if it is newer than this coordinator."""
-    body, newest = store.get(*VERSION_KEY), len(migrations) + 1
+    body = store.get(*VERSION_KEY)
+    newest = len(migrations) + 1
     version = 1 if body is None else decode(body, int, "the store's schema version")
     if version > newest:
         raise Refused(

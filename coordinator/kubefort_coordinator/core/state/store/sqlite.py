@@ -14,7 +14,8 @@ from kubefort.system import files
 
 from kubefort_coordinator.core.state.store.migrations import require_supported
 
-EVENT_LOG_BYTES, OWNER_BYTES = 2 << 20, 256 << 10
+EVENT_LOG_BYTES = 2 << 20
+OWNER_BYTES = 256 << 10
 """The space for all events, and for those of one owner."""
 MIN_EVENT_BYTES = 512
 """A smaller event counts as this much, which also limits the number of events."""
@@ -43,7 +44,8 @@ def copy_database(path: Path) -> bytes:
     """Return a consistent copy of the database, even while another process writes to it."""
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".backup-") as temporary:
         copy = Path(temporary) / path.name
-        source, target = sqlite3.connect(path, timeout=30.0), sqlite3.connect(copy)
+        source = sqlite3.connect(path, timeout=30.0)
+        target = sqlite3.connect(copy)
         try:
             source.backup(target)
         except sqlite3.Error as error:

@@ -44,13 +44,18 @@ from kubefort_coordinator.features.health.connectivity import kubelets, objects
 from kubefort_coordinator.features.health.connectivity.verdict import ConnectivityEvidence, judge
 from kubefort_coordinator.features.health.nodes import pressures
 
-SAMPLE, PEERS = 12, 2
-POLL_S, REPEAT_S, ANSWER_S, DELETE_S = 0.25, 2.4, 4.0, 2.0
+SAMPLE = 12
+PEERS = 2
+POLL_S = 0.25
+REPEAT_S = 2.4
+ANSWER_S = 4.0
+DELETE_S = 2.0
 ERROR_AFTER_S = 8.0
 """A pod for which the kubelet reports an error gets this long to start nevertheless."""
 PEER_GRACE_S = 3.0
 """The least time to wait for the pods on other nodes once those on the nodes in question have started."""
-SCAN, SCAN_S = 500, 2.0
+SCAN = 500
+SCAN_S = 2.0
 """How many kubelets are tried to choose a sample, and how long each may take."""
 ADMISSION_S = 15.0
 """Longer than the API server waits for a webhook by default, so that its error names one that hangs."""
@@ -82,7 +87,8 @@ async def run(
     Store and return the results. A node has none if it is disconnected or unhealthy, which other checks report, or if
     the API is unavailable.
     """
-    results, state = coordinator.connectivity, _Run(coordinator, timeouts, coordinator.monotonic())
+    results = coordinator.connectivity
+    state = _Run(coordinator, timeouts, coordinator.monotonic())
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeouts.total_s), results.at_once:
             results.runs.add(state.name)
@@ -109,7 +115,8 @@ def by_age(coordinator: Coordinator, names: Iterable[str]) -> list[str]:
 
 async def suspects_first(coordinator: Coordinator, names: Iterable[str]) -> list[str]:
     """Order nodes `by_age`, but begin with those beyond the sample whose kubelet an API server does not reach."""
-    ordered, servers = by_age(coordinator, names), _api_servers(coordinator)
+    ordered = by_age(coordinator, names)
+    servers = _api_servers(coordinator)
     rest = [name for name in ordered if _is_usable(coordinator, name)][SAMPLE:SCAN] if servers else []
     offset = secrets.randbelow(len(servers) or 1)
     through = {name: servers[number % len(servers)] for number, name in enumerate(rest, offset)}
@@ -137,10 +144,11 @@ async def _delete(coordinator: Coordinator, state: _Run) -> None:
 
 
 def _is_usable(coordinator: Coordinator, name: str) -> bool:
-    host, session = coordinator.records.host(name), coordinator.sessions.session(name)
+    host = coordinator.records.host(name)
+    session = coordinator.sessions.session(name)
     if host is None or host.leaving or not session.connections or session.status is None:
         return False
-    return not any(each.failed for each in session.status.conditions)
+    return not any(condition.failed for condition in session.status.conditions)
 
 
 def _is_in_service(coordinator: Coordinator, name: str, *, changing: bool) -> bool:
@@ -151,7 +159,8 @@ def _is_in_service(coordinator: Coordinator, name: str, *, changing: bool) -> bo
 
 def in_service(coordinator: Coordinator) -> list[str]:
     """Return the nodes whose pods should work now."""
-    changing, names = coordinator.hosts.are_changing(), (host.name for host in coordinator.hosts.members())
+    changing = coordinator.hosts.are_changing()
+    names = (host.name for host in coordinator.hosts.members())
     return [name for name in names if _is_in_service(coordinator, name, changing=changing)]
 
 
@@ -185,12 +194,14 @@ class _Run:
 
     async def _try_kubelet(self, name: str) -> None:
         if servers := _api_servers(self.coordinator):
-            seconds, final = self.timeouts.connect_s, self.timeouts.final
+            seconds = self.timeouts.connect_s
+            final = self.timeouts.final
             fault = await kubelets.fault(self.coordinator, servers, name, self._ask, seconds, final=final)
             self.outcomes[name]["kubelet"] = self._unless_busy(fault) if fault and not fault.cause else fault
 
     async def _try_pods(self, api: KubernetesClient, ports: Mapping[str, int]) -> None:
-        self.api, self.is_created = api, False
+        self.api = api
+        self.is_created = False
         api.timeout, timeout = ADMISSION_S if self.timeouts.final else api.timeout, api.timeout
         service, wanted = await self._create(api, ports)
         api.timeout = timeout
@@ -215,10 +226,12 @@ class _Run:
 
     async def _choose(self, api: KubernetesClient, names: Sequence[str]) -> dict[str, int]:
         """Return the nodes that take part, each with a free host port or 0."""
-        coordinator, known = self.coordinator, self.coordinator.connectivity.by_node
+        coordinator = self.coordinator
+        known = self.coordinator.connectivity.by_node
         asked = [name for name in names if _is_usable(coordinator, name)][:SAMPLE]
         others = (name for name in in_service(coordinator) if name not in asked and _is_usable(coordinator, name))
-        faulty, late = {name for name in known if known[name].open}, coordinator.connectivity.not_started
+        faulty = {name for name in known if known[name].open}
+        late = coordinator.connectivity.not_started
         peers = sorted(by_age(coordinator, others), key=lambda name: (name in faulty, name in late))
         chosen = [*asked, *peers[: max(0, PEERS + 1 - len(asked))]]
 
@@ -271,7 +284,7 @@ class _Run:
     def _is_busy(self, *names: str) -> bool:
         """Return whether one of these hosts, or a control-plane host, is overloaded."""
         hosts = (*names, *(host.name for host in self.coordinator.hosts.control_planes()))
-        return any((status := self.coordinator.sessions.session(each).status) and status.busy for each in hosts)
+        return any((status := self.coordinator.sessions.session(host).status) and status.busy for host in hosts)
 
     def _unless_busy(self, fault: FailedStep) -> FailedStep:
         return replace(fault, kind="slow") if fault.kind == "failed" and self._is_busy() else fault
@@ -283,14 +296,19 @@ class _Run:
     async def _wait_for_pods(self, api: KubernetesClient, wanted: Mapping[str, Object]) -> dict[str, str]:
         """Return the address of each pod that has started, in the IP family of Services."""
         ipv6 = ":" in self.coordinator.records.require_cluster().cluster.service_subnets[0]
-        began, waiting, found = time.monotonic(), dict(wanted), dict[str, str]()
-        end, explain_at = began + self.timeouts.start_s, began + min(ERROR_AFTER_S, self.timeouts.start_s)
+        began = time.monotonic()
+        waiting = dict(wanted)
+        found = dict[str, str]()
+        end = began + self.timeouts.start_s
+        explain_at = began + min(ERROR_AFTER_S, self.timeouts.start_s)
         while waiting:
             listed = await api.list("Pod", NAMESPACE, labels=f"{objects.RUN}={self.name}")
-            live, now = {each["metadata"]["name"]: each for each in listed}, time.monotonic()
+            live = {each["metadata"]["name"]: each for each in listed}
+            now = time.monotonic()
             for name, pod in [(name, live.get(each["metadata"]["name"])) for name, each in waiting.items()]:
                 if pod and pod_ready(pod) and (address := _address(pod, ipv6=ipv6)):
-                    found[name], self.outcomes[name]["start"] = address, None
+                    found[name] = address
+                    self.outcomes[name]["start"] = None
                     del waiting[name]
                 elif now >= min(end, explain_at):
                     fault = await objects.why_not_started(api, pod, wanted[name])
@@ -391,11 +409,11 @@ def _confirmed(
     """Return the second answers with only the failures that both have."""
     found = {}
     for name in (name for name in second if name in first):
-        before = {(each.step, each.node): each for each in first[name].failures}
+        before = {(failure.step, failure.node): failure for failure in first[name].failures}
         failures = tuple(
-            msgspec.structs.replace(each, dropped=each.dropped and before[each.step, each.node].dropped)
-            for each in second[name].failures
-            if (each.step, each.node) in before
+            msgspec.structs.replace(failure, dropped=failure.dropped and before[failure.step, failure.node].dropped)
+            for failure in second[name].failures
+            if (failure.step, failure.node) in before
         )
         found[name] = msgspec.structs.replace(
             second[name], failures=failures, busy=first[name].busy or second[name].busy
@@ -405,7 +423,7 @@ def _confirmed(
 
 def _address(pod: Object, *, ipv6: bool) -> str:
     addresses = (each.get("ip", "") for each in pod["status"].get("podIPs") or ())
-    return next((each for each in addresses if is_address(each) and (":" in each) == ipv6), "")
+    return next((address for address in addresses if is_address(address) and (":" in address) == ipv6), "")
 
 
 async def _has_dns(api: KubernetesClient) -> bool:

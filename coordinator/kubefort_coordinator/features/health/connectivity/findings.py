@@ -62,7 +62,7 @@ _STEPS: Mapping[Step, tuple[Reason, str, str, Fixes]] = {
 def current(coordinator: Coordinator) -> dict[str, NodeCheckResult]:
     """Return the stored results that still describe their nodes, and forget the others."""
     results = coordinator.connectivity.by_node
-    for name, result in [*results.items()]:
+    for name, result in list(results.items()):
         session = coordinator.sessions.session(name) if coordinator.records.host(name) else None
         if not (session and session.connections and session.status and session.status.boot_id == result.boot_id):
             del results[name]
@@ -88,7 +88,8 @@ def problem(faults: Mapping[str, FailedStep], suffix: str = "") -> Problem:
     """Return the finding for nodes that have the same fault, with the details of each."""
     host, fault = next(iter(faults.items()))
     reason, tried, wrong, todo = _STEPS[fault.step]
-    names, hosts = format_names([*faults]), () if fault.step == "create" else tuple(faults)
+    names = format_names(list(faults))
+    hosts = () if fault.step == "create" else tuple(faults)
     details = each_cause([(name, each.detail) for name, each in faults.items()])
     detail = (f"on {names}, {fault.cause}; " if fault.cause else "") + details + suffix
     if fault.kind != "failed":

@@ -49,7 +49,7 @@ class RecordConnectivity(BatchPhase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = _running(coordinator)
         names = [name for name in self.hosts if not self.done(name)][: check.SAMPLE]
-        if not names or record.worked.keys() & {*self.hosts}:
+        if not names or record.worked.keys() & set(self.hosts):
             return DONE
         since = coordinator.monotonic() - min(REUSE_S, coordinator.clock() - record.state.created)
         known = findings.current(coordinator)
@@ -61,7 +61,9 @@ class RecordConnectivity(BatchPhase):
             if (held := coordinator.records.require_host(name).cordon) and held.needs:
                 worked[name] = held.needs
         coordinator.records.put_operation(replace(_running(coordinator), worked=worked))
-        slow = [name for name in names if name in results and any(each.kind == "slow" for each in results[name].faults)]
+        slow = [
+            name for name in names if name in results and any(fault.kind == "slow" for fault in results[name].faults)
+        ]
         return Done(f"the check of {format_names(slow)} timed out, so later only its first steps count" if slow else "")
 
 
@@ -89,7 +91,8 @@ class CheckConnectivity(BatchPhase):
         return f"Check that pods work on {format_names(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        progress, now = self.progress, coordinator.monotonic()
+        progress = self.progress
+        now = coordinator.monotonic()
         begun = progress.begun = now if progress.begun is None else progress.begun
         if now < progress.next:
             return Wait(progress.waits, progress.next - now)
@@ -97,7 +100,8 @@ class CheckConnectivity(BatchPhase):
         if not (wait := await _check(coordinator, worked)):
             return DONE
         now = coordinator.monotonic()
-        progress.waits, progress.next = wait, now + RETRY_S + (now - begun) / 10
+        progress.waits = wait
+        progress.next = now + RETRY_S + (now - begun) / 10
         timeout_s = self.settings.timeout_s
         if not coordinator.memory(cordon.RefusedUncordons).awaited.isdisjoint(self.hosts):
             timeout_s += pods_gate.drain_settings(coordinator).timeout_s  # that wait ends with a hint of its own

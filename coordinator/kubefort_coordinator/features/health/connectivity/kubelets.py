@@ -42,7 +42,7 @@ async def fault(
 
     Each attempt takes up to `seconds`. Unless they are `final`, a timeout is a failure only if the port is silent too.
     """
-    errors = await asyncio.gather(*(failure(coordinator, each, node, seconds) for each in servers))
+    errors = await asyncio.gather(*(failure(coordinator, server, node, seconds) for server in servers))
     if not (failing := [server for server, error in zip(servers, errors, strict=True) if error]):
         return None
     address, *sources = (coordinator.records.require_host(each).address for each in (node, *failing))
@@ -54,7 +54,7 @@ async def fault(
         return await asyncio.gather(is_reachable(address, seconds), again)
 
     answer, (responds, errors) = await asyncio.gather(
-        ask(node, ConnectivityRequest(seconds=TRACE_S, trace=(*sources,))), repeat()
+        ask(node, ConnectivityRequest(seconds=TRACE_S, trace=tuple(sources))), repeat()
     )
     if not (failed := {server: error for server, error in zip(failing, errors, strict=True) if error}):
         return None

@@ -133,7 +133,8 @@ async def why_not_started(api: KubernetesClient, live: Object | None, wanted: Ob
     """Explain a pod that is not ready. The fault is "slow" if nothing has reported an error."""
     if live is None:
         return FailedStep("start", "slow", "the pod was deleted or preempted")
-    status, spec = live.get("status") or {}, live["spec"]
+    status = live.get("status") or {}
+    spec = live["spec"]
     if not spec.get("nodeName"):
         if held := next((each for each in status.get("conditions") or () if each["type"] == "PodScheduled"), None):
             return FailedStep(
@@ -143,11 +144,11 @@ async def why_not_started(api: KubernetesClient, live: Object | None, wanted: Ob
     if status.get("reason", "").startswith(("OutOf", "Preempting")):
         return FailedStep("start", "refused", one_line(f"the node is full: {status.get('message', '')}", 400))
     states = (each.get("state") or {} for each in status.get("containerStatuses") or ())
-    said = [status.get("message"), *(one.get("message") for each in states for one in each.values())]
+    said = [status.get("message"), *(one.get("message") for state in states for one in state.values())]
     if not any(said):
         fields = f"involvedObject.name={live['metadata']['name']},type=Warning"
         events = await api.list("Event", NAMESPACE, fields=fields)
-        said = [each.get("message") for each in events if each.get("reason") != "FailedScheduling"]
+        said = [event.get("message") for event in events if event.get("reason") != "FailedScheduling"]
     if not any(said):
         return FailedStep("start", "slow", "the kubelet has neither started the pod nor reported an error")
     detail = quoted("the kubelet says", one_line(abridged(next(filter(None, said)), 600)))

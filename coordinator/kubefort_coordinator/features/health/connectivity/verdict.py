@@ -34,7 +34,7 @@ class ConnectivityEvidence:
         """Return the outcome of each connection of a step. One to a node that has not taken part shows nothing."""
         found: dict[Pair, Failure | None] = {}
         for source, answer in self.answers.items():
-            failures = {each.node: each for each in answer.failures if each.step == step}
+            failures = {failure.node: failure for failure in answer.failures if failure.step == step}
             for target in self.targets[source]:
                 if target.step == step and (not target.node or target.node in self.answers):
                     found[source, target.node] = failures.get(target.node)
@@ -84,7 +84,7 @@ def _fault(evidence: ConnectivityEvidence, node: str, failure: Failure, detail: 
 def _pods(evidence: ConnectivityEvidence) -> Iterator[tuple[str, FailedStep | None]]:
     tried = evidence.tried("pod")
     failed = {pair: failure for pair, failure in tried.items() if failure}
-    guilty = blamed([*failed], [node for node, answer in evidence.answers.items() if answer.cause])
+    guilty = blamed(list(failed), [node for node, answer in evidence.answers.items() if answer.cause])
     yield from ((node, None) for pair in tried if pair not in failed for node in pair if node not in guilty)
     for node, pair in guilty.items():
         yield node, _fault(evidence, node, failed[pair], f"from a pod on {pair[0]} to a pod on {pair[1]}, ")
@@ -99,7 +99,8 @@ def _host_ports(evidence: ConnectivityEvidence) -> Iterator[tuple[str, FailedSte
     """If the host itself reaches the port, its rules are in place, and a firewall keeps the other nodes out."""
     tried = evidence.tried("host-port")
     for node in (source for source, target in tried if source == target):
-        local, remote = tried[node, node], [each for pair, each in tried.items() if pair[1] == node != pair[0]]
+        local = tried[node, node]
+        remote = [each for pair, each in tried.items() if pair[1] == node != pair[0]]
         if not (all(remote) if remote else local):
             yield node, None
         elif local and evidence.has_host_ports:

@@ -29,16 +29,19 @@ class Machine(Protocol):
 def judge(request: BmcRequest, uuid: str, state: PowerState) -> PowerReading:
     """Return the reading, which has a failure if the machine must not be switched as requested."""
     wanted = request.bmc.system_uuid or request.uuid
-    found, expected = uuid_forms(uuid), uuid_forms(wanted)
+    found = uuid_forms(uuid)
+    expected = uuid_forms(wanted)
     identity: Identity = "unknown"
     if not found:
         message = "it reports no usable system UUID"
     elif not found.isdisjoint(request.others):
-        identity, message = "differs", f"it belongs to another host, which has the system UUID {uuid.lower()}"
+        identity = "differs"
+        message = f"it belongs to another host, which has the system UUID {uuid.lower()}"
     elif not expected:
         message = f"the host reports no usable system UUID, or the same as another host; the BMC has {uuid.lower()}"
     elif found & expected:
-        identity, message = "matches", ""
+        identity = "matches"
+        message = ""
     else:
         identity = "differs"
         message = f"it belongs to another machine: its system UUID is {uuid.lower()}, expected {wanted.lower()}"

@@ -18,7 +18,9 @@ from pyghmi.ipmi.private.session import Session
 from kubefort_coordinator.features.power.bmc.call import BmcRequest, PowerError
 
 # (network function, command), from appendix G of IPMI 2.0
-_CHASSIS_STATUS, _CHASSIS_CONTROL, _SYSTEM_GUID = (0, 0x01), (0, 0x02), (6, 0x37)
+_CHASSIS_STATUS = (0, 0x01)
+_CHASSIS_CONTROL = (0, 0x02)
+_SYSTEM_GUID = (6, 0x37)
 _OPERATOR = 3
 _UNSUPPORTED, _NOT_PRIVILEGED, _TIMED_OUT = 0xC1, 0xD4, 0xFFFF  # completion codes; the last is pyghmi's own
 

@@ -27,7 +27,8 @@ from sushy.resources.system.system import System
 from kubefort_coordinator.features.power.bmc.call import BmcRequest, PowerError
 
 MAX_ANSWER_BYTES = 1 << 20
-_CONNECT_TIMEOUT_S, _READ_TIMEOUT_S = 5, 20
+_CONNECT_TIMEOUT_S = 5
+_READ_TIMEOUT_S = 20
 
 
 class _System(System):  # type: ignore[misc]
@@ -60,7 +61,7 @@ class RedfishMachine:
         choices = (sushy.ResetType.ON, sushy.ResetType.FORCE_ON) if on else (sushy.ResetType.FORCE_OFF,)
         with _typed_errors():
             offered = self._system.get_allowed_reset_system_values()
-            if not (usable := [each for each in choices if each in offered]):
+            if not (usable := [choice for choice in choices if choice in offered]):
                 raise PowerError("bad-answer", f"it does not offer the reset type {choices[0].value}")
             self._system.reset_system(usable[0])
 
@@ -71,7 +72,7 @@ class RedfishMachine:
 def _only_system(service: Any) -> str:
     paths: tuple[str, ...] = service.get_system_collection().members_identities
     if len(paths) != 1:
-        examples = [each for each in paths[:4] if parse_address(f"redfish://bmc{each}")]
+        examples = [path for path in paths[:4] if parse_address(f"redfish://bmc{path}")]
         wanted = f"; add the path of one to the address, such as {' or '.join(examples)}" if examples else ""
         raise PowerError("bad-answer", f"it has {len(paths)} systems, expected one{wanted}")
     return paths[0]
@@ -93,11 +94,13 @@ class _OnlyThisBmc(HTTPAdapter):
 
     def __init__(self, address: BmcAddress, request: BmcRequest) -> None:
         super().__init__()
-        self._address, pin = address, request.bmc.certificate_sha256
+        self._address = address
+        pin = request.bmc.certificate_sha256
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # caFile may hold an intermediate CA
         if pin:
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
         elif request.ca:
             context.load_verify_locations(cadata=request.ca.decode("ascii", "ignore"))
         else:

@@ -95,6 +95,6 @@ class Network:
 def test_any_answer_of_the_kernel_counts(
     monkeypatch: pytest.MonkeyPatch, answers: dict[str, int], error: int, life: str
 ) -> None:
-    monkeypatch.setattr(signs_of_life, "Prober", lambda ipv6: contextlib.nullcontext(Network(answers, error)))
+    monkeypatch.setattr(signs_of_life, "Pinger", lambda ipv6: contextlib.nullcontext(Network(answers, error)))
     monkeypatch.setattr(time, "sleep", lambda _: None)
     assert signs_of_life.probe_kernel(FROZEN, 10250, [REFUSING], 3.0)[0] == life

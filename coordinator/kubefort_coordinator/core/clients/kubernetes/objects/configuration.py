@@ -72,10 +72,10 @@ def cluster_configuration(cluster: Cluster, rules: VersionRules, artifacts: Sequ
         **{key: _settings(cluster, component, rules) for key, component in _COMPONENTS.items()},
     }
     if cluster.etcd_cert_sans:
-        document["etcd"]["local"] |= {key: [*cluster.etcd_cert_sans] for key in ("serverCertSANs", "peerCertSANs")}
+        document["etcd"]["local"] |= {key: list(cluster.etcd_cert_sans) for key in ("serverCertSANs", "peerCertSANs")}
     if cluster.external_etcd:
         client = {"certFile": f"{PKI}/apiserver-etcd-client.crt", "keyFile": f"{PKI}/apiserver-etcd-client.key"}
-        external = {"endpoints": [*cluster.external_etcd], "caFile": f"{PKI}/etcd/ca.crt", **client}
+        external = {"endpoints": list(cluster.external_etcd), "caFile": f"{PKI}/etcd/ca.crt", **client}
         document["etcd"] = {"external": external}
     api_server = document["apiServer"]
     if cluster.cert_sans:
@@ -96,7 +96,8 @@ def cluster_configuration(cluster: Cluster, rules: VersionRules, artifacts: Sequ
 def _settings(cluster: Cluster, component: str, rules: VersionRules, volumes: bool = True) -> Object:
     """Include the hardening: an API server that kubeadm sets up without the encryption key could read no Secret."""
     settings = cluster.component(component)
-    names, targets = {v.name for v in settings.extra_volumes}, {Path(v.mount_path) for v in settings.extra_volumes}
+    names = {v.name for v in settings.extra_volumes}
+    targets = {Path(v.mount_path) for v in settings.extra_volumes}
     added = [
         v for v in hardening.volumes(component, cluster) if v.name not in names and Path(v.mount_path) not in targets
     ]
@@ -159,7 +160,7 @@ def cluster_info(cluster: Cluster, ca_pem: bytes, control_planes: Sequence[Node]
     }
     info = config_map("cluster-info", PUBLIC, {"kubeconfig": to_yaml(kubeconfig)})
     if len(control_planes) > 1:
-        info["metadata"]["annotations"] = {COORDINATORS_KEY: ",".join(each.address for each in control_planes)}
+        info["metadata"]["annotations"] = {COORDINATORS_KEY: ",".join(plane.address for plane in control_planes)}
     return [
         info,
         *readable_config_map(

@@ -37,7 +37,8 @@ _LEAVE_UNREACHABLE = {
     "tolerationSeconds": 30,
 }
 _LABELS = {"k8s-app": "kube-dns"}
-_HEALTH, _READY = 8080, 8181
+_HEALTH = 8080
+_READY = 8181
 _CACHE_DISABLE_SINCE = (1, 9, 4)
 """The first CoreDNS whose cache plugin accepts `disable` (coredns#5540). Older ones exit when they read it."""
 
