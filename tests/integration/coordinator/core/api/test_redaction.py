@@ -146,7 +146,7 @@ async def test_secrets_are_collected_only_after_a_change(world: World, monkeypat
 
 async def test_viewer_that_has_used_its_share_delays_only_itself(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
-    monkeypatch.setattr(metering, "Budget", lambda rate, burst: TokenBucket(1000, 0.02, lambda: now))
+    monkeypatch.setattr(metering, "TokenBucket", lambda rate, burst: TokenBucket(1000, 0.02, lambda: now))
     listed = world.coordinator.bundles.all
     monkeypatch.setattr(world.coordinator.bundles, "all", lambda: time.sleep(0.03) or listed())  # type: ignore[func-returns-value]
     request = wire.ListBundlesRequest()
