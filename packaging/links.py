@@ -1,7 +1,8 @@
-"""Check the links in the top-level Markdown files, which MkDocs does not read. Run it after `mkdocs build`."""
+"""Check the links in the READMEs and the other Markdown files that MkDocs does not read. Run after `mkdocs build`."""
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections.abc import Iterator
@@ -12,15 +13,17 @@ TOP = Path(__file__).resolve().parents[1]
 
 def broken_links(top: Path) -> Iterator[str]:
     """Yield one message for each relative link to a missing file, or to an anchor that the built site lacks."""
-    for page in sorted(top.glob("*.md")):
+    for page in sorted([*top.glob("*.md"), *top.glob("*/README.md")]):
+        name = page.relative_to(top)
         for link in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text()):
-            target, _, anchor = link.partition("#")
+            relative_target, _, anchor = link.partition("#")
+            target = os.path.normpath(name.parent / relative_target)
             stem = target.removeprefix("docs/").removesuffix(".md").removesuffix("index")
             built = top / "build" / "site" / stem / "index.html"
             if not (top / target).exists():
-                yield f"{page.name}: {link}: no such file"
-            elif anchor and not (target and built.exists() and f'id="{anchor}"' in built.read_text()):
-                yield f"{page.name}: {link}: no such anchor in the documentation site"
+                yield f"{name}: {link}: no such file"
+            elif anchor and not (relative_target and built.exists() and f'id="{anchor}"' in built.read_text()):
+                yield f"{name}: {link}: no such anchor in the documentation site"
 
 
 if __name__ == "__main__":
