@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from kubefort.config import kubectl_yaml, manifests
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.settings.addons import MAX_BYTES, POD_NETWORK, Addon
+from kubefort.model.settings.addons import MAX_BYTES, Addon
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.settings.host_files import is_stored
 from kubefort.model.settings.named_addons import pinned
@@ -87,10 +87,7 @@ def _replace_files(cluster: C, directory: Path, change: Callable[[str, Callable[
             values_files=each(f"{name} valuesFiles", given.values_files, _values) + inline,
         )
 
-    network = cluster.pod_network_manifests
-    if cluster.pod_network == "manifest":
-        network = each(f"add-on {POD_NETWORK}: podNetworkManifests", network, _manifests)
-    return replace(cluster, pod_network_manifests=network, addons=tuple(map(addon, cluster.addons)))
+    return replace(cluster, addons=tuple(map(addon, cluster.addons)))
 
 
 def _manifests(path: Path) -> bytes:

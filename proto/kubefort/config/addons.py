@@ -19,7 +19,7 @@ def problems(cluster: Cluster) -> Iterator[ConfigProblem]:
     """Yield the problems of the add-ons, with cluster.yaml paths."""
     if len(cluster.addons) > MAX_ADDONS:
         yield ConfigProblem("addons", f"expected at most {MAX_ADDONS} add-ons, found {len(cluster.addons)}")
-    names = [each.name for each in cluster.all_addons[: len(cluster.all_addons) - len(cluster.addons)]]
+    names: list[str] = []
     for number, addon in enumerate(cluster.addons):
         yield from (ConfigProblem(f"addons[{number}]{path}", message) for path, message in _addon(addon))
         if addon.name in names:

@@ -559,9 +559,7 @@ def _pod_network(cluster: Cluster) -> Iterator[ConfigProblem]:
     if cluster.pod_mtu and cluster.pod_network != "routed":
         yield ConfigProblem("podMtu", "requires podNetwork: routed; set the MTU in your network plugin instead")
     if cluster.pod_network == "manifest" and all(isinstance(addon, Named) for addon in cluster.all_addons):
-        yield ConfigProblem("podNetwork", "manifest requires podNetworkManifests or addons; list the network plugin")
-    if cluster.pod_network != "manifest" and cluster.pod_network_manifests:
-        yield ConfigProblem("podNetworkManifests", f"ignored because podNetwork is {cluster.pod_network}", "warning")
+        yield ConfigProblem("podNetwork", "manifest requires addons; list the network plugin")
 
 
 def _sans(path: str, sans: Sequence[str]) -> Iterator[ConfigProblem]:

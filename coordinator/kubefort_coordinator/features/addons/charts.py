@@ -414,7 +414,7 @@ async def _located(
     for each in objects:
         with contextlib.suppress(NotServed):
             namespace = await inventory.locate(api, each, record.namespace)
-            found.append((each, inventory.ref_of(record.name, each, namespace)))
+            found.append((each, inventory.ref_of(each, namespace)))
     return found
 
 

@@ -12,7 +12,6 @@ from collections.abc import Iterable
 
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
-from kubefort.model.settings.addons import POD_NETWORK
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
@@ -57,10 +56,10 @@ def field_manager(name: str) -> str:
     return f"kubefort-addon-{name}"
 
 
-def ref_of(addon: str, found: Object, namespace: str) -> ObjectRef:
+def ref_of(found: Object, namespace: str) -> ObjectRef:
     """Return the reference to an object in `namespace`."""
     kind = found["kind"]
-    is_plugin = kind == "DaemonSet" and (addon == POD_NETWORK or "/etc/cni" in json.dumps(found.get("spec")))
+    is_plugin = kind == "DaemonSet" and "/etc/cni" in json.dumps(found.get("spec"))
     is_calico = kind == "Installation" and found["apiVersion"].startswith("operator.tigera.io/")
     return ObjectRef(found["apiVersion"], kind, found["metadata"]["name"], namespace, is_plugin or is_calico)
 

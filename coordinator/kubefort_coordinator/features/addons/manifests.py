@@ -48,7 +48,7 @@ async def replacements(coordinator: Coordinator, api: KubernetesClient, addon: A
         if (each["apiVersion"].rpartition("/")[0], each["kind"]) in defined:
             continue  # its schema is about to change
         with contextlib.suppress(NotServed):
-            ref = inventory.ref_of(addon.name, each, await inventory.locate(api, each, addon.namespace))
+            ref = inventory.ref_of(each, await inventory.locate(api, each, addon.namespace))
             wanted, manager = inventory.with_annotations(each, ref, {}), inventory.field_manager(addon.name)
             with _naming(ref):
                 if uid := await inventory.must_replace(coordinator.records, api, ref, wanted, manager):
@@ -65,7 +65,7 @@ async def _refs(coordinator: Coordinator, api: KubernetesClient, addon: Addon) -
             namespace = await inventory.locate(api, each, addon.namespace)
         else:
             namespace = str(each["metadata"].get("namespace") or addon.namespace) if namespaced else ""
-        refs.append(inventory.ref_of(addon.name, each, namespace))
+        refs.append(inventory.ref_of(each, namespace))
     return refs
 
 

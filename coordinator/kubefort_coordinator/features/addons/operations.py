@@ -61,7 +61,7 @@ def changes(
     refused = coordinator.records.require_cluster().refused_writes
     lines += first_lines([f"{target}: finish an update that the API server refused" for target in refused])
     core = bool(missing or refused)
-    return lines, AddonArguments(new.addons, new.pod_network_manifests, tuple(install), remove, core=core)
+    return lines, AddonArguments(new.addons, tuple(install), remove, core=core)
 
 
 def _change(old: Addon | None, new: Addon) -> str:
@@ -78,7 +78,7 @@ def _change(old: Addon | None, new: Addon) -> str:
 
 def _cluster(arguments: AddonArguments, coordinator: Coordinator) -> Cluster:
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
-    return replace(cluster, addons=arguments.addons, pod_network_manifests=arguments.pod_network_manifests)
+    return replace(cluster, addons=arguments.addons)
 
 
 async def _consequences(arguments: AddonArguments, coordinator: Coordinator) -> list[str | Loss]:

@@ -54,7 +54,6 @@ _KINDS: Kinds = {
     )
 }
 _PODS_TIMEOUT_S = 5.0
-_ADDON_FIELDS = {"addons": "addons", "pod_network_manifests": "podNetworkManifests"}
 
 
 def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
@@ -89,7 +88,7 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     found = changes(effective, hosts, file, named)
     if any(isinstance(each, ConfigureArguments) for _, each in found.operations):  # also forget the dropped flags
         found = changes(cluster, coordinator.hosts.members(), file, named)
-    given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}
+    given: dict[str, object] = {"addons": file.addons} if "addons" in named else {}
     after = msgspec.structs.replace(loader.overlay(cluster, file, named), endpoint=cluster.endpoint)
     given |= {"kubelet": after.kubelet, "kubelet_serving_certificates": after.kubelet_serving_certificates}
     given |= {"addons": after.with_basic_addons} if arguments.basic_addons else {}

@@ -43,7 +43,7 @@ def with_secrets(file: ClusterFile, coordinator: Coordinator) -> ClusterFile:
         return file
     known = _with_references(coordinator)[1]
     stored = coordinator.pki.stored_files()
-    files = (*host_files.sources(file), *file.pod_network_manifests, *(f for addon in file.addons for f in addon.files))
+    files = (*host_files.sources(file), *(f for addon in file.addons for f in addon.files))
     files += tuple(host_files.bmc_sources(host.bmc for host in file.hosts))
     known |= {each: each for each in files if host_files.secret_name(each) in stored}
 

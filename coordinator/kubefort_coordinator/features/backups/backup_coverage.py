@@ -50,7 +50,7 @@ def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Rece
         state["keys in use"] = (record.key_versions, record.rotation and (record.rotation.keys, record.rotation.done))
         state["add-ons"] = record.cluster.all_addons
         own = {host.name: (host.run_modes, host.kubelet, host.overrides) for host in records.hosts()}
-        rest = replace(record.cluster, kubernetes_version="", addons=(), pod_network_manifests=())
+        rest = replace(record.cluster, kubernetes_version="", addons=())
         state["settings"] = (rest, {name: each for name, each in own.items() if each != ({}, HostKubelet(), {})})
     return Receipt(
         now,

@@ -14,9 +14,6 @@ from kubefort.model.document import Document, Object
 HELM = "helm"
 """The name of the binary artifact that installs charts. Only the coordinator gets it."""
 
-POD_NETWORK = "pod-network"
-"""The name of the add-on for which podNetworkManifests is shorthand."""
-
 TIMEOUT_S = 300
 """The default of `timeoutSeconds`."""
 
@@ -100,7 +97,7 @@ class Addon(Document, frozen=True):
 
 
 class AddonArguments(Document, frozen=True):
-    """Change the add-ons to `addons` and `pod_network_manifests`, whose files are stored on the coordinator.
+    """Change the add-ons to `addons`, whose files are stored on the coordinator.
 
     Attributes:
         install: The names of the add-ons that are new, changed or incomplete. A repair uses only this field.
@@ -111,7 +108,6 @@ class AddonArguments(Document, frozen=True):
     """
 
     addons: tuple[Addon, ...] = ()
-    pod_network_manifests: tuple[str, ...] = ()
     install: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
     remove_pod_network: bool = False

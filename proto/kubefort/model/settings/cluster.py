@@ -12,7 +12,7 @@ from kubefort.model.network.bgp import AddressMode, Bgp
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.network.vip import ADVERTISEMENT_INTERVAL_MS, MOVE_AFTER_S, RESET_AFTER_S
 from kubefort.model.settings import named_addons
-from kubefort.model.settings.addons import POD_NETWORK, Addon
+from kubefort.model.settings.addons import Addon
 from kubefort.model.settings.power import Bmc, Fencing
 from kubefort.model.settings.rollout_defaults import (
     GATE_TIMEOUT_S,
@@ -327,7 +327,6 @@ class Setting(NamedTuple):
 
 
 _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
-_ADDONS = Setting("operation", on_hosts=False, kept="removing an add-on can delete data")
 KEEPS_KEYS = "an omission removes no key"
 _UNREADABLE_SECRETS = "during the rollout, some API servers could not read the Secrets that others write"
 
@@ -372,8 +371,6 @@ class Cluster(Document, frozen=True):
     """`routed` adds routes between hosts, through a tunnel if they are [not neighbors](host-network.md#pod-network),
     and does not enforce NetworkPolicy. With `manifest`, an add-on provides the pod network. With `external`, you
     install one."""
-    pod_network_manifests: Annotated[tuple[str, ...], _ADDONS] = ()
-    """Shorthand for a first add-on named `pod-network` with these `manifests`."""
     container_runtime: Annotated[ContainerRuntime, Setting("rollout", ("containerd",), public=True)] = (
         ContainerRuntime()
     )
@@ -462,7 +459,9 @@ class Cluster(Document, frozen=True):
     profiling: Annotated[bool, Setting("rollout", _CONTROL_PLANE, public=True)] = True
     """Whether the API server, the controller manager and the scheduler serve `/debug/pprof`. Always off with `profile:
     cis`."""
-    addons: Annotated[tuple[Addon, ...], _ADDONS] = ()
+    addons: Annotated[
+        tuple[Addon, ...], Setting("operation", on_hosts=False, kept="removing an add-on can delete data")
+    ] = ()
     """[Add-ons](../tasks/addons.md): known names, manifests and Helm charts, which are installed in order.
     `kfctl apply` removes an add-on that you delete from the list.
 
@@ -504,15 +503,12 @@ class Cluster(Document, frozen=True):
 
     @property
     def all_addons(self) -> tuple[Addon, ...]:
-        """Return the add-ons in installation order, with their sources. `pod_network_manifests` comes first."""
+        """Return the add-ons in installation order, with their sources."""
         self_signed = self.kubelet_serving_certificates == "unmanaged" and not self.kubelet.get("serverTLSBootstrap")
-        listed = tuple(
+        return tuple(
             named_addons.resolve(addon, self_signed_kubelets=self_signed, has_network=self.pod_network != "external")
             for addon in self.addons
         )
-        if self.pod_network != "manifest" or not self.pod_network_manifests:
-            return listed
-        return (Addon(POD_NETWORK, self.pod_network_manifests, wait=False), *listed)
 
     @property
     def with_basic_addons(self) -> tuple[Addon, ...]:

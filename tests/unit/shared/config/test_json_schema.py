@@ -26,7 +26,7 @@ vip: {address: 10.0.0.100, interface: eth0, vrid: 7, intervalMs: 200, transport:
 podSubnets: [10.244.0.0/16, "fd00:1::/56"]
 serviceSubnets: [10.96.0.0/16, "fd00:2::/112"]
 podNetwork: manifest
-podNetworkManifests: [flannel.yaml, more.yaml]
+addons: [{name: flannel, manifests: [flannel.yaml, more.yaml]}]
 keyAlgorithm: RSA-2048
 encryptionAtRest: true
 certSans: [api.example, 10.0.0.9]

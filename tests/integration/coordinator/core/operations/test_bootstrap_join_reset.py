@@ -10,6 +10,7 @@ from kubefort.errors import Unavailable
 from kubefort.model import document
 from kubefort.model.hosts.status import Check
 from kubefort.model.operations.operation import OperationState
+from kubefort.model.settings.addons import Addon
 from kubefort.model.settings.cluster import HostEntry, VirtualIP
 from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
@@ -185,13 +186,12 @@ async def test_protocol_mismatch_is_refused_and_recorded_once(running: Running, 
 
 async def test_the_manifests_of_a_pod_network_are_applied_in_order(running: Running) -> None:
     hosts = (HostEntry("cp-1", "control-plane"),)
-    wanted = arguments(hosts, pod_network="manifest", pod_network_manifests=("a.yaml", "b.yaml"))
+    wanted = arguments(hosts, pod_network="manifest", addons=(Addon("pod-network", ("a.yaml", "b.yaml")),))
     with pytest.raises(grpc.aio.AioRpcError, match=r"a\.yaml"):
         await running.start("bootstrap", wanted)
     texts = [f"apiVersion: v1\nkind: Namespace\nmetadata: {{name: {name}}}\n" for name in ("net-a", "net-b")]
-    state = await running.start(
-        "bootstrap", arguments(hosts, pod_network="manifest", pod_network_manifests=stored_manifests(running, *texts))
-    )
+    network = Addon("pod-network", stored_manifests(running, *texts), wait=False)
+    state = await running.start("bootstrap", arguments(hosts, pod_network="manifest", addons=(network,)))
     await running.join("cp-1", "control-plane")
     assert (await running.end(state.id)).status == "succeeded"
     names = [each["metadata"]["name"] for each in running.fakes.kubernetes.objects]

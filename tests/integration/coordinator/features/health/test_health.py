@@ -18,6 +18,7 @@ from kubefort.model.hosts.status import Check, Condition
 from kubefort.model.operations.operation import DrainSettings, NodeArguments, OperationState
 from kubefort.model.reports.health import ALLOW_WORKLOADS, BUSY_GRACE_S, HostHealth
 from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.addons import Addon
 from kubefort.model.settings.cluster import HostEntry
 from kubefort_coordinator.core.agents import sessions as agent_sessions
 from kubefort_coordinator.core.agents.connectivity_results import FailedStep, NodeCheckResult
@@ -119,7 +120,8 @@ async def test_the_state_of_an_addon_pod_decides_reason_and_severity(running: Ru
 
 
 async def test_the_workloads_of_the_pod_network_are_checked_and_may_replace_kube_proxy(running: Running) -> None:
-    await bootstrap(running, pod_network="manifest", pod_network_manifests=stored_manifests(running, FLANNEL))
+    network = Addon("pod-network", stored_manifests(running, FLANNEL), wait=False)
+    await bootstrap(running, pod_network="manifest", addons=(network,))
     running.fakes.kubernetes.addons["kube-proxy"] = None
     assert await reasons(running) == []
     break_addon(running, "flannel", CRASHING)

@@ -53,7 +53,7 @@ def test_worker_gets_no_control_plane_settings() -> None:
 
 
 def test_no_host_gets_the_addons() -> None:
-    cluster = replace(CLUSTER, pod_network_manifests=("a.yaml",), addons=(Addon("a", ("a.yaml",)),))
+    cluster = replace(CLUSTER, addons=(Addon("a", ("a.yaml",)),))
     assert spec_of("worker", cluster) == spec_of("worker")
     assert spec_of("control-plane", cluster) == spec_of("control-plane")
 

@@ -99,7 +99,6 @@ SAMPLES: dict[str, Any] = {
     "podNetwork": "external",
     "podTunnel": "always",
     "podMtu": 9000,
-    "podNetworkManifests": ["secret.yaml"],
     "containerRuntime": {"source": "host"},
     "keyAlgorithm": "RSA-2048",
     "encryptionAtRest": False,
@@ -195,7 +194,6 @@ SAMPLES: dict[str, Any] = {
 NEEDS: dict[str, dict[str, Any]] = {
     "vip": {"bgp": SAMPLES["bgp"]},
     "serviceLoadBalancer": {"bgp": SAMPLES["bgp"]},
-    "podNetworkManifests": {"podNetwork": "manifest"},
     "externalEtcd": {"certificateAuthorities": ETCD_CA},
 }
 """Setting → the other settings that its sample requires."""
@@ -368,7 +366,7 @@ def test_the_references_of_another_cluster_are_refused(coordinator: Coordinator,
 COMPLETE = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True}
 KEPT = {
     *(KEYS[name] for name, setting in SETTINGS.items() if setting.change == "never"),
-    *("kubernetesVersion", "trustedKeys", "files", "addons", "podNetworkManifests"),
+    *("kubernetesVersion", "trustedKeys", "files", "addons"),
 }
 
 
@@ -472,7 +470,7 @@ def outcome(coordinator: Coordinator, steps: Steps, wanted: Cluster) -> Cluster:
             case StoreArguments():
                 cluster = replace(cluster, store=step.to)
             case _ if kind == "addons":
-                cluster = replace(cluster, addons=wanted.addons, pod_network_manifests=wanted.pod_network_manifests)
+                cluster = replace(cluster, addons=wanted.addons)
     return cluster
 
 
@@ -492,7 +490,7 @@ def differing(path: str, old: Any, new: Any) -> Iterator[str]:
 @pytest.mark.usefixtures("unchecked")
 def test_a_revert_of_any_field_happens_or_the_plan_says_why_not(coordinator: Coordinator, key: str) -> None:
     """The earlier file has the default of the setting, or lacks one field or item of it."""
-    create(coordinator, **NEEDS.get(key, {}) if key != "podNetworkManifests" else {})
+    create(coordinator, **NEEDS.get(key, {}))
     default = view.of_cluster(coordinator)[key]
     create(coordinator, **{key: SAMPLES[key]}, **NEEDS.get(key, {}))
     data, reverted = view.of_cluster(coordinator), 0
@@ -512,7 +510,7 @@ def test_a_revert_of_any_field_happens_or_the_plan_says_why_not(coordinator: Coo
         reverted += bool(steps.operations)
     if key == "endpoint":
         assert found.endpoint != SAMPLES[key]
-    is_fixed = key in ("kubernetesVersion", "podNetworkManifests") or key in KEPT - {"trustedKeys", "files", "addons"}
+    is_fixed = key in KEPT - {"trustedKeys", "files", "addons"}
     assert reverted or is_fixed, "every earlier file was refused"
 
 

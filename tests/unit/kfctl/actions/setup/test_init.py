@@ -147,7 +147,7 @@ async def test_init_warns_about_outdated_releases(
     assert output.count("warning: ") == 2
 
 
-async def test_pod_network_manifests_are_relative_to_cluster_yaml(
+async def test_the_manifests_of_an_addon_are_relative_to_cluster_yaml(
     host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
 ) -> None:
     directory = tmp_path / "cluster"
@@ -155,10 +155,11 @@ async def test_pod_network_manifests_are_relative_to_cluster_yaml(
     text = "apiVersion: v1\nkind: Namespace\nmetadata: {name: net}\n"
     (directory / "net/a.yaml").write_text(text)
     (directory / "cluster.yaml").write_text(
-        "apiVersion: kubefort.dev/v1\nkind: Cluster\npodNetwork: manifest\npodNetworkManifests: [net/a.yaml]\n"
+        "apiVersion: kubefort.dev/v1\nkind: Cluster\npodNetwork: manifest\n"
+        "addons: [{name: net, manifests: [net/a.yaml]}]\n"
     )
     await init(dataclasses.replace(options, cluster_file=directory / "cluster.yaml"), 30, "text")
-    (reference,) = bootstrap_request(fake).cluster.pod_network_manifests
+    (reference,) = bootstrap_request(fake).cluster.addons[0].manifests
     assert host_files.is_stored(reference)
 
 
