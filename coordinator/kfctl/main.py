@@ -57,7 +57,6 @@ SECTIONS = {
     },
     "Security": {
         "certs": "Manage certificates and keys.",
-        "sign": "Sign a bundle or a Kubefort release with a private key.",
         "verify": "Verify the files of a bundle or a Kubefort release.",
         "operator": "Manage who can use kfctl.",
         "audit": "Show who changed the cluster or received a credential.",

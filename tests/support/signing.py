@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
-from kubefort.system import files, signatures
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+    load_pem_private_key,
+)
+from kubefort.system import files
 
 
 def key_pair(path: Path) -> str:
@@ -19,7 +26,9 @@ def key_pair(path: Path) -> str:
 def sign(directory: Path, key: Path) -> Path:
     """Sign a bundle or a release, and return its directory."""
     file = next(filter(Path.exists, (directory / "manifest.json", directory / "SHA256SUMS")))
-    files.write(Path(f"{file}.sig"), signatures.sign(file.read_bytes(), key.read_bytes(), None)[0])
+    private_key = load_pem_private_key(key.read_bytes(), password=None)
+    assert isinstance(private_key, ec.EllipticCurvePrivateKey)
+    files.write(Path(f"{file}.sig"), private_key.sign(file.read_bytes(), ec.ECDSA(hashes.SHA256())))
     return directory
 
 

@@ -1,18 +1,12 @@
-"""Read the operator's keys, and sign a bundle's manifest or a release's SHA256SUMS."""
+"""Read the operator's public keys, and describe the signature of a bundle or a release."""
 
 from __future__ import annotations
 
-import os
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-import click
-from kubefort.errors import InvalidInput, KubefortError
-from kubefort.system import files, signatures
-from kubefort.system.signatures import SignedFile
-
-PASSWORD_VARIABLE = "KUBEFORT_KEY_PASSWORD"  # noqa: S105
+from kubefort.errors import InvalidInput
+from kubefort.system import signatures
 
 
 def public_keys(paths: Iterable[Path]) -> list[str]:
@@ -28,31 +22,9 @@ def public_keys(paths: Iterable[Path]) -> list[str]:
     return keys
 
 
-def sign(file: SignedFile, key: Path, *, dry_run: bool) -> str:
-    """Write the signature of a file next to it, and return the key's fingerprint. Raises InvalidInput for a bad key."""
-    pem = _read(key)
-    is_encrypted = b"BEGIN ENCRYPTED PRIVATE KEY" in pem or b"Proc-Type: 4,ENCRYPTED" in pem
-    signature, public = signatures.sign(file.content, pem, _password(key) if is_encrypted else None)
-    target = file.path.with_name(file.path.name + signatures.SUFFIX)
-    try:
-        if not dry_run:
-            files.write(target, signature)
-    except OSError as error:
-        raise KubefortError(f"cannot write {target}: {error.strerror}") from error
-    return signatures.fingerprint(public)
-
-
 def describe(signer: str) -> str:
     """Say what was learned about the signature."""
     return f"signed with the key {signer}" if signer else "no signature was checked (pass --key)"
-
-
-def _password(key: Path) -> bytes:
-    if PASSWORD_VARIABLE in os.environ:
-        return os.fsencode(os.environ[PASSWORD_VARIABLE])
-    if not sys.stdin.isatty():
-        raise InvalidInput(f"{key} is encrypted", f"set {PASSWORD_VARIABLE}, or run the command in a terminal")
-    return os.fsencode(click.prompt(f"Password for {key}", hide_input=True, err=True))
 
 
 def _read(path: Path) -> bytes:

@@ -11,7 +11,6 @@ from kubefort.errors import InvalidInput
 from kubefort.model.releases.bundle import MANIFEST, Bundle, Manifest, read_bundle
 from kubefort.model.releases.release import SUMS, read_release
 from kubefort.system import untrusted_files
-from kubefort.system.signatures import SignedFile
 
 
 def verify(directory: Path, keys: Sequence[str] = ()) -> Manifest:
@@ -41,12 +40,11 @@ def verify_files(bundle: Bundle) -> Manifest:
 
 @dataclass(frozen=True)
 class Verified:
-    """A directory whose files match their checksums in `index`, the file that a signature covers."""
+    """A directory whose files match their checksums."""
 
     kind: Literal["bundle", "release"]
     version: str
     files: int
-    index: SignedFile
     signer: str
 
     def __str__(self) -> str:
@@ -59,7 +57,7 @@ def verify_directory(directory: Path, keys: Sequence[str] = ()) -> Verified:
         bundle = read_bundle(directory, keys)
         manifest = verify_files(bundle)
         signer = bundle.require_signed(keys)
-        return Verified("bundle", manifest.kubernetes_version, len(manifest.artifacts), bundle.file, signer)
+        return Verified("bundle", manifest.kubernetes_version, len(manifest.artifacts), signer)
     if not (directory / SUMS).exists():
         raise InvalidInput(
             f"{directory} has neither {MANIFEST} nor {SUMS}",
@@ -68,4 +66,4 @@ def verify_directory(directory: Path, keys: Sequence[str] = ()) -> Verified:
     release = read_release(directory, keys)
     for package in release.packages:
         release.verify_package(package)
-    return Verified("release", release.version, len(release.packages), release.sums, release.signer)
+    return Verified("release", release.version, len(release.packages), release.signer)

@@ -20,8 +20,7 @@ def command() -> None:
     """Manage bundles of Kubernetes binaries and images.
 
     A bundle is a directory with the binaries and container images of one Kubernetes version. Hosts download these files
-    from the coordinator, so they do not need internet access. To check or sign a bundle, use `kfctl verify` or
-    `kfctl sign`.
+    from the coordinator, so they do not need internet access. To check a bundle, use `kfctl verify`.
     """
 
 

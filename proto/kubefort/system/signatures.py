@@ -105,30 +105,6 @@ def fingerprint(pem: str) -> str:
     return f"sha256:{hashlib.sha256(der).hexdigest()[:16]}"
 
 
-def sign(content: bytes, private_key: bytes, password: bytes | None) -> tuple[bytes, str]:
-    """Return the signature in base64, and the public key in PEM. Raises InvalidInput if the key cannot be used."""
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
-
-    try:
-        key = serialization.load_pem_private_key(private_key, password)
-    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise InvalidInput(
-            "cannot load the key: it is not a private key in PEM, or the password is wrong",
-            "for a key from `cosign generate-key-pair`, sign with `cosign sign-blob`",
-        ) from error
-    if isinstance(key, ec.EllipticCurvePrivateKey):
-        signature = key.sign(content, ec.ECDSA(hashes.SHA256()))
-    elif isinstance(key, rsa.RSAPrivateKey):
-        signature = key.sign(content, padding.PKCS1v15(), hashes.SHA256())
-    else:
-        raise InvalidInput(f"unsupported type of key (expected {_EXPECTED})")
-    pem = key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
-    public_key(pem.decode())
-    return base64.b64encode(signature), pem.decode()
-
-
 def _decodings(signature: bytes) -> list[bytes]:
     found = [signature]
     with contextlib.suppress(ValueError):

@@ -86,7 +86,7 @@ def require_download_allowed(cluster: Cluster) -> None:
         version = cluster.kubernetes_version
         raise Refused(
             f"cannot download Kubernetes {version}: trustedKeys is set, and a download is not signed with those keys",
-            f"run `kfctl bundle create {version}` and `kfctl sign`, then pass the directory with --bundle",
+            f"run `kfctl bundle create {version}`, sign its manifest.json, then pass the directory with --bundle",
         )
 
 

@@ -63,7 +63,7 @@ def require_installable(coordinator: Coordinator, cluster: Cluster, addon: Addon
         raise Refused(
             f"cannot download the {addon.source}: trustedKeys is set, and no signed bundle has it",
             f"run `kfctl bundle create --config cluster.yaml --base DIR` with a copy of {_stored(cluster)}, then "
-            "`kfctl sign` and `kfctl bundle add`; or download it yourself, and set `chart.path` or `manifests`",
+            "sign it and run `kfctl bundle add`; or download it yourself, and set `chart.path` or `manifests`",
         )
 
 

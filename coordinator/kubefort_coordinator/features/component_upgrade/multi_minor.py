@@ -123,7 +123,7 @@ def _require_bundles(coordinator: Coordinator, steps: Sequence[EtcdStep]) -> Non
     is_signed = bool(coordinator.records.require_cluster().cluster.trusted_keys)
     commands = (
         f"run `kfctl bundle create {each.bundle} --etcd {each.new} --architecture {target.architecture}`"
-        + f", `kfctl sign bundle-{each.bundle} --key FILE`" * is_signed
+        + f", sign bundle-{each.bundle}/manifest.json" * is_signed
         + f" and `kfctl bundle add bundle-{each.bundle}`"
         for each in missing
     )

@@ -24,7 +24,10 @@ MANIFEST = "manifest.json"
 SIGNATURE = MANIFEST + signatures.SUFFIX
 MAX_MANIFEST_BYTES = 1 << 20
 MAX_ARTIFACTS = 1000
-SIGN_HINT = "get the signed bundle, or sign it with `kfctl sign DIR --key FILE`; then add it"
+SIGN_HINT = (
+    "get the signed bundle, or sign it with `openssl dgst -sha256 -sign KEY -out manifest.json.sig manifest.json`; "
+    "then add it"
+)
 
 Architecture = Literal["amd64", "arm64"]
 ARCHITECTURES: dict[str, Architecture] = {"x86_64": "amd64", "aarch64": "arm64"}

@@ -16,7 +16,10 @@ from kubefort.system.signatures import SignedFile
 SUMS = "SHA256SUMS"
 MAX_SUMS_BYTES = 64 << 10
 HINT = f"specify a directory that contains the packages of one release and their {SUMS}"
-SIGN_HINT = "get the signed packages, or sign them with `kfctl sign DIR --key FILE`; then pass them with --packages"
+SIGN_HINT = (
+    "get the signed packages, or sign them with `openssl dgst -sha256 -sign KEY -out SHA256SUMS.sig SHA256SUMS`; "
+    "then pass them with --packages"
+)
 _LINE = re.compile(
     r"(?P<sha256>[0-9a-f]{64}) [ *]"
     r"(?P<file>kubefort[-_](?P<version>[0-9][0-9A-Za-z.+~]{0,63})(?:_\w{1,32}\.deb|-\d{1,8}\.\w{1,32}\.rpm))",

@@ -1,4 +1,4 @@
-"""Sign with kfctl and verify with the real openssl and cosign, and the other way round."""
+"""Sign with the real openssl and cosign, and verify with kfctl."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kubefort.system import files
 
 from tests.lab import debian
 from tests.support.coordinator.fakes import bundle
-from tests.support.signing import key_pair, release
+from tests.support.signing import key_pair, release, sign
 
 P256 = "-algorithm EC -pkeyopt ec_paramgen_curve:P-256"
 
@@ -40,7 +40,7 @@ def generate(options: str) -> None:
 
 @pytest.fixture(params=["bundle", "package"])
 def signed(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return the file in ./dir that `kfctl sign` signs."""
+    """Return the file in ./dir that a signature covers."""
     monkeypatch.chdir(tmp_path)
     if request.param == "bundle":
         return bundle(tmp_path / "dir") / "manifest.json"
@@ -48,19 +48,19 @@ def signed(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("options", [P256, f"{P256} -aes256 -pass pass:secret", "-algorithm RSA"])
-def test_openssl(signed: Path, options: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_openssl(signed: Path, options: str) -> None:
     file = signed
     generate(options)
-    monkeypatch.setenv("KUBEFORT_KEY_PASSWORD", "secret")
-    assert kfctl("sign dir --key key --dry-run") == 0
+    sign_file = f"openssl dgst -sha256 -sign key -passin pass:secret -out {file}.sig {file}"
     assert kfctl("verify dir --key pub") != 0
-    assert kfctl("sign dir --key key") == 0
-    Path("raw").write_bytes(base64.b64decode(Path(f"{file}.sig").read_bytes()))
-    tool(f"openssl dgst -sha256 -verify pub -signature raw {file}")
+    tool(sign_file)
+    assert kfctl("verify dir --key pub") == 0
 
     file.write_text(file.read_text() + "\n")
     assert kfctl("verify dir --key pub") != 0
-    tool(f"openssl dgst -sha256 -sign key -passin pass:secret -out {file}.sig {file}")
+    tool(sign_file)
+    signature = Path(f"{file}.sig")
+    signature.write_bytes(base64.b64encode(signature.read_bytes()))  # as cosign 2 stores it
     assert kfctl("verify dir --key pub") == 0
     Path("other").write_text(key_pair(Path("other.key")))
     assert kfctl("verify dir --key other") != 0
@@ -77,12 +77,9 @@ def test_cosign(cosign: Path, signed: Path, monkeypatch: pytest.MonkeyPatch) -> 
     file = signed
     monkeypatch.setenv("COSIGN_PASSWORD", "secret")
     generate(P256)
-    assert kfctl("sign dir --key key") == 0
-    tool(f"{cosign} verify-blob --key pub --insecure-ignore-tlog --signature {file}.sig {file}")
-
     tool(f"{cosign} generate-key-pair")
     for output in ("--output-signature", "--new-bundle-format --bundle"):
-        Path(f"{file}.sig").unlink()
+        Path(f"{file}.sig").unlink(missing_ok=True)
         tool(f"{cosign} sign-blob --key cosign.key --tlog-upload=false {output} {file}.sig {file}")
         assert kfctl("verify dir --key cosign.pub") == 0
         assert kfctl("verify dir --key pub") != 0
@@ -95,7 +92,6 @@ def test_unsupported_and_private_keys_are_invalid(
 ) -> None:
     monkeypatch.chdir(bundle(tmp_path))
     generate(options)
-    assert kfctl("sign . --key key") != 0
     good, private = key_pair(Path("good")), Path("good").read_text()
     found = validate(Cluster("v1.36.2", trusted_keys=(good, Path("pub").read_text(), private, good + private, "")))
     assert [each.path for each in found] == [f"trustedKeys[{index}]" for index in range(1, 5)]
@@ -113,7 +109,7 @@ def test_config_validate_runs_only_signed_binaries(tmp_path: Path, monkeypatch: 
     Path("cluster.yaml").write_text(json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}))
     command = "config validate cluster.yaml --bundle dir"
     assert kfctl(command) != 0
-    assert kfctl("sign dir --key key") == 0
+    sign(Path("dir"), Path("key"))
     binary.write_text(script.replace("echo signed", "echo forged"))
     assert kfctl(command) != 0
     assert not Path("ran").exists()

@@ -45,7 +45,6 @@ from kubefort.model.settings.cluster import Cluster, EtcdSnapshots, HostEntry, V
 from kubefort.pki import identity
 from kubefort.system import paths
 
-from tests.support import signing
 from tests.support.kfctl.cli import COMMANDS as ALL
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
@@ -113,7 +112,6 @@ COMMANDS = {
     "bundle create": "v1.36.2 --dry-run",
     "bundle add": "bundle",
     "verify": "bundle",
-    "sign": "bundle --key release.key",
     "bundle list": "",
     "etcd snapshot save": "",
     "etcd snapshot add": "snapshot.db",
@@ -233,7 +231,6 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     Path("cluster.yaml").write_text(json.dumps(settings))
     components = {"etcd": {"extraArgs": {"v": "4"}}}
     Path("changed.yaml").write_text(json.dumps({**settings, "hosts": [], "components": components}))
-    signing.key_pair(tmp_path / "release.key")
     Path("bundle").mkdir()
     Path("bundle/manifest.json").write_text('{"kubernetesVersion": "v1.36.2", "etcdVersion": "3.6", "artifacts": []}')
 

@@ -164,7 +164,7 @@ def test_cluster_with_trusted_keys_needs_signed_packages(kfctl: Kfctl, fake: Fak
     fake.overview = msgspec.structs.replace(fake.overview, cluster=cluster)
     flags = (*CREATE, f"--packages={release}", "--package-url=https://example.com")
     assert (kfctl(*flags).exit_code, fake.requests("CreateToken")) == (1, [])
-    assert kfctl("sign", str(release), f"--key={private}").exit_code == 0
+    signing.sign(release, private)
     assert kfctl(*flags).exit_code == 0
 
 
