@@ -64,8 +64,8 @@ class Control(ControlServiceServicer):
     async def StartOperation(self, request: wire.StartOperationRequest, context: Any) -> wire.StartOperationResponse:
         kind = self._runner.kind(request.kind)
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
-        await kind.precheck(self._coordinator)
-        if await kind.live_check(arguments, self._coordinator):
+        await kind.admission.refresh_state(self._coordinator)
+        if await kind.admission.is_satisfied_live(arguments, self._coordinator):
             unchanged = OperationState("", kind.name, kind.title(arguments), "succeeded", ())
             return wire.StartOperationResponse(operation=document.encode(unchanged))
         operator = f"operator/{CALLER.get().name}"
@@ -73,7 +73,7 @@ class Control(ControlServiceServicer):
             lambda: self._runner.begin(request.kind, arguments, dry_run=request.dry_run, requested_by=operator)
         )
         if request.dry_run:
-            state = with_live_warnings(state, await kind.live_warnings(arguments, self._coordinator))
+            state = with_live_warnings(state, await kind.preview.live_warnings(arguments, self._coordinator))
         return wire.StartOperationResponse(operation=document.encode(state))
 
     async def StartPlan(self, request: wire.StartPlanRequest, context: Any) -> wire.StartPlanResponse:
@@ -81,8 +81,8 @@ class Control(ControlServiceServicer):
         if chosen is None:
             raise InvalidInput(f"unknown kind of plan {request.kind!r}", f"choose from {', '.join(self._planners)}")
         arguments = document.decode(request.arguments, chosen.arguments, f"arguments of {request.kind}")
-        if chosen.precheck:
-            await chosen.precheck(self._coordinator)
+        if chosen.refresh_state:
+            await chosen.refresh_state(self._coordinator)
         found = await chosen.live_warnings(arguments, self._coordinator) if chosen.live_warnings else ()
         if request.dry_run:
             plan = await planner.preview(chosen, arguments, self._runner, self._coordinator)

@@ -69,7 +69,7 @@ def role_for_request(method: str, request: Any, coordinator: Coordinator) -> Ope
             return "admin"
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
         if isinstance(kind, OperationType):
-            preempts = partial(kind.preempts, arguments)
+            preempts = partial(kind.precedence.preempts, arguments)
             if not _may_manage(_aborted(request.kind, kind.hosts(arguments), coordinator, preempts), records):
                 return "admin"
         return role_for_operation(request.kind, journal.stored(arguments), records)

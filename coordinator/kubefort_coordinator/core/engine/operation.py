@@ -1,9 +1,19 @@
-"""The definition of a type of operation."""
+"""The definition of a type of operation.
+
+A type must have a name, arguments, a title and phases. Everything else is an optional capability:
+
+    Admission    whether a request starts an operation, and with which arguments
+    Preview      what the operator is told before it starts
+    Lifecycle    changes to the coordinator state when it begins and ends
+    Resumption   how it continues after it has stopped
+    Replanning   how it follows hosts that are removed or added meanwhile
+    Precedence   exceptions to the order that follows from its `needs`
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeVar
 
 from kubefort.model.document import Document
@@ -21,34 +31,127 @@ Risk = Literal["none", "destructive", "refused"]
 
 
 def checked_by_phases(arguments: Document, coordinator: Coordinator) -> None:
-    """Check nothing before a resume. For an operation whose phases check what is left to do."""
+    """Check nothing before a resume. Use it as Resumption.revalidate if the phases check what is left to do."""
 
 
-def unchanged(arguments: A, coordinator: Coordinator) -> A:
-    return arguments
+async def _refresh_nothing(coordinator: Coordinator) -> None:
+    return None
 
 
-def with_live_warnings(state: OperationState, found: Sequence[str | Loss]) -> OperationState:
-    """Return the state of a dry run with the result of `live_warnings`."""
-    warnings = (*state.warnings, *(each for each in found if isinstance(each, str)))
-    return replace(state, warnings=warnings, losses=tuple(each for each in found if isinstance(each, Loss)))
-
-
-async def _nothing(arguments: Document, coordinator: Coordinator) -> tuple[str, ...]:
-    return ()
-
-
-async def _needed(arguments: Document, coordinator: Coordinator) -> bool:
+async def _never_satisfied(arguments: Document, coordinator: Coordinator) -> bool:
     return False
 
 
-async def _ready(coordinator: Coordinator) -> None:
-    return None
+async def _nothing_to_report(arguments: Document, coordinator: Coordinator) -> tuple[str, ...]:
+    return ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Admission(Generic[A]):
+    """Decides whether a request starts an operation. The members are called in this order.
+
+    The first two may query the cluster, and are called only for an operator's request. The others change nothing.
+
+    Attributes:
+        refresh_state: Brings what the coordinator knows about the cluster up to date.
+        is_satisfied_live: Does the part of `check` and `is_satisfied` that requires a query.
+        resolve: Returns the arguments to journal, with the hosts and their order filled in.
+        check: Raises if the operation must not start. For slow work, see util.off_loop.
+        is_satisfied: Returns whether the cluster is already in the requested state, so that no operation is needed.
+    """
+
+    refresh_state: Callable[[Coordinator], Awaitable[None]] = _refresh_nothing
+    is_satisfied_live: Callable[[A, Coordinator], Awaitable[bool]] = _never_satisfied
+    resolve: Callable[[A, Coordinator], A] = lambda arguments, coordinator: arguments
+    check: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
+    is_satisfied: Callable[[A, Coordinator], bool] = lambda arguments, coordinator: False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Preview(Generic[A]):
+    """Tells the operator what an operation will do. No member changes anything.
+
+    Attributes:
+        warnings: Returns the warnings that follow from the coordinator state. They are journalled with the operation.
+        live_warnings: Returns the warnings and losses that require querying the cluster. Only a dry run shows them.
+        consequences: Returns additional differences for the preview of a plan, and the losses without whose
+            confirmation no plan starts. The message of such a loss must be the same in each call.
+    """
+
+    warnings: Callable[[A, Coordinator], tuple[str, ...]] = lambda arguments, coordinator: ()
+    live_warnings: Callable[[A, Coordinator], Awaitable[Sequence[str | Loss]]] = _nothing_to_report
+    consequences: Callable[[A, Coordinator], Awaitable[Sequence[str | Loss]]] = _nothing_to_report
+
+
+@dataclass(frozen=True, kw_only=True)
+class Lifecycle(Generic[A]):
+    """Updates the coordinator state, in the transaction that journals the event.
+
+    Attributes:
+        on_begin: Called when the operation starts.
+        on_withdraw: Undoes `on_begin`, as far as the hosts have not changed, after a phase has raised Withdrawn.
+        on_end: Called when the operation ends, whether or not it succeeded.
+    """
+
+    on_begin: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
+    on_withdraw: Callable[[Coordinator], None] = lambda coordinator: None
+    on_end: Callable[[Coordinator], None] = lambda coordinator: None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Resumption(Generic[A]):
+    """Says how a failed, aborted or paused operation continues.
+
+    Attributes:
+        by_same_request: Returns whether an identical request resumes the operation, instead of starting a new one.
+        risk: Returns whether a resume can still destroy something. It is "refused" if only a new request can tell that
+            the reason for that still exists. It is called for each overview.
+        revalidate: Raises if the operation must not continue. None means Admission.check, so set it if the operation's
+            own progress would make that fail.
+        repeated_phases: The names of the phases that run again after a resume, although they were done.
+    """
+
+    by_same_request: Callable[[OperationRecord, Coordinator], bool] = lambda stopped, coordinator: True
+    risk: Callable[[OperationRecord, Coordinator], Risk] = lambda stopped, coordinator: "none"
+    revalidate: Callable[[A, Coordinator], None] | None = None
+    repeated_phases: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Replanning(Generic[A]):
+    """Adapts an operation to the hosts that were removed or added while it was stopped or queued.
+
+    Attributes:
+        replan: Returns the arguments for the hosts that exist now. If they differ, the phases start over.
+        follows_joins: Whether `replan` also adds hosts. The operation then begins again, and lets a host join first.
+        on_start_over: Called instead of Lifecycle.on_begin before the phases start over without the removed hosts.
+    """
+
+    replan: Callable[[A, Coordinator], A] = lambda arguments, coordinator: arguments
+    follows_joins: bool = False
+    on_start_over: Callable[[Coordinator], None] = lambda coordinator: None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Precedence(Generic[A]):
+    """Makes exceptions to the order of operations that follows from their needs (see engine.concurrency).
+
+    Attributes:
+        is_repair: Whether a rollout that only waits gives way to the operation, as it does to every short one.
+        preempts: Returns whether the new operation aborts a running one, whatever their needs are.
+        is_preemptible: Returns whether the running operation is aborted for a new one that it would otherwise forbid.
+        skips_queue: Returns whether the operation starts at once instead of queueing behind the one ahead of it.
+    """
+
+    is_repair: bool = False
+    preempts: Callable[[A, OperationRecord, Coordinator], bool] = lambda arguments, running, coordinator: False
+    is_preemptible: Callable[[OperationRecord, Coordinator], bool] = lambda running, coordinator: False
+    skips_queue: Callable[[OperationRecord, OperationRecord], bool] = lambda operation, ahead: False
 
 
 @dataclass(frozen=True)
 class OperationType(Generic[A]):
-    """A type of operation, with arguments of type A.
+    """A type of operation, with arguments of type A. The module's docstring lists the optional capabilities.
 
     Attributes:
         name: The `kind` of its requests, which is also the prefix of its operation IDs.
@@ -57,30 +160,6 @@ class OperationType(Generic[A]):
         phases: Returns the phases, in order.
         hosts: Returns the hosts that the operation affects.
         needs: What it needs to itself, which decides what may run at the same time.
-        repairs: Whether a rollout that only waits gives way to it, as it does to every operation that is short.
-        precheck: Waits until the coordinator knows enough about the hosts to accept an operator's request.
-        live_check: Does the work of `check` and `satisfied` that requires a query, for an operator's request.
-        resolve: Returns the arguments to journal, with the hosts and their order filled in. Changes nothing.
-        satisfied: Returns whether the cluster is already in the requested state, so that no operation is needed.
-        check: Raises if the operation must not start. Changes nothing. For slow work, see util.off_loop.
-        begin: Updates the coordinator state in the transaction that starts the operation.
-        resumed_by_request: Returns whether an identical request resumes a stopped operation, or starts a new one.
-        check_again: Replaces `check` before a resume, if the operation's own progress would make that fail.
-        resume_risk: Returns whether a resume of a stopped operation can still destroy something. It is "refused" if
-            only a new request can tell that the reason for that still exists. It is called for each overview.
-        replan: Returns the arguments for the hosts that exist now. If they differ, the phases start over.
-        follows_joins: Whether `replan` also adds hosts. The operation then begins again, and lets a host join first.
-        start_over: Called instead of `begin` before the phases start over without the hosts that were removed.
-        rechecks: The names of the phases that run again after a resume, although they were done.
-        withdraw: Undoes `begin`, as far as the hosts have not changed, after a phase has raised Withdrawn.
-        preempts: Returns whether the new operation aborts a running one, whatever their needs are.
-        skips_queue: Returns whether an operation (the first) starts at once instead of queueing behind another one.
-        preemptible: Returns whether a running operation is aborted for a new one that it would otherwise forbid.
-        ended: Updates the coordinator state when the operation ends, whether or not it succeeded.
-        warnings: Returns what an operator should know before the operation starts.
-        live_warnings: Returns additional warnings and the losses for a dry run, which require querying the cluster.
-        consequences: Returns additional differences for the preview of a plan, and the losses without whose
-            confirmation no plan starts. The message of such a loss must be the same in each call.
     """
 
     name: str
@@ -89,28 +168,13 @@ class OperationType(Generic[A]):
     phases: Callable[[A, Coordinator], tuple[Phase, ...]]
     hosts: Callable[[A], tuple[str, ...]] = lambda arguments: ()
     needs: Needs = NOTHING
-    repairs: bool = False
-    precheck: Callable[[Coordinator], Awaitable[None]] = _ready
-    live_check: Callable[[A, Coordinator], Awaitable[bool]] = _needed
-    resolve: Callable[[A, Coordinator], A] = unchanged
-    satisfied: Callable[[A, Coordinator], bool] = lambda arguments, coordinator: False
-    check: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
-    begin: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
-    resumed_by_request: Callable[[OperationRecord, Coordinator], bool] = lambda stopped, coordinator: True
-    check_again: Callable[[A, Coordinator], None] | None = None
-    resume_risk: Callable[[OperationRecord, Coordinator], Risk] = lambda stopped, coordinator: "none"
-    replan: Callable[[A, Coordinator], A] = unchanged
-    follows_joins: bool = False
-    start_over: Callable[[Coordinator], None] = lambda coordinator: None
-    rechecks: tuple[str, ...] = ()
-    withdraw: Callable[[Coordinator], None] = lambda coordinator: None
-    preempts: Callable[[A, OperationRecord, Coordinator], bool] = lambda arguments, running, coordinator: False
-    skips_queue: Callable[[OperationRecord, OperationRecord], bool] = lambda own, ahead: False
-    preemptible: Callable[[OperationRecord, Coordinator], bool] = lambda running, coordinator: False
-    ended: Callable[[Coordinator], None] = lambda coordinator: None
-    warnings: Callable[[A, Coordinator], tuple[str, ...]] = lambda arguments, coordinator: ()
-    live_warnings: Callable[[A, Coordinator], Awaitable[Sequence[str | Loss]]] = _nothing
-    consequences: Callable[[A, Coordinator], Awaitable[Sequence[str | Loss]]] = _nothing
+
+    admission: Admission[A] = field(default_factory=Admission)
+    preview: Preview[A] = field(default_factory=Preview)
+    lifecycle: Lifecycle[A] = field(default_factory=Lifecycle)
+    resumption: Resumption[A] = field(default_factory=Resumption)
+    replanning: Replanning[A] = field(default_factory=Replanning)
+    precedence: Precedence[A] = field(default_factory=Precedence)
 
 
 Kinds = Mapping[str, OperationType[Any]]
@@ -122,3 +186,10 @@ def interruption(kinds: Kinds, running: str, new: str, *, same_host: bool) -> In
     if running not in kinds or new not in kinds:
         return "queue"
     return concurrency.interruption(kinds[running].needs, kinds[new].needs, same_host=same_host)
+
+
+def with_live_warnings(state: OperationState, warnings_and_losses: Sequence[str | Loss]) -> OperationState:
+    """Return the state of a dry run with the result of Preview.live_warnings."""
+    warnings = tuple(item for item in warnings_and_losses if isinstance(item, str))
+    losses = tuple(item for item in warnings_and_losses if isinstance(item, Loss))
+    return replace(state, warnings=(*state.warnings, *warnings), losses=losses)

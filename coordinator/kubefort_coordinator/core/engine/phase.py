@@ -58,7 +58,7 @@ class Pause:
 
 
 class Withdrawn(KubefortError):
-    """Fails the operation and withdraws it (see OperationType.withdraw), so that it does not block another."""
+    """Fails the operation and withdraws it (see Lifecycle.on_withdraw), so that it does not block another."""
 
 
 class Paused(KubefortError):

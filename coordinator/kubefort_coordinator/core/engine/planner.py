@@ -49,7 +49,7 @@ class Planner(Generic[A]):
     Attributes:
         plan: Returns the steps and changes nothing. Raises if it can tell that a later step would be refused.
         identity: Returns the bytes by which a repeated request is recognized.
-        precheck: Reads from the cluster what `plan` needs to know.
+        refresh_state: Reads from the cluster what `plan` needs to know.
         live_warnings: Returns more warnings, which require querying the cluster.
         confirmed: Returns the messages of the losses that the request confirms, or None if it confirms any.
         predictable: Whether a dry run can list the phases of later operations before the earlier ones have run.
@@ -60,7 +60,7 @@ class Planner(Generic[A]):
     plan: Callable[[A, Coordinator], Steps]
     identity: Callable[[A], bytes] = encode
     predictable: bool = False
-    precheck: Callable[[Coordinator], Awaitable[None]] | None = None
+    refresh_state: Callable[[Coordinator], Awaitable[None]] | None = None
     live_warnings: Callable[[A, Coordinator], Awaitable[tuple[str, ...]]] | None = None
     confirmed: Callable[[A], Collection[str] | None] = lambda arguments: None
 
@@ -75,18 +75,18 @@ async def preview(planner: Planner[A], arguments: A, runner: Runner, coordinator
         if states:
             state = OperationState("", name, kind.title(step), "queued", ())
             if planner.predictable:
-                resolved = kind.resolve(step, coordinator)
+                resolved = kind.admission.resolve(step, coordinator)
                 listed = (
                     PhaseState(phase.name, phase.title, host=phase.host) for phase in kind.phases(resolved, coordinator)
                 )
-                warnings = await off_loop.run(partial(kind.warnings, resolved, coordinator))
+                warnings = await off_loop.run(partial(kind.preview.warnings, resolved, coordinator))
                 state = msgspec.structs.replace(state, phases=tuple(listed), warnings=warnings)
         else:
             state = await off_loop.run(partial(runner.begin, name, step, dry_run=True))
         # The first operation that drains may be queued, and its losses are confirmed now.
         if planner.predictable or all(each.kind != name for each in states):
-            state = with_live_warnings(state, await kind.live_warnings(step, coordinator))
-        found = await kind.consequences(step, coordinator)
+            state = with_live_warnings(state, await kind.preview.live_warnings(step, coordinator))
+        found = await kind.preview.consequences(step, coordinator)
         lost = (each for each in found if isinstance(each, Loss))
         states.append(msgspec.structs.replace(state, losses=(*state.losses, *lost)))
         differences += tuple(each for each in found if isinstance(each, str))
@@ -103,7 +103,7 @@ async def require_consent(planner: Planner[A], arguments: A, runner: Runner, coo
     found = [
         consequence
         for name, step in steps.operations
-        for consequence in await runner.kind(name).consequences(step, coordinator)
+        for consequence in await runner.kind(name).preview.consequences(step, coordinator)
     ]
     _refuse([each.message for each in found if isinstance(each, Loss) and each.message not in confirmed])
 

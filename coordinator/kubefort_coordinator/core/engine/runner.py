@@ -80,10 +80,10 @@ class Runner:
         its own. With `replace_failed`, abort it and start a new one instead. Raises Refused if it cannot start.
         """
         kind = self.kind(kind_name)
-        arguments = kind.resolve(arguments, self._coordinator)
+        arguments = kind.admission.resolve(arguments, self._coordinator)
 
         def preempts(running: OperationRecord) -> bool:
-            return kind.preempts(arguments, running, self._coordinator)
+            return kind.precedence.preempts(arguments, running, self._coordinator)
 
         same = journal.find_same(self._records, kind_name, arguments)
         if same is not None and replace_failed:
@@ -91,7 +91,7 @@ class Runner:
         elif same is not None and not dry_run:
             if same.state.status == "running":
                 return self.state(same.state.id)
-            resumable = same.state.status in _RESUMABLE and kind.resumed_by_request(same, self._coordinator)
+            resumable = same.state.status in _RESUMABLE and kind.resumption.by_same_request(same, self._coordinator)
             if resumable and not self._resume_blocker(same):
                 self._check_again(same)  # before anything is aborted
                 with self._records.transaction():
@@ -100,8 +100,8 @@ class Runner:
                     queue.drop_after(self._coordinator, same.state.id)  # this request does not ask for them
                     journal.replace_consent(self._records, same.state.id, arguments)
                     return self.resume(same.state.id)
-        kind.check(arguments, self._coordinator)
-        if kind.satisfied(arguments, self._coordinator):
+        kind.admission.check(arguments, self._coordinator)
+        if kind.admission.is_satisfied(arguments, self._coordinator):
             return OperationState("", kind_name, kind.title(arguments), "succeeded", ())
         interrupted = self._check_conflicts(kind_name, kind.hosts(arguments), preempts)
         state = OperationState(
@@ -111,7 +111,7 @@ class Runner:
             status="running",
             phases=(),
             created=self._coordinator.clock(),
-            warnings=kind.warnings(arguments, self._coordinator),
+            warnings=kind.preview.warnings(arguments, self._coordinator),
             requested_by=requested_by,
         )
         if dry_run:
@@ -285,7 +285,10 @@ class Runner:
         queued = (each for each in later if each.state.id not in self._tasks and not each.gave_way)
         ahead = (each for each in queued if self._gives_way(record, each.state.kind) and self._conflict(record, each))
         kinds = ((self._kinds[each.state.kind], each) for each in ahead)  # a worker may stall its join for a long time
-        return any(kind.repairs or not kind.preemptible(each, self._coordinator) for kind, each in kinds)
+        return any(
+            kind.precedence.is_repair or not kind.precedence.is_preemptible(each, self._coordinator)
+            for kind, each in kinds
+        )
 
     def _gives_way(self, running: OperationRecord, kind_name: str) -> bool:
         """Return whether `running` is a rollout that only waits, and an operation of this kind may go first."""
@@ -293,7 +296,9 @@ class Runner:
         new = self._kinds.get(kind_name)
         if not own or not new or own is new or own.needs.lasts < Time.HOURS or own.needs.yields_to is None:
             return False
-        if (new.needs.lasts == Time.HOURS and not new.repairs) or (kind_name == "join" and not own.follows_joins):
+        if (new.needs.lasts == Time.HOURS and not new.precedence.is_repair) or (
+            kind_name == "join" and not own.replanning.follows_joins
+        ):
             return False
         is_queued = running.gave_way or (running.state.id not in self._tasks and self._ahead(running) is not None)
         return is_queued or only_waits(running.state, self._coordinator.clock())
@@ -307,7 +312,7 @@ class Runner:
         for other in self._records.running():
             if other.state.id == record.state.id:
                 return None
-            if (kind := self._kinds.get(record.state.kind)) and kind.skips_queue(record, other):
+            if (kind := self._kinds.get(record.state.kind)) and kind.precedence.skips_queue(record, other):
                 continue
             if self._conflict(other, record):
                 return other.state
@@ -326,7 +331,7 @@ class Runner:
             if what == "refuse" and self._gives_way(running, kind_name):
                 continue
             kind = self._kinds.get(running.state.kind)
-            if what == "refuse" and not (kind and kind.preemptible(running, self._coordinator)):
+            if what == "refuse" and not (kind and kind.precedence.is_preemptible(running, self._coordinator)):
                 raise Refused(
                     f"another operation is running: {running.state.title} ({running.state.id})",
                     f"wait for it to finish, or run `kfctl operation abort {running.state.id}`",
@@ -337,7 +342,7 @@ class Runner:
 
     def _risk(self, record: OperationRecord) -> Risk:
         kind = self._kinds.get(record.state.kind)
-        return kind.resume_risk(record, self._coordinator) if kind and record.state.phases else "none"
+        return kind.resumption.risk(record, self._coordinator) if kind and record.state.phases else "none"
 
     def _resume_blocker(self, record: OperationRecord) -> str:
         why = journal.resume_blocker(self._records, record)
@@ -346,9 +351,9 @@ class Runner:
     def _check_again(self, record: OperationRecord) -> None:
         """Raise if an operation must not continue in the cluster as it is now."""
         if (kind := self._kinds.get(record.state.kind)) and not (record.deferred or record.withdrawn):
-            arguments = kind.replan(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
+            arguments = kind.replanning.replan(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
             if kind.hosts(arguments) or not record.hosts:  # otherwise all its hosts were removed
-                (kind.check_again or kind.check)(arguments, self._coordinator)
+                (kind.resumption.revalidate or kind.admission.check)(arguments, self._coordinator)
 
     def _phases_to_resume(self, record: OperationRecord) -> tuple[PhaseState, ...]:
         """Return the phases, with those pending again whose result may be out of date.
@@ -360,7 +365,7 @@ class Runner:
         position = current_position(record.state)
         at = phases[position] if position < len(phases) else PhaseState("", "")
         gate = next((phase for phase in reversed(phases[: position + 1]) if phase.name == GATE), None)
-        rechecks = kind.rechecks if (kind := self._kinds.get(record.state.kind)) else ()
+        rechecks = kind.resumption.repeated_phases if (kind := self._kinds.get(record.state.kind)) else ()
         batch = at.batch or (at.host,)
         is_under_way = any(host and (host.attempt or host.cordon) for host in map(self._records.host, batch))
 
@@ -376,18 +381,18 @@ class Runner:
     def _start(self, kind: OperationType[Any], arguments: Document, state: OperationState, request: str = "") -> None:
         """Record what the operation changes when it begins, and journal it with its phases."""
         with self._coordinator.publisher.transaction():
-            kind.begin(arguments, self._coordinator)
+            kind.lifecycle.on_begin(arguments, self._coordinator)
             state = msgspec.structs.replace(state, phases=journal.of_phases(kind.phases(arguments, self._coordinator)))
             record = OperationRecord(state, journal.stored(arguments), kind.hosts(arguments), request=request)
             self._records.put_operation(record)
 
     def _start_deferred(self, kind: OperationType[Any], record: OperationRecord) -> None:
         planned = msgspec.convert(record.arguments, kind.arguments)
-        arguments = kind.replan(planned, self._coordinator)
+        arguments = kind.replanning.replan(planned, self._coordinator)
         if kind.hosts(arguments) or not kind.hosts(planned):  # if all were removed, `resolve` would choose every host
-            arguments = kind.resolve(arguments, self._coordinator)
-            kind.check(arguments, self._coordinator)
-        state = msgspec.structs.replace(record.state, warnings=kind.warnings(arguments, self._coordinator))
+            arguments = kind.admission.resolve(arguments, self._coordinator)
+            kind.admission.check(arguments, self._coordinator)
+        state = msgspec.structs.replace(record.state, warnings=kind.preview.warnings(arguments, self._coordinator))
         self._start(kind, arguments, state, record.request)
 
     async def _execute(self, id: str) -> None:
@@ -395,7 +400,9 @@ class Runner:
         try:
             kind = self.kind(record.state.kind)
             arguments = msgspec.convert(record.arguments, kind.arguments)
-            begins_again = kind.follows_joins and kind.replan(arguments, self._coordinator) != arguments
+            begins_again = (
+                kind.replanning.follows_joins and kind.replanning.replan(arguments, self._coordinator) != arguments
+            )
             if record.deferred or record.withdrawn or begins_again:
                 await queue.wait_for_agents(self._coordinator)
                 await off_loop.run(lambda: self._start_deferred(kind, self._records.require_operation(id)))
@@ -405,9 +412,9 @@ class Runner:
                 record = msgspec.structs.replace(self._records.require_operation(id), gave_way=False)
                 self._records.put_operation(record)
             planned = msgspec.convert(record.arguments, kind.arguments)
-            arguments = planned if kind.follows_joins else kind.replan(planned, self._coordinator)
+            arguments = planned if kind.replanning.follows_joins else kind.replanning.replan(planned, self._coordinator)
             if arguments != planned:
-                kind.start_over(self._coordinator)
+                kind.replanning.on_start_over(self._coordinator)
                 record = msgspec.structs.replace(
                     record, arguments=journal.stored(arguments), hosts=kind.hosts(arguments)
                 )
@@ -447,7 +454,7 @@ class Runner:
                         return  # the main loop starts the operation again, with its new phases
         except Withdrawn as error:
             with self._coordinator.publisher.transaction():
-                kind.withdraw(self._coordinator)
+                kind.lifecycle.on_withdraw(self._coordinator)
                 self._records.put_operation(
                     msgspec.structs.replace(self._records.require_operation(id), withdrawn=True)
                 )
@@ -485,7 +492,7 @@ class Runner:
             journal.update_phase(self._records, id, index, status="pending")
             self._split(id, Split(phase.title, others, last=(host,)))
             if not others:  # undo what prepared the host, such as the move of the virtual IP
-                self.kind(self._records.require_operation(id).state.kind).ended(self._coordinator)
+                self.kind(self._records.require_operation(id).state.kind).lifecycle.on_end(self._coordinator)
 
     def _split(self, id: str, split: Split) -> tuple[Phase, ...]:
         """Journal that a rollout has changed a batch, and return its new phases."""
@@ -576,7 +583,7 @@ class Runner:
         with self._records.transaction():
             journal.update(self._records, record, ended=self._coordinator.clock(), **changes)
             if kind is not None and not record.deferred:
-                kind.ended(self._coordinator)
+                kind.lifecycle.on_end(self._coordinator)
             if changes["status"] == "succeeded":
                 queue.advance(self._coordinator, record)
 

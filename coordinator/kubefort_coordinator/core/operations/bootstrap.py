@@ -21,7 +21,14 @@ from kubefort_coordinator.core.desired.load_balancers import require_image
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.desired.version_overrides import require_etcd_flags
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Resumption,
+    checked_by_phases,
+)
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases.control_plane import StartControlPlane, StartFirstControlPlane, WaitForApiServer
@@ -165,15 +172,15 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
             )
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[BootstrapArguments] = OperationType(
     name="bootstrap",
     arguments=BootstrapArguments,
-    needs=concurrency.BOOTSTRAP,
     title=lambda arguments: f"Bootstrap {arguments.cluster.name} ({arguments.cluster.kubernetes_version})",
-    hosts=lambda arguments: tuple(entry.name for entry in entries(arguments)),
     phases=phases,
-    check=check,
-    begin=begin,
-    warnings=warnings,
-    check_again=checked_by_phases,
+    hosts=lambda arguments: tuple(entry.name for entry in entries(arguments)),
+    needs=concurrency.BOOTSTRAP,
+    admission=Admission(check=check),
+    preview=Preview(warnings=warnings),
+    lifecycle=Lifecycle(on_begin=begin),
+    resumption=Resumption(revalidate=checked_by_phases),
 )

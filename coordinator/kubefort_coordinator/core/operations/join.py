@@ -9,7 +9,12 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Precedence,
+    Preview,
+)
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.control_plane import JoinEtcd, StartControlPlane
 from kubefort_coordinator.core.phases.hosts import PrepareHosts
@@ -64,14 +69,14 @@ def preemptible(running: OperationRecord, coordinator: Coordinator) -> bool:
     return coordinator.hosts.is_worker_join(running) and age_s > YIELDS_AFTER_S
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[JoinArguments] = OperationType(
     name="join",
     arguments=JoinArguments,
-    needs=concurrency.JOIN,
     title=lambda arguments: f"Join {arguments.host}",
-    hosts=lambda arguments: (arguments.host,),
     phases=phases,
-    check=check,
-    warnings=warnings,
-    preemptible=preemptible,
+    hosts=lambda arguments: (arguments.host,),
+    needs=concurrency.JOIN,
+    admission=Admission(check=check),
+    preview=Preview(warnings=warnings),
+    precedence=Precedence(is_preemptible=preemptible),
 )

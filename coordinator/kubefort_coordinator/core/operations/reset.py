@@ -32,7 +32,16 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.load_balancers import balanced
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType, Risk, checked_by_phases
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Precedence,
+    Preview,
+    Resumption,
+    Risk,
+    checked_by_phases,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import detach, writes
@@ -468,20 +477,16 @@ def title(arguments: ResetArguments) -> str:
     return f"{'Reset' if arguments.drain is None else 'Remove'} {arguments.host}"
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[ResetArguments] = OperationType(
     name="reset",
     arguments=ResetArguments,
-    needs=concurrency.RESET,
     title=title,
-    hosts=lambda arguments: (arguments.host,),
     phases=phases,
-    check=check,
-    begin=begin,
-    preempts=preempts,
-    skips_queue=skips_queue,
-    ended=ended,
-    warnings=warnings,
-    check_again=checked_by_phases,
-    resume_risk=resume_risk,
-    live_warnings=live_warnings,
+    hosts=lambda arguments: (arguments.host,),
+    needs=concurrency.RESET,
+    admission=Admission(check=check),
+    preview=Preview(warnings=warnings, live_warnings=live_warnings),
+    lifecycle=Lifecycle(on_begin=begin, on_end=ended),
+    resumption=Resumption(risk=resume_risk, revalidate=checked_by_phases),
+    precedence=Precedence(preempts=preempts, skips_queue=skips_queue),
 )

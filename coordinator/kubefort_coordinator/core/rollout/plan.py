@@ -34,7 +34,7 @@ A = TypeVar("A", bound=RolloutOptions)
 Batch = tuple[str, ...]
 Step = Callable[[Batch], Iterable[Phase]]
 GATE = HealthGate.name
-"""The name of the gate's phase, for OperationType.rechecks."""
+"""The name of the gate's phase, for Resumption.repeated_phases."""
 
 SERVING = frozenset({"etcd", "kube-apiserver", *BALANCERS, VIP, bgp.COMPONENT})
 """Components whose restart on a control-plane host interrupts the API clients of that host."""

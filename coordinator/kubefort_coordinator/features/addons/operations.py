@@ -18,7 +18,15 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.checks import preflight
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Precedence,
+    Preview,
+    Resumption,
+    checked_by_phases,
+)
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Phase, Withdrawn
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import objects, writes
@@ -168,29 +176,27 @@ def _names(arguments: AddonArguments) -> str:
     return ", ".join((*(["built-in objects"] if arguments.core else []), *arguments.install, *arguments.remove))
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[AddonArguments] = OperationType(
     name="addons",
     arguments=AddonArguments,
-    needs=concurrency.ROLLING,
     title=lambda arguments: f"Change add-ons: {_names(arguments) or 'settings'}",
     phases=_phases,
-    check=_check,
-    begin=_begin,
-    live_warnings=_live_warnings,
-    consequences=_consequences,
-    check_again=checked_by_phases,
+    needs=concurrency.ROLLING,
+    admission=Admission(check=_check),
+    preview=Preview(live_warnings=_live_warnings, consequences=_consequences),
+    lifecycle=Lifecycle(on_begin=_begin),
+    resumption=Resumption(revalidate=checked_by_phases),
 )
 
-REPAIR = OperationType(
+REPAIR: OperationType[AddonArguments] = OperationType(
     name=drift.REPAIR,
     arguments=AddonArguments,
-    needs=concurrency.ROLLING,
     title=lambda arguments: f"Repair add-ons: {_names(arguments)}",
     phases=lambda arguments, _: (
         *([PutBackObjects()] if arguments.core else []),
         *(RepairAddon(addon=name) for name in arguments.install),
     ),
-    preemptible=lambda running, coordinator: True,
-    resumed_by_request=lambda stopped, coordinator: False,  # what it has repaired may be broken again
-    repairs=True,
+    needs=concurrency.ROLLING,
+    resumption=Resumption(by_same_request=lambda stopped, coordinator: False),
+    precedence=Precedence(is_repair=True, is_preemptible=lambda running, coordinator: True),
 )

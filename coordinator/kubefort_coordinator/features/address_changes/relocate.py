@@ -21,7 +21,14 @@ from kubefort_coordinator.core.checks import replication, vip
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Precedence,
+    Preview,
+    Resumption,
+    checked_by_phases,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases import kube_proxy
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
@@ -240,17 +247,15 @@ def warnings(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[st
     return tuple(found)
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[RelocateArguments] = OperationType(
     name="relocate",
     arguments=RelocateArguments,
-    needs=concurrency.RESTORE,
     title=lambda _: "Relocate the cluster",
-    hosts=lambda arguments: arguments.hosts,
-    resolve=resolve,
     phases=phases,
-    satisfied=satisfied,
-    check=check,
-    preempts=lambda arguments, running, coordinator: running.state.kind == "relocate",
-    warnings=warnings,
-    check_again=checked_by_phases,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.RESTORE,
+    admission=Admission(resolve=resolve, check=check, is_satisfied=satisfied),
+    preview=Preview(warnings=warnings),
+    resumption=Resumption(revalidate=checked_by_phases),
+    precedence=Precedence(preempts=lambda arguments, running, coordinator: running.state.kind == "relocate"),
 )

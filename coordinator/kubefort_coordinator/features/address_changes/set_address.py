@@ -17,7 +17,13 @@ from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Replanning,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.core.state.records.documents import HostRecord
@@ -131,17 +137,21 @@ def warnings(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[
     return tuple(found)
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[SetAddressArguments] = OperationType(
     name="set-address",
     arguments=SetAddressArguments,
-    needs=concurrency.ROLLING,
     title=lambda arguments: f"Change the address of {format_names(list(arguments.addresses))}",
-    hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=resolve,
-    satisfied=lambda arguments, coordinator: all(_has(coordinator, *each) for each in arguments.addresses.items()),
-    check=check,
-    replan=replan,
-    warnings=warnings,
-    ended=rollout.ended,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.ROLLING,
+    admission=Admission(
+        resolve=resolve,
+        check=check,
+        is_satisfied=lambda arguments, coordinator: all(
+            _has(coordinator, *each) for each in arguments.addresses.items()
+        ),
+    ),
+    preview=Preview(warnings=warnings),
+    lifecycle=Lifecycle(on_end=rollout.ended),
+    replanning=Replanning(replan=replan),
 )

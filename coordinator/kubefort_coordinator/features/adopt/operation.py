@@ -27,7 +27,14 @@ from kubefort_coordinator.core.checks.host_health import stability_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Resumption,
+    checked_by_phases,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import bootstrap
 from kubefort_coordinator.core.phases.hosts import Preflight, WaitForHosts
@@ -272,16 +279,17 @@ def begin(arguments: AdoptArguments, coordinator: Coordinator) -> None:
     coordinator.publisher.publish(force=[host.name for host in coordinator.records.hosts()])
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[AdoptArguments] = OperationType(
     name="adopt",
     arguments=AdoptArguments,
-    needs=concurrency.BOOTSTRAP,
     title=lambda arguments: f"{'Adopt' if arguments.proceed else 'Plan the adoption of'} {arguments.cluster.name}",
-    hosts=bootstrap.OPERATION_TYPE.hosts,
     phases=phases,
-    check=check,
-    begin=begin,
-    warnings=bootstrap.warnings,
-    check_again=checked_by_phases,
-    rechecks=(KeepKubeletSettings.name, CheckForLosses.name),
+    hosts=bootstrap.OPERATION_TYPE.hosts,
+    needs=concurrency.BOOTSTRAP,
+    admission=Admission(check=check),
+    preview=Preview(warnings=bootstrap.warnings),
+    lifecycle=Lifecycle(on_begin=begin),
+    resumption=Resumption(
+        revalidate=checked_by_phases, repeated_phases=(KeepKubeletSettings.name, CheckForLosses.name)
+    ),
 )

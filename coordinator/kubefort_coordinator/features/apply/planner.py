@@ -160,7 +160,7 @@ def _check(operations: list[tuple[str, Document]], coordinator: Coordinator, tar
     converted: dict[str, RunMode] = {}
     configured: ConfigureArguments | None = None
     for name, step in (operation for operation in operations if not isinstance(operation[1], UpgradeArguments)):
-        arguments = _KINDS[name].resolve(step, coordinator)
+        arguments = _KINDS[name].admission.resolve(step, coordinator)
         if isinstance(arguments, ConvertArguments) and arguments.cluster_wide:
             converted |= dict.fromkeys(arguments.components, arguments.to)
         elif isinstance(arguments, ConfigureArguments):
@@ -171,7 +171,7 @@ def _check(operations: list[tuple[str, Document]], coordinator: Coordinator, tar
         elif isinstance(arguments, LoadBalancerArguments):
             load_balancer.check(arguments, coordinator, configured)
             continue
-        _KINDS[name].check(arguments, coordinator)
+        _KINDS[name].admission.check(arguments, coordinator)
 
 
 async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator) -> tuple[str, ...]:
@@ -206,6 +206,6 @@ PLANNER = Planner(
     identity=_identity,
     predictable=True,
     live_warnings=_schedule_warnings,
-    precheck=drift.refresh_all,
+    refresh_state=drift.refresh_all,
     confirmed=lambda arguments: None if arguments.yes else arguments.confirmed,
 )

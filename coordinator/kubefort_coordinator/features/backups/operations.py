@@ -16,7 +16,13 @@ from kubefort.model.operations.operation import RotateSnapshotKeyArguments
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Preview,
+    Resumption,
+    checked_by_phases,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.features.backups import retention, snapshots, snapshots_s3
 from kubefort_coordinator.features.backups.phases import (
@@ -53,23 +59,24 @@ def _phases(arguments: SnapshotArguments, coordinator: Coordinator) -> tuple[Pha
     return (first, *replication_phases(coordinator))
 
 
-SAVE = OperationType(
+SAVE: OperationType[SnapshotArguments] = OperationType(
     name="etcd-snapshot",
     arguments=SnapshotArguments,
     title=lambda arguments: f"{'Import' if arguments.file else 'Save'} etcd snapshot {arguments.name}".strip(),
     phases=_phases,
-    check=check,
-    # A request without a name asks for the data of now, which the stopped operation may not save again.
-    resumed_by_request=lambda stopped, _: bool(stopped.arguments.get("name") or stopped.arguments.get("file")),
-    check_again=checked_by_phases,
+    admission=Admission(check=check),
+    resumption=Resumption(
+        by_same_request=lambda stopped, _: bool(stopped.arguments.get("name") or stopped.arguments.get("file")),
+        revalidate=checked_by_phases,
+    ),
 )
 
-VERIFY = OperationType(
+VERIFY: OperationType[VerifySnapshotArguments] = OperationType(
     name="etcd-snapshot-verify",
     arguments=VerifySnapshotArguments,
     title=lambda arguments: f"Verify etcd snapshot {arguments.name}",
     phases=lambda arguments, _: (VerifySnapshot(snapshot=arguments.name),),
-    check=lambda arguments, coordinator: _exists(arguments.name, coordinator),
+    admission=Admission(check=lambda arguments, coordinator: _exists(arguments.name, coordinator)),
 )
 
 
@@ -79,13 +86,13 @@ async def _stored(arguments: FetchSnapshotArguments, coordinator: Coordinator) -
     )
 
 
-FETCH = OperationType(
+FETCH: OperationType[FetchSnapshotArguments] = OperationType(
     name="etcd-snapshot-fetch",
     arguments=FetchSnapshotArguments,
     title=lambda arguments: f"Fetch etcd snapshot {arguments.name}".strip() + " from S3",
     phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name),),
-    check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator),
-    live_warnings=_stored,
+    admission=Admission(check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator)),
+    preview=Preview(live_warnings=_stored),
 )
 
 
@@ -99,13 +106,13 @@ def _check_delete(arguments: DeleteSnapshotArguments, coordinator: Coordinator) 
         )
 
 
-DELETE = OperationType(
+DELETE: OperationType[DeleteSnapshotArguments] = OperationType(
     name="etcd-snapshot-delete",
     arguments=DeleteSnapshotArguments,
     title=lambda arguments: f"Delete etcd snapshot {arguments.name}",
     phases=lambda arguments, _: (DeleteSnapshot(snapshot=arguments.name),),
-    check=_check_delete,
-    resume_risk=lambda stopped, coordinator: "destructive",
+    admission=Admission(check=_check_delete),
+    resumption=Resumption(risk=lambda stopped, coordinator: "destructive"),
 )
 
 
@@ -137,10 +144,10 @@ def _rotation_warnings(arguments: RotateSnapshotKeyArguments, coordinator: Coord
     return backup, readable
 
 
-ROTATE_KEY = OperationType(
+ROTATE_KEY: OperationType[RotateSnapshotKeyArguments] = OperationType(
     name="rotate-snapshot-key",
     arguments=RotateSnapshotKeyArguments,
     title=lambda arguments: "Rotate the snapshot key",
     phases=lambda arguments, coordinator: (CreateSnapshotKey(),),
-    warnings=_rotation_warnings,
+    preview=Preview(warnings=_rotation_warnings),
 )

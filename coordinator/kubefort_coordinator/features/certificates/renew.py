@@ -12,7 +12,13 @@ from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Precedence,
+    Replanning,
+)
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.state.records.changes import HostChanges
@@ -65,16 +71,17 @@ class RenewCertificates(ChangeHosts):
         return await host_health.keys_blocker(coordinator, name)
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[RenewArguments] = OperationType(
     name="renew",
     arguments=RenewArguments,
-    needs=concurrency.ROLLING,
     title=lambda arguments: f"Renew certificates on {', '.join(arguments.hosts)}",
-    hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=resolve,
-    check=check,
-    replan=rollout.without_removed,
-    begin=lambda _, coordinator: coordinator.publisher.update_cluster(renew_before=coordinator.clock()),
-    repairs=True,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.ROLLING,
+    admission=Admission(resolve=resolve, check=check),
+    lifecycle=Lifecycle(
+        on_begin=lambda _, coordinator: coordinator.publisher.update_cluster(renew_before=coordinator.clock())
+    ),
+    replanning=Replanning(replan=rollout.without_removed),
+    precedence=Precedence(is_repair=True),
 )

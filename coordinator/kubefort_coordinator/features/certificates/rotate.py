@@ -26,7 +26,14 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.key_versions import has_reached_step
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Replanning,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.objects import ApplyObjects
@@ -295,18 +302,15 @@ class CompleteRotation(Phase):
         return DONE
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[RotateArguments] = OperationType(
     name="rotate",
     arguments=RotateArguments,
-    needs=concurrency.ROLLING,
     title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",
     phases=phases,
-    resolve=resolve,
-    check=check,
-    replan=rollout.without_removed,
-    start_over=skip_finished_steps,
-    begin=begin,
-    ended=rollout.ended,
-    warnings=warnings,
-    check_again=_check_cluster,
+    needs=concurrency.ROLLING,
+    admission=Admission(resolve=resolve, check=check),
+    preview=Preview(warnings=warnings),
+    lifecycle=Lifecycle(on_begin=begin, on_end=rollout.ended),
+    resumption=Resumption(revalidate=_check_cluster),
+    replanning=Replanning(replan=rollout.without_removed, on_start_over=skip_finished_steps),
 )

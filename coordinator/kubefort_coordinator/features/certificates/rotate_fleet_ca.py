@@ -21,7 +21,10 @@ from kubefort.pki import fleet_ca
 from kubefort_coordinator.core.checks import clocks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    OperationType,
+    Preview,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records.documents import FleetCARecord, HostRecord
 from kubefort_coordinator.features.replication.store_phases import ROOT
@@ -228,11 +231,11 @@ def warnings(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tup
     return tuple(found)
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[RotateFleetCAArguments] = OperationType(
     name=NAME,
     arguments=RotateFleetCAArguments,
-    needs=concurrency.ROLLING,
     title=lambda arguments: "Rotate the fleet CA",
     phases=phases,
-    warnings=warnings,
+    needs=concurrency.ROLLING,
+    preview=Preview(warnings=warnings),
 )

@@ -93,7 +93,7 @@ def plan(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluste
             step = ComponentUpgradeArguments(**msgspec.structs.asdict(upgrade) | {"version": via}, component="etcd")
             steps.append((operation.OPERATION_TYPE.name, _pinned(step, coordinator)))
             etcd = via
-        resolved = OPERATION_TYPE.resolve(upgrade, coordinator)
+        resolved = OPERATION_TYPE.admission.resolve(upgrade, coordinator)
         if version == path[0]:
             check(resolved, coordinator, settings, etcd)
         else:

@@ -24,7 +24,14 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
 from kubefort_coordinator.core.desired.render import run_modes, running_version
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Replanning,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.operations.upgrade.cluster import check_rollout, planned_etcd
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import before_etcd
@@ -250,22 +257,18 @@ def title(arguments: ComponentUpgradeArguments) -> str:
     return f"Upgrade {arguments.component} to {source}{arguments.version}"
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[ComponentUpgradeArguments] = OperationType(
     name="upgrade-component",
     arguments=ComponentUpgradeArguments,
-    needs=concurrency.UPGRADE,
     title=title,
-    hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=resolve,
-    check=check,
-    begin=begin,
-    replan=rollout.replan,
-    follows_joins=True,
-    rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
-    ended=ended,
-    warnings=warnings,
-    live_warnings=live_warnings,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.UPGRADE,
+    admission=Admission(resolve=resolve, check=check),
+    preview=Preview(warnings=warnings, live_warnings=live_warnings),
+    lifecycle=Lifecycle(on_begin=begin, on_end=ended),
+    resumption=Resumption(repeated_phases=(TryArtifacts.name,)),
+    replanning=Replanning(replan=rollout.replan, follows_joins=True),
 )
 
 

@@ -5,7 +5,11 @@ from __future__ import annotations
 from kubefort.model.operations.etcd_operation import DefragmentEtcdArguments
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Resumption,
+)
 from kubefort_coordinator.features.etcd_repair.defragment_phases import ClearAlarm, CompactEtcd, DefragmentEtcd
 
 
@@ -14,11 +18,11 @@ def check(_: DefragmentEtcdArguments, coordinator: Coordinator) -> None:
     coordinator.records.require_stacked_etcd()
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[DefragmentEtcdArguments] = OperationType(
     name="defragment-etcd",
     arguments=DefragmentEtcdArguments,
     title=lambda arguments: "Defragment etcd",
     phases=lambda arguments, coordinator: (CompactEtcd(), DefragmentEtcd(), ClearAlarm()),
-    check=check,
-    resumed_by_request=lambda stopped, coordinator: False,  # what it has repaired may be broken again
+    admission=Admission(check=check),
+    resumption=Resumption(by_same_request=lambda stopped, coordinator: False),
 )

@@ -14,7 +14,13 @@ from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.clients.etcd.quorum import remove_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType, Risk, checked_by_phases
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Resumption,
+    Risk,
+    checked_by_phases,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.control_plane import JoinEtcd
 from kubefort_coordinator.core.phases.nodes import RegisterNodes
@@ -142,15 +148,13 @@ def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bo
     return stopped.state.phases[1].status != "done" or decision.damage(coordinator, stopped.hosts[0]) is None
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[RebuildEtcdArguments] = OperationType(
     name="rebuild-etcd",
     arguments=RebuildEtcdArguments,
-    needs=concurrency.JOIN,
     title=lambda arguments: f"Rebuild the etcd member on {arguments.host}",
-    hosts=lambda arguments: (arguments.host,),
     phases=phases,
-    check=check,
-    check_again=checked_by_phases,
-    resume_risk=resume_risk,
-    resumed_by_request=resumed_by_request,
+    hosts=lambda arguments: (arguments.host,),
+    needs=concurrency.JOIN,
+    admission=Admission(check=check),
+    resumption=Resumption(by_same_request=resumed_by_request, risk=resume_risk, revalidate=checked_by_phases),
 )

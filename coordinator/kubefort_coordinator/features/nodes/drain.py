@@ -16,7 +16,12 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency, journal
 from kubefort_coordinator.core.engine.controller import Controller
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+)
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.cordon import forget_stopped_drains
 from kubefort_coordinator.core.phases.drain import CordonNode, DrainNode, UncordonNode
@@ -44,11 +49,11 @@ def _kind(name: str, needs: concurrency.Needs, phase: Callable[[NodeArguments], 
     return OperationType(
         name=name,
         arguments=NodeArguments,
-        needs=needs,
         title=lambda arguments: f"{name.capitalize()} {arguments.host}",
-        hosts=lambda arguments: (arguments.host,),
         phases=lambda arguments, _: (phase(arguments),),
-        check=lambda arguments, coordinator: require_staying(arguments.host, coordinator),
+        hosts=lambda arguments: (arguments.host,),
+        needs=needs,
+        admission=Admission(check=lambda arguments, coordinator: require_staying(arguments.host, coordinator)),
     )
 
 
@@ -64,9 +69,9 @@ async def _blockers(arguments: NodeArguments, coordinator: Coordinator) -> tuple
 CORDON = _kind("cordon", concurrency.CORDON, lambda arguments: CordonNode(arguments.host))
 DRAIN = dataclasses.replace(
     _kind("drain", concurrency.DRAIN, lambda arguments: DrainNode(arguments.host, arguments.drain)),
-    check=_check_drain,
-    live_warnings=_blockers,
-    ended=forget_stopped_drains,
+    admission=Admission(check=_check_drain),
+    preview=Preview(live_warnings=_blockers),
+    lifecycle=Lifecycle(on_end=forget_stopped_drains),
 )
 UNCORDON = _kind("uncordon", concurrency.CORDON, lambda arguments: UncordonNode(arguments.host))
 

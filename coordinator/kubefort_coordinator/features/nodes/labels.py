@@ -22,7 +22,10 @@ from kubefort_coordinator.core.clients.kubernetes.node_labels import (
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.features.nodes import drain
@@ -93,12 +96,12 @@ def title(arguments: LabelArguments) -> str:
     return f"Update node {arguments.host}: {' '.join([*labels, *taints, *(f'{name}-' for name in change.untaint)])}"
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[LabelArguments] = OperationType(
     name="label",
     arguments=LabelArguments,
-    needs=concurrency.LABEL,
     title=title,
-    hosts=lambda arguments: (arguments.host,),
     phases=lambda arguments, _: (LabelNode(arguments.host, arguments.change),),
-    check=check,
+    hosts=lambda arguments: (arguments.host,),
+    needs=concurrency.LABEL,
+    admission=Admission(check=check),
 )

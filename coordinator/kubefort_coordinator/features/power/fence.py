@@ -17,7 +17,12 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Preview,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.util.fan_out import fan_out
 from kubefort_coordinator.features.nodes import drain
@@ -166,18 +171,18 @@ async def live_check(arguments: FenceArguments, coordinator: Coordinator) -> boo
     return out_of_service.taint_of(await coordinator.kubernetes().get("Node", host.name) or {}) is not None
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[FenceArguments] = OperationType(
     name=guards.FENCE,
     arguments=FenceArguments,
-    needs=guards.NEEDS,
     title=lambda arguments: f"Fence {arguments.host}",
-    hosts=lambda arguments: (arguments.host,),
     phases=phases,
-    live_check=live_check,
-    check=check,
-    resumed_by_request=lambda stopped, coordinator: False,
-    warnings=lambda arguments, coordinator: tuple(
-        guards.warnings(coordinator, coordinator.records.require_host(arguments.host))
+    hosts=lambda arguments: (arguments.host,),
+    needs=guards.NEEDS,
+    admission=Admission(is_satisfied_live=live_check, check=check),
+    preview=Preview(
+        warnings=lambda arguments, coordinator: tuple(
+            guards.warnings(coordinator, coordinator.records.require_host(arguments.host))
+        )
     ),
-    resume_risk=operation.resume_risk,
+    resumption=Resumption(by_same_request=lambda stopped, coordinator: False, risk=operation.resume_risk),
 )

@@ -10,7 +10,13 @@ from kubefort.model.operations.power_record import PowerArguments, PowerRecord
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import OperationType, Risk
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Preview,
+    Resumption,
+    Risk,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.power import evidence, guards, switch
@@ -224,16 +230,14 @@ def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
     return "refused" if cuts and not arguments.get("unattended") else "destructive"  # those gather evidence again
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[PowerArguments] = OperationType(
     name=guards.POWER,
     arguments=PowerArguments,
-    needs=guards.NEEDS,
     title=lambda arguments: f"Power {arguments.action} {arguments.host}",
-    hosts=lambda arguments: (arguments.host,),
     phases=phases,
-    live_check=live_check,
-    check=check,
-    resumed_by_request=lambda stopped, coordinator: False,
-    warnings=warnings,
-    resume_risk=resume_risk,
+    hosts=lambda arguments: (arguments.host,),
+    needs=guards.NEEDS,
+    admission=Admission(is_satisfied_live=live_check, check=check),
+    preview=Preview(warnings=warnings),
+    resumption=Resumption(by_same_request=lambda stopped, coordinator: False, risk=resume_risk),
 )

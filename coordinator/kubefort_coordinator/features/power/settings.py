@@ -15,7 +15,10 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.features.power import switch
@@ -59,11 +62,11 @@ def title(arguments: PowerSettingsArguments) -> str:
     return f"Configure {' and '.join([*bmcs, *(['fencing'] if arguments.fencing else [])]) or 'no BMC'}"
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[PowerSettingsArguments] = OperationType(
     name="power-settings",
     arguments=PowerSettingsArguments,
-    needs=concurrency.LABEL,
     title=title,
     phases=lambda arguments, _: (RecordPowerSettings(arguments=arguments),),
-    check=check,
+    needs=concurrency.LABEL,
+    admission=Admission(check=check),
 )

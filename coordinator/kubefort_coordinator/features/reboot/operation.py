@@ -30,7 +30,14 @@ from kubefort_coordinator.core.checks import etcd_members, host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import running_version
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Replanning,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Phase, wait_concurrently
 from kubefort_coordinator.core.phases import cordon, detach, drain, writes
 from kubefort_coordinator.core.phases.cordon import return_to_service
@@ -161,23 +168,20 @@ def title(arguments: RebootArguments) -> str:
     return f"{'Update and reboot' if arguments.update else 'Reboot'} {hosts}{' if required' * arguments.if_required}"
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[RebootArguments] = OperationType(
     name="reboot",
     arguments=RebootArguments,
-    needs=concurrency.UPGRADE,
     title=title,
-    hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=resolve,
-    satisfied=satisfied,
-    check=check,
-    replan=replan,
-    begin=begin,
-    rechecks=(rollout.GATE,),  # a resume repeats only the phases of a single host, and not those of a batch
-    resumed_by_request=resumed_by_request,
-    ended=ended,
-    warnings=lambda arguments, coordinator: tuple(_warnings(arguments, coordinator)),
-    live_warnings=live_warnings,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.UPGRADE,
+    admission=Admission(resolve=resolve, check=check, is_satisfied=satisfied),
+    preview=Preview(
+        warnings=lambda arguments, coordinator: tuple(_warnings(arguments, coordinator)), live_warnings=live_warnings
+    ),
+    lifecycle=Lifecycle(on_begin=begin, on_end=ended),
+    resumption=Resumption(by_same_request=resumed_by_request, repeated_phases=(rollout.GATE,)),
+    replanning=Replanning(replan=replan),
 )
 
 

@@ -26,7 +26,13 @@ from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import run_modes, with_run_modes
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Replanning,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases import kube_proxy, objects, writes
 from kubefort_coordinator.core.phases.change import ChangeHosts
@@ -283,18 +289,15 @@ async def _is_parked(coordinator: Coordinator, node: Object) -> bool:
     return not scheduling.admits(pod, node_labels, (), node["metadata"]["name"])
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[ConvertArguments] = OperationType(
     name="convert",
     arguments=ConvertArguments,
-    needs=concurrency.ROLLING,
     title=title,
-    hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=resolve,
-    satisfied=satisfied,
-    check=check,
-    replan=rollout.without_removed,
-    warnings=rollout.warnings,
-    live_warnings=live_warnings,
-    ended=rollout.ended,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.ROLLING,
+    admission=Admission(resolve=resolve, check=check, is_satisfied=satisfied),
+    preview=Preview(warnings=rollout.warnings, live_warnings=live_warnings),
+    lifecycle=Lifecycle(on_end=rollout.ended),
+    replanning=Replanning(replan=rollout.without_removed),
 )

@@ -45,7 +45,14 @@ from kubefort_coordinator.core.desired.load_balancers import (
 )
 from kubefort_coordinator.core.desired.render import with_fields, with_run_modes
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Replanning,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.phases import objects, writes
 from kubefort_coordinator.core.phases.kube_proxy import WaitForKubeProxy
@@ -480,19 +487,15 @@ def _wait_for_hosts(coordinator: Coordinator, names: Iterable[str], *, virtual_i
     return wait_for_all([vip.not_serving(coordinator)] if virtual_ip and not any(waits) else waits, POLL_INTERVAL_S)
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[LoadBalancerArguments] = OperationType(
     name="load-balancer",
     arguments=LoadBalancerArguments,
-    needs=concurrency.ROLLING,
     title=title,
     phases=phases,
-    resolve=resolve,
-    check=check,
-    replan=rollout.without_removed,
-    warnings=warnings,
-    live_warnings=live_warnings,
-    consequences=consequences,
-    ended=rollout.ended,
-    rechecks=(CheckEndpoint.name,),
-    check_again=rollout.check,
+    needs=concurrency.ROLLING,
+    admission=Admission(resolve=resolve, check=check),
+    preview=Preview(warnings=warnings, live_warnings=live_warnings, consequences=consequences),
+    lifecycle=Lifecycle(on_end=rollout.ended),
+    resumption=Resumption(revalidate=rollout.check, repeated_phases=(CheckEndpoint.name,)),
+    replanning=Replanning(replan=rollout.without_removed),
 )

@@ -10,7 +10,14 @@ from kubefort.model.text import format_names
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Precedence,
+    Preview,
+    Replanning,
+)
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.restart import Restart, now
 
@@ -58,18 +65,18 @@ def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
         )
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[RestartArguments] = OperationType(
     name="restart",
     arguments=RestartArguments,
-    needs=concurrency.ROLLING,
     title=lambda arguments: f"Restart {arguments.component} on {format_names(arguments.hosts)}",
-    hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=resolve,
-    check=check,
-    replan=rollout.without_removed,
-    begin=lambda arguments, coordinator: request_restart(coordinator, arguments.component),
-    warnings=rollout.warnings,
-    ended=rollout.ended,
-    repairs=True,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.ROLLING,
+    admission=Admission(resolve=resolve, check=check),
+    preview=Preview(warnings=rollout.warnings),
+    lifecycle=Lifecycle(
+        on_begin=lambda arguments, coordinator: request_restart(coordinator, arguments.component), on_end=rollout.ended
+    ),
+    replanning=Replanning(replan=rollout.without_removed),
+    precedence=Precedence(is_repair=True),
 )

@@ -36,7 +36,13 @@ from kubefort_coordinator.core.clients.kubernetes.objects.coredns import disrupt
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_run_modes, with_settings
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Replanning,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import objects, writes
@@ -350,22 +356,17 @@ def title(arguments: ConfigureArguments) -> str:
     return f"Reconfigure {format_names(what, 20) or 'the API servers'}"
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[ConfigureArguments] = OperationType(
     name="configure",
     arguments=ConfigureArguments,
-    needs=concurrency.ROLLING,
     title=title,
-    hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=resolve,
-    check=check,
-    begin=begin,
-    replan=replan,
-    follows_joins=True,
-    warnings=warnings,
-    live_warnings=live_warnings,
-    consequences=consequences,
-    ended=rollout.ended,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.ROLLING,
+    admission=Admission(resolve=resolve, check=check),
+    preview=Preview(warnings=warnings, live_warnings=live_warnings, consequences=consequences),
+    lifecycle=Lifecycle(on_begin=begin, on_end=rollout.ended),
+    replanning=Replanning(replan=replan, follows_joins=True),
 )
 
 

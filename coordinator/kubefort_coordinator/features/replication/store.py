@@ -10,7 +10,11 @@ from kubefort.model.settings.cluster import StoreSetting
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+)
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.features.replication.store_phases import (
     ChooseStoreAutomatically,
@@ -64,14 +68,14 @@ def begin(arguments: StoreArguments, coordinator: Coordinator) -> None:
         coordinator.publisher.update_cluster(store_epoch=0)
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[StoreArguments] = OperationType(
     name="store",
     arguments=StoreArguments,
-    needs=concurrency.ROLLING,
     title=lambda arguments: (
         "Choose the store automatically" if arguments.to == "auto" else f"Move the coordinator state to {arguments.to}"
     ),
     phases=lambda arguments, _: phases(arguments.to),
-    check=check,
-    begin=begin,
+    needs=concurrency.ROLLING,
+    admission=Admission(check=check),
+    lifecycle=Lifecycle(on_begin=begin),
 )

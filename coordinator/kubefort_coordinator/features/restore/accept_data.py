@@ -8,7 +8,12 @@ from typing import ClassVar
 from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Preview,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases.nodes import RegisterNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
@@ -49,14 +54,16 @@ def _warnings(_: AcceptEtcdDataArguments, coordinator: Coordinator) -> tuple[str
     return (f"{problem}; new snapshots of this data will expire all other snapshots",) if problem else ()
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[AcceptEtcdDataArguments] = OperationType(
     name="accept-etcd-data",
     arguments=AcceptEtcdDataArguments,
     title=lambda _: "Accept the data in etcd",
     phases=_phases,
-    precheck=etcd_data.watch,
-    resolve=_resolve,
-    satisfied=lambda _, coordinator: not coordinator.records.require_bootstrapped_cluster().data_problem,
-    warnings=_warnings,
-    resume_risk=lambda stopped, _: "none" if stopped.state.phases[0].status == "done" else "refused",
+    admission=Admission(
+        refresh_state=etcd_data.watch,
+        resolve=_resolve,
+        is_satisfied=lambda _, coordinator: not coordinator.records.require_bootstrapped_cluster().data_problem,
+    ),
+    preview=Preview(warnings=_warnings),
+    resumption=Resumption(risk=lambda stopped, _: "none" if stopped.state.phases[0].status == "done" else "refused"),
 )

@@ -10,7 +10,12 @@ from kubefort.model.hosts.disks import MissingData, require_acceptable
 from kubefort.model.operations.operation import AcceptDataArguments
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Preview,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 
 
@@ -63,15 +68,19 @@ def phases(arguments: AcceptDataArguments, coordinator: Coordinator) -> tuple[Ph
     return (AcceptDisks(arguments.host, directories=arguments.directories),)
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[AcceptDataArguments] = OperationType(
     name="accept-data",
     arguments=AcceptDataArguments,
     title=lambda arguments: f"Accept the data on {arguments.host}",
-    hosts=lambda arguments: (arguments.host,),
     phases=phases,
-    resolve=resolve,
-    satisfied=lambda arguments, coordinator: _missing(coordinator, arguments.host) == (),
-    check=check,
-    warnings=lambda arguments, coordinator: tuple(each.loss for each in _missing(coordinator, arguments.host) or ()),
-    resume_risk=lambda stopped, coordinator: "destructive",
+    hosts=lambda arguments: (arguments.host,),
+    admission=Admission(
+        resolve=resolve,
+        check=check,
+        is_satisfied=lambda arguments, coordinator: _missing(coordinator, arguments.host) == (),
+    ),
+    preview=Preview(
+        warnings=lambda arguments, coordinator: tuple(each.loss for each in _missing(coordinator, arguments.host) or ())
+    ),
+    resumption=Resumption(risk=lambda stopped, coordinator: "destructive"),
 )

@@ -18,7 +18,13 @@ from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.clients.kubernetes.node_labels import lost_role_taint
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Resumption,
+    checked_by_phases,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases.control_plane import StartControlPlane, WaitForApiServer
 from kubefort_coordinator.core.phases.hosts import Preflight, PrepareHosts
@@ -118,16 +124,14 @@ def check(arguments: RestoreClusterArguments, coordinator: Coordinator) -> None:
         etcd.check_snapshot(require_snapshot(coordinator.records, arguments.snapshot), coordinator)
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[RestoreClusterArguments] = OperationType(
     name="restore",
     arguments=RestoreClusterArguments,
-    needs=concurrency.RESTORE,
     title=lambda arguments: f"Restore the cluster on {arguments.host}",
-    hosts=lambda arguments: (arguments.host,),
     phases=phases,
-    check=check,
-    begin=lambda _, coordinator: etcd.new_token(coordinator),
-    rechecks=(etcd.TryRestore.name,),
-    ended=etcd.ended,
-    check_again=checked_by_phases,
+    hosts=lambda arguments: (arguments.host,),
+    needs=concurrency.RESTORE,
+    admission=Admission(check=check),
+    lifecycle=Lifecycle(on_begin=lambda _, coordinator: etcd.new_token(coordinator), on_end=etcd.ended),
+    resumption=Resumption(revalidate=checked_by_phases, repeated_phases=(etcd.TryRestore.name,)),
 )

@@ -11,7 +11,11 @@ from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Preview,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.features.restore.learn_phases import LearnHosts, LearnKeys
 from kubefort_coordinator.features.service_addresses import keys
@@ -87,13 +91,15 @@ def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str,
     return tuple(found)
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[ConfirmRestoreArguments] = OperationType(
     name="confirm-restore",
     arguments=ConfirmRestoreArguments,
     title=lambda arguments: "Confirm the restored coordinator state",
     phases=lambda arguments, coordinator: (LearnKeys(), LearnHosts(), ConfirmRestore(), ConfirmOperators()),
-    satisfied=lambda arguments, coordinator: (
-        not (coordinator.records.is_unconfirmed() or coordinator.records.are_operators_unconfirmed())
+    admission=Admission(
+        is_satisfied=lambda arguments, coordinator: (
+            not (coordinator.records.is_unconfirmed() or coordinator.records.are_operators_unconfirmed())
+        )
     ),
-    warnings=warnings,
+    preview=Preview(warnings=warnings),
 )

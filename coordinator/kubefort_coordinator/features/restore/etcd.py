@@ -24,7 +24,15 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.key_versions import versions
 from kubefort_coordinator.core.desired.render import node_of
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType, Risk, checked_by_phases
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Resumption,
+    Risk,
+    checked_by_phases,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.engine.queue import RECONNECT_S
 from kubefort_coordinator.core.phases.control_plane import (
@@ -494,21 +502,20 @@ def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bo
     return not (_is_replaced(coordinator) and etcd_repair.damage(coordinator, str(stopped.arguments["host"])))
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[RestoreArguments] = OperationType(
     name="etcd-restore",
     arguments=RestoreArguments,
-    needs=concurrency.RESTORE,
     title=lambda arguments: f"Restore etcd from {arguments.snapshot or f'the data on {arguments.host}'}",
-    hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    precheck=check_liveness,
-    resolve=resolve,
-    check=check,
-    begin=begin,
-    rechecks=(TryRestore.name, RequireLostQuorum.name, LeaveEtcd.name),
-    ended=ended,
-    warnings=warnings,
-    check_again=checked_by_phases,
-    resume_risk=resume_risk,
-    resumed_by_request=resumed_by_request,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.RESTORE,
+    admission=Admission(refresh_state=check_liveness, resolve=resolve, check=check),
+    preview=Preview(warnings=warnings),
+    lifecycle=Lifecycle(on_begin=begin, on_end=ended),
+    resumption=Resumption(
+        by_same_request=resumed_by_request,
+        risk=resume_risk,
+        revalidate=checked_by_phases,
+        repeated_phases=(TryRestore.name, RequireLostQuorum.name, LeaveEtcd.name),
+    ),
 )

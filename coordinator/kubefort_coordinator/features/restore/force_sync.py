@@ -11,7 +11,12 @@ from kubefort.model.operations.operation import ForceSyncArguments
 
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Preview,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.features.restore.learn_phases import LearnHosts, LearnKeys
 
@@ -73,13 +78,13 @@ def warnings(arguments: ForceSyncArguments, coordinator: Coordinator) -> tuple[s
     return tuple(found)
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[ForceSyncArguments] = OperationType(
     name="force-sync",
     arguments=ForceSyncArguments,
     title=lambda arguments: f"Force-sync {arguments.host}",
-    hosts=lambda arguments: (arguments.host,),
     phases=lambda arguments, _: (LearnKeys(arguments.host), LearnHosts(arguments.host), ForceSync(arguments.host)),
-    check=check,
-    warnings=warnings,
-    resume_risk=lambda stopped, coordinator: "destructive",
+    hosts=lambda arguments: (arguments.host,),
+    admission=Admission(check=check),
+    preview=Preview(warnings=warnings),
+    resumption=Resumption(risk=lambda stopped, coordinator: "destructive"),
 )

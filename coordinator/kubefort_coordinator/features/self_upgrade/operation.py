@@ -22,7 +22,14 @@ from kubefort_coordinator.core.checks import host_health, vip
 from kubefort_coordinator.core.clients.etcd.quorum import stop_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Replanning,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Outcome, Phase, wait_for_all
 from kubefort_coordinator.core.operations.upgrade.batched_updates import in_batches
 from kubefort_coordinator.core.state.records.documents import HostRecord
@@ -106,20 +113,18 @@ def _staged(coordinator: Coordinator, name: str, version: str, rollback_timeout_
     return held if held is not None and replace(wanted, id=held.id) == held else wanted
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[SelfUpgradeArguments] = OperationType(
     name="self-upgrade",
     arguments=SelfUpgradeArguments,
-    needs=concurrency.ROLLING,
     title=lambda arguments: f"Upgrade Kubefort to {arguments.version}",
-    hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=rollout.resolve,
-    check=check,
-    replan=rollout.without_removed,
-    rechecks=(LeaveEtcd.name,),
-    ended=ended,
-    warnings=rollout.warnings,
-    check_again=rollout.check,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.ROLLING,
+    admission=Admission(resolve=rollout.resolve, check=check),
+    preview=Preview(warnings=rollout.warnings),
+    lifecycle=Lifecycle(on_end=ended),
+    resumption=Resumption(revalidate=rollout.check, repeated_phases=(LeaveEtcd.name,)),
+    replanning=Replanning(replan=rollout.without_removed),
 )
 
 

@@ -20,7 +20,11 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.checks import preflight
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    OperationType,
+    Preview,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases import kube_proxy, objects, writes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
@@ -137,14 +141,16 @@ def _on_link(arguments: ServicePoolArguments, coordinator: Coordinator) -> Itera
             yield f"clients in {network} cannot reach {text}: no node answers ARP for the addresses of a BGP pool"
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[ServicePoolArguments] = OperationType(
     name="service-pool",
     arguments=ServicePoolArguments,
-    needs=concurrency.LABEL,
     title=lambda arguments: f"{'Set' if arguments.pool else 'Remove'} the pool of Service addresses",
     phases=phases,
-    check=check,
-    warnings=lambda arguments, coordinator: tuple(_on_link(arguments, coordinator)),
-    live_warnings=lambda arguments, coordinator: writes.plan_warnings(coordinator, _writes(arguments, coordinator)),
-    consequences=consequences,
+    needs=concurrency.LABEL,
+    admission=Admission(check=check),
+    preview=Preview(
+        warnings=lambda arguments, coordinator: tuple(_on_link(arguments, coordinator)),
+        live_warnings=lambda arguments, coordinator: writes.plan_warnings(coordinator, _writes(arguments, coordinator)),
+        consequences=consequences,
+    ),
 )

@@ -13,7 +13,11 @@ from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+)
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 
 
@@ -73,12 +77,12 @@ def require_virtual_ip(coordinator: Coordinator) -> None:
         )
 
 
-OPERATION_TYPE = OperationType(
+OPERATION_TYPE: OperationType[VipMoveArguments] = OperationType(
     name="vip-move",
     arguments=VipMoveArguments,
-    needs=concurrency.VIP,
     title=lambda arguments: f"Move the virtual IP to {arguments.host or 'the next host'}",
     phases=phases,
-    check=check,
-    ended=vip.clear_preferences,
+    needs=concurrency.VIP,
+    admission=Admission(check=check),
+    lifecycle=Lifecycle(on_end=vip.clear_preferences),
 )

@@ -27,7 +27,15 @@ from kubefort_coordinator.core.desired import version_overrides
 from kubefort_coordinator.core.desired.load_balancers import require_image
 from kubefort_coordinator.core.desired.render import run_modes, running_version, version_of
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Precedence,
+    Preview,
+    Replanning,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations.bootstrap import NEEDED
 from kubefort_coordinator.core.operations.upgrade import rollback
@@ -380,19 +388,14 @@ def ended(coordinator: Coordinator) -> None:
 OPERATION_TYPE: OperationType[UpgradeArguments] = OperationType(
     name="upgrade",
     arguments=UpgradeArguments,
-    needs=concurrency.UPGRADE,
     title=lambda arguments: f"{'Roll back' if arguments.rollback else 'Upgrade'} to {arguments.version}",
-    hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=resolve,
-    check=check,
-    begin=begin,
-    replan=rollout.replan,
-    follows_joins=True,
-    rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
-    withdraw=withdraw,
-    preempts=preempts,
-    ended=ended,
-    warnings=warnings,
-    live_warnings=live_warnings,
+    hosts=lambda arguments: arguments.hosts,
+    needs=concurrency.UPGRADE,
+    admission=Admission(resolve=resolve, check=check),
+    preview=Preview(warnings=warnings, live_warnings=live_warnings),
+    lifecycle=Lifecycle(on_begin=begin, on_withdraw=withdraw, on_end=ended),
+    resumption=Resumption(repeated_phases=(TryArtifacts.name,)),
+    replanning=Replanning(replan=rollout.replan, follows_joins=True),
+    precedence=Precedence(preempts=preempts),
 )

@@ -243,7 +243,7 @@ async def test_a_reset_keeps_a_snapshot_that_only_the_hosts_have(
 
 
 async def test_a_reset_does_not_delete_the_only_copy_of_a_snapshot(running: Running, coordinator: Coordinator) -> None:
-    record, check = await save(running, "a"), OPERATION_TYPES["reset"].check
+    record, check = await save(running, "a"), OPERATION_TYPES["reset"].admission.check
     for name in ("cp-1", "cp-2"):
         coordinator.publisher.update_host(name, snapshots=())
     check(ResetArguments("cp-3"), coordinator)
@@ -275,9 +275,9 @@ async def test_the_snapshot_of_an_unfinished_restore_is_kept(running: Running, c
     assert snapshots.path(coordinator, record).exists()
     delete = OPERATION_TYPES["etcd-snapshot-delete"]
     with pytest.raises(Refused):
-        delete.check(delete.arguments(record.name), coordinator)
+        delete.admission.check(delete.arguments(record.name), coordinator)
     with pytest.raises(InvalidInput):
-        delete.check(delete.arguments("../other"), coordinator)
+        delete.admission.check(delete.arguments("../other"), coordinator)
 
 
 @pytest.mark.parametrize("has_snapshots", [False, True])

@@ -120,7 +120,7 @@ async def test_the_new_host_replaces_the_control_plane(cluster: Running, name: s
     assert (spec.node.pod_cidrs == cidrs) == (name == "cp-2"), "the pod CIDR of a Node is immutable"
     assert not coordinator.records.is_unconfirmed()
     with pytest.raises(Refused):
-        OPERATION_TYPES["restore"].check(RestoreClusterArguments(name), coordinator)
+        OPERATION_TYPES["restore"].admission.check(RestoreClusterArguments(name), coordinator)
 
 
 async def test_the_operators_of_a_restored_cluster_wait_for_root(cluster: Running) -> None:
@@ -158,11 +158,11 @@ async def test_one_coordinator_runs_until_the_operators_are_confirmed(cluster: R
     coordinator = cluster.world.coordinator
     coordinator.records.put_settings(CoordinatorSettings("192.0.2.1"))
     before = replication.blocker(coordinator)
-    OPERATION_TYPES["store"].check(StoreArguments("etcd"), coordinator)
+    OPERATION_TYPES["store"].admission.check(StoreArguments("etcd"), coordinator)
     coordinator.publisher.update_cluster(operators_unconfirmed=True)
     assert replication.blocker(coordinator) not in ("", before)
     with pytest.raises(Refused):
-        OPERATION_TYPES["store"].check(StoreArguments("etcd"), coordinator)
+        OPERATION_TYPES["store"].admission.check(StoreArguments("etcd"), coordinator)
 
 
 @pytest.mark.parametrize("removed", [False, True])

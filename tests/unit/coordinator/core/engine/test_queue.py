@@ -11,6 +11,7 @@ import pytest
 from kubefort.errors import Refused
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, planner, queue
+from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, Preview
 from kubefort_coordinator.core.engine.phase import Outcome, Wait
 from kubefort_coordinator.core.engine.planner import Planner, Steps
 from kubefort_coordinator.core.state.records.documents import OperationRecord
@@ -120,7 +121,8 @@ async def test_a_pause_during_the_last_phase_holds_the_next_operation(bench: Ben
 
 async def test_aborting_a_queued_operation_does_not_disturb_the_running_one(bench: Bench) -> None:
     cleanups: list[Coordinator] = []
-    bench.runner._kinds["restart"] = dataclasses.replace(bench.runner.kind("restart"), ended=cleanups.append)  # type: ignore[index]
+    kind = dataclasses.replace(bench.runner.kind("restart"), lifecycle=Lifecycle(on_end=cleanups.append))
+    bench.runner._kinds["restart"] = kind  # type: ignore[index]
     ids = await held_at_a(bench)
     bench.runner.abort(ids[1])
     assert (statuses(bench), cleanups) == (["running", "aborted", "queued"], [])
@@ -138,7 +140,7 @@ async def test_a_queued_operation_is_checked_when_it_starts(bench: Bench) -> Non
         if arguments.hosts in refused:
             raise Refused("not now")
 
-    bench.runner._kinds["restart"] = dataclasses.replace(bench.runner.kind("restart"), check=check)  # type: ignore[index]
+    bench.runner._kinds["restart"] = dataclasses.replace(bench.runner.kind("restart"), admission=Admission(check=check))  # type: ignore[index]
     ids = start(bench, "abc")
     await release_until(bench, "succeeded", "failed", "queued")
     assert (bench.runner.state(ids[1]).error, bench.log) == ("not now", ["a"])
@@ -223,7 +225,9 @@ async def test_a_replanned_operation_is_recognized_by_its_arguments_not_its_titl
 
 
 async def test_a_dry_run_has_the_warnings_of_every_predictable_operation(bench: Bench) -> None:
-    kind = dataclasses.replace(bench.runner.kind("restart"), warnings=lambda arguments, _: arguments.hosts)
+    kind = dataclasses.replace(
+        bench.runner.kind("restart"), preview=Preview(warnings=lambda arguments, _: arguments.hosts)
+    )
     bench.runner._kinds["restart"] = kind  # type: ignore[index]
     predictable = dataclasses.replace(RESTART_EACH, predictable=True)
     plan = await planner.preview(predictable, Arguments(("a", "b")), bench.runner, bench.coordinator)

@@ -11,6 +11,7 @@ import pytest
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.hosts.status import Facts
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, Preview
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
@@ -127,10 +128,9 @@ async def test_runner_calls_the_hooks_of_a_kind(bench: Bench) -> None:
 
     bench.runner._kinds["join"] = dataclasses.replace(  # type: ignore[index]
         bench.runner._kinds["join"],
-        check=check,
-        begin=lambda *_: told.append("begin"),
-        ended=lambda _: told.append("ended"),
-        warnings=lambda *_: ("it is slow",),
+        admission=Admission(check=check),
+        preview=Preview(warnings=lambda *_: ("it is slow",)),
+        lifecycle=Lifecycle(on_begin=lambda *_: told.append("begin"), on_end=lambda _: told.append("ended")),
     )
     assert bench.runner.begin("join", Arguments(), dry_run=True).warnings == ("it is slow",)
     assert told == ["check"]

@@ -69,7 +69,7 @@ async def test_every_rollout_visits_the_vip_holder_last(
     fleet: Fleet, kind: str, arguments: Document, workers: tuple[str, ...]
 ) -> None:
     phases = OPERATION_TYPES[kind].phases(
-        OPERATION_TYPES[kind].resolve(arguments, fleet.coordinator), fleet.coordinator
+        OPERATION_TYPES[kind].admission.resolve(arguments, fleet.coordinator), fleet.coordinator
     )
     assert tuple(dict.fromkeys(phase.host for phase in phases if phase.host)) == (*HOLDER_LAST, *workers)
 
@@ -83,14 +83,14 @@ async def test_a_repeated_request_attaches_after_the_vip_has_moved(fleet: Fleet)
 
 async def test_a_host_with_unfinished_settings_is_configured_first(fleet: Fleet) -> None:
     fleet.coordinator.publisher.update_host("cp1", settings=SCHEDULER)
-    assert OPERATION_TYPES["configure"].resolve(ConfigureArguments(SCHEDULER), fleet.coordinator).hosts == (
+    assert OPERATION_TYPES["configure"].admission.resolve(ConfigureArguments(SCHEDULER), fleet.coordinator).hosts == (
         *HOSTS,
         "w1",
     )
 
 
 async def test_convert_expands_all_to_the_control_plane_components(fleet: Fleet) -> None:
-    resolved = OPERATION_TYPES["convert"].resolve(ConvertArguments(("all",), "docker"), fleet.coordinator)
+    resolved = OPERATION_TYPES["convert"].admission.resolve(ConvertArguments(("all",), "docker"), fleet.coordinator)
     assert resolved == ConvertArguments(CONTROL_PLANE_COMPONENTS, "docker", hosts=HOLDER_LAST, cluster_wide=True)
 
 
@@ -102,7 +102,7 @@ async def test_convert_to_the_current_run_mode_journals_nothing(fleet: Fleet) ->
 
 
 async def test_an_upgrade_expands_patterns_and_skips_unreachable_workers(fleet: Fleet) -> None:
-    coordinator, resolve = fleet.coordinator, OPERATION_TYPES["upgrade"].resolve
+    coordinator, resolve = fleet.coordinator, OPERATION_TYPES["upgrade"].admission.resolve
     for name in ("a-1", "a-2", "b-1", "b-2", "away"):
         coordinator.records.put_host(msgspec.structs.replace(coordinator.records.require_host("w1"), name=name))
         if name != "away":

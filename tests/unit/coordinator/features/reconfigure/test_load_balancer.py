@@ -186,9 +186,9 @@ async def test_an_external_endpoint_must_lead_to_this_cluster(fleet: Fleet, tmp_
 
 async def test_a_disconnected_host_is_named_before_the_change(fleet: Fleet) -> None:
     arguments = LoadBalancerArguments("none", "haproxy")
-    assert OPERATION_TYPE.warnings(arguments, fleet.coordinator) == ()
+    assert OPERATION_TYPE.preview.warnings(arguments, fleet.coordinator) == ()
     fleet.coordinator.sessions.disconnected("w1")
-    assert OPERATION_TYPE.warnings(arguments, fleet.coordinator)[0].startswith("w1")
+    assert OPERATION_TYPE.preview.warnings(arguments, fleet.coordinator)[0].startswith("w1")
 
 
 async def test_old_balancer_runs_until_clients_have_switched(fleet: Fleet) -> None:
@@ -228,16 +228,16 @@ async def until_done(fleet: Fleet, phase: Phase) -> None:
 
 async def test_invalid_changes_are_refused(fleet: Fleet) -> None:
     with pytest.raises(InvalidInput, match="endpoint"):
-        OPERATION_TYPE.check(LoadBalancerArguments("external", "none"), fleet.coordinator)
+        OPERATION_TYPE.admission.check(LoadBalancerArguments("external", "none"), fleet.coordinator)
     with pytest.raises(Refused, match=r"none.*nginx"):
-        OPERATION_TYPE.check(LoadBalancerArguments("haproxy", "nginx"), fleet.coordinator)
+        OPERATION_TYPE.admission.check(LoadBalancerArguments("haproxy", "nginx"), fleet.coordinator)
     with pytest.raises(Refused, match="no haproxy image") as caught:
-        OPERATION_TYPE.check(LoadBalancerArguments("haproxy", "none"), fleet.coordinator)
+        OPERATION_TYPE.admission.check(LoadBalancerArguments("haproxy", "none"), fleet.coordinator)
     assert "kfctl bundle create v1.36.2 --image docker.io/library/haproxy:" in caught.value.hint
-    OPERATION_TYPE.check(LoadBalancerArguments("haproxy", "none", run_mode="systemd"), fleet.coordinator)
+    OPERATION_TYPE.admission.check(LoadBalancerArguments("haproxy", "none", run_mode="systemd"), fleet.coordinator)
     change(fleet, load_balancer="haproxy", endpoint="api.example:8443")
     with pytest.raises(InvalidInput, match="8443 is the port of the load balancer"):
-        OPERATION_TYPE.check(LoadBalancerArguments("none", "haproxy", "api.example:8443"), fleet.coordinator)
+        OPERATION_TYPE.admission.check(LoadBalancerArguments("none", "haproxy", "api.example:8443"), fleet.coordinator)
 
 
 async def test_load_balancers_are_left_alone_if_only_the_endpoint_changes(fleet: Fleet) -> None:

@@ -266,7 +266,8 @@ def test_a_bgp_pool_in_a_subnet_of_the_hosts_gets_a_warning(coordinator: Coordin
     coordinator.sessions.status("w1", NodeStatus(1, True, facts))
     on_link = ServiceLoadBalancer(pools=(AddressPool("spare", (SPARE,), "bgp"),))
     assert [
-        len(service_pool.OPERATION_TYPE.warnings(ServicePoolArguments(each), coordinator)) for each in (POOLS, on_link)
+        len(service_pool.OPERATION_TYPE.preview.warnings(ServicePoolArguments(each), coordinator))
+        for each in (POOLS, on_link)
     ] == [0, 1]
 
 
