@@ -12,6 +12,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from kubefort_coordinator.features.registry import with_features
+
 # gRPC logs every failed handshake and malformed call, without a limit. It reads this variable when it is imported.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
@@ -38,7 +40,6 @@ from kubefort_coordinator.features.backups import backup, backup_file, backup_or
 from kubefort_coordinator.features.etcd_repair import etcd_status
 from kubefort_coordinator.features.metrics.endpoint import Endpoint
 from kubefort_coordinator.features.power.lost_quorum import local_power
-from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 from kubefort_coordinator.features.restore import prepare as restore_cluster
 
@@ -255,8 +256,8 @@ async def run(
     election = LeaderElection(
         state_dir,
         listen,
-        lambda store: Coordinator(
-            state_dir, store, features=FEATURES, enrolment_port=enrolment_port, fleet_port=fleet_port
+        lambda store: with_features(
+            Coordinator(state_dir, store, enrolment_port=enrolment_port, fleet_port=fleet_port)
         ),
     )
     work = asyncio.create_task(election.run())

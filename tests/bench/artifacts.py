@@ -34,6 +34,7 @@ from kubefort.model.hosts.spec import Artifact
 from kubefort.pki import identity
 from kubefort.system import log
 from kubefort.system.paths import FLEET_PORT
+from kubefort_coordinator.features.registry import with_features
 
 PER_PROCESS = 10
 
@@ -101,12 +102,11 @@ def _answer(process: subprocess.Popen[bytes]) -> Any:
 
 def _add_artifacts(state: Path, size: int) -> None:
     from kubefort_coordinator.core.context import Coordinator
-    from kubefort_coordinator.features.registry import FEATURES
 
     from tests.support.coordinator.fakes import bundle
 
     artifacts = []
-    with contextlib.closing(Coordinator(state, features=FEATURES)) as coordinator:
+    with contextlib.closing(with_features(Coordinator(state))) as coordinator:
         for version in ("v1.36.8", "v1.36.9"):
             content = os.urandom(size // 2)
             coordinator.bundles.add(bundle(state.parent / version, version, etcdutl=content))

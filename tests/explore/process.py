@@ -24,8 +24,9 @@ from kubefort_agent.core.resources.secret import Secret
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 
 if TYPE_CHECKING:
@@ -78,7 +79,10 @@ class CoordinatorProcess(HostProcess):
         if previous is not None:
             await previous._ended.wait()
         directory, clock = self.path(paths.COORDINATOR), self._loop.time
-        make = partial(Coordinator, directory, features=FEATURES, clock=clock, monotonic=clock)
+
+        def make(store: Store | None) -> Coordinator:
+            return with_features(Coordinator(directory, store, clock=clock, monotonic=clock))
+
         while has_state(self):
             self.election = LeaderElection(directory, "", make, self.path(paths.COORDINATORS), self.path(paths.RUN))
             with contextlib.suppress(KubefortError):

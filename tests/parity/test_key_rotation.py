@@ -37,7 +37,7 @@ from kubefort_coordinator.core.state.records.documents import ClusterRecord, Coo
 from kubefort_coordinator.features.certificates import old_keys, rotate
 from kubefort_coordinator.features.certificates import rotate_workloads as readers
 from kubefort_coordinator.features.certificates.rotate import CompleteRotation, RecordKeyStep
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.lab.artifacts import CURRENT, fetch_binaries
 from tests.support.parity import sample
@@ -72,7 +72,7 @@ class ControlPlane:
     def __init__(self, directory: Path) -> None:
         self.directory, self.root = directory, directory / "host"
         (self.root / "tmp").mkdir(parents=True)
-        self.coordinator = Coordinator(directory / "coordinator", features=FEATURES)
+        self.coordinator = with_features(Coordinator(directory / "coordinator"))
         records = self.coordinator.records
         records.put_settings(CoordinatorSettings(ADDRESS))
         self.coordinator.pki.ensure_cluster_keys("ECDSA-P256")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.settings.cluster import StoreKind
@@ -44,9 +44,6 @@ from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_datab
 from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.core.util.timers import Activity, Timers
 
-if TYPE_CHECKING:
-    from kubefort_coordinator.core.feature import Feature
-
 T = TypeVar("T")
 
 
@@ -54,7 +51,7 @@ class Coordinator:
     """The components of one coordinator process.
 
     `store` is the etcd store, or None for a SQLite file in `directory`. `changed` is notified of every change to a
-    record or an agent's status. It has nothing of a feature: see `memory`.
+    record or an agent's status. It knows nothing of features: see `memory`, and `install` in core.feature.
     """
 
     def __init__(
@@ -62,14 +59,12 @@ class Coordinator:
         directory: Path,
         store: Store | None = None,
         *,
-        features: Sequence[Feature] = (),
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
         enrolment_port: int = ENROLMENT_PORT,
         fleet_port: int = FLEET_PORT,
     ) -> None:
         self.directory = directory
-        self.features = features
         self._memory: dict[type, Any] = {}
         self.clock = clock
         self.monotonic = monotonic
@@ -109,7 +104,7 @@ class Coordinator:
         self.shutdown = ShutdownOrders(self._wake_all, lambda: self.monotonic())
 
     def memory(self, kind: type[T]) -> T:
-        """Return this coordinator's one instance of a feature's class, created on first use. A restart loses it."""
+        """Return this coordinator's one instance of a higher layer's class, created on first use. It is not stored."""
         if kind not in self._memory:
             self._memory[kind] = kind()
         return cast(T, self._memory[kind])

@@ -82,26 +82,54 @@ class Feature:
         return None
 
 
+class _InstalledFeatures:
+    """The features of one coordinator. They are in its memory, because features depend on the Coordinator class."""
+
+    def __init__(self) -> None:
+        self.features: Sequence[Feature] = ()
+
+
+def install(coordinator: Coordinator, features: Sequence[Feature]) -> None:
+    """Set the features of a new coordinator, in the order in which the core calls them."""
+    coordinator.memory(_InstalledFeatures).features = features
+
+
+def installed_features(coordinator: Coordinator) -> Sequence[Feature]:
+    """Return the features of a coordinator. It has none until `install` is called."""
+    return coordinator.memory(_InstalledFeatures).features
+
+
 def check(coordinator: Coordinator, request: Request) -> None:
-    for each in coordinator.features:
-        each.check(coordinator, request)
+    """Raise Refused or InvalidInput if any feature rejects the request."""
+    for feature in installed_features(coordinator):
+        feature.check(coordinator, request)
 
 
 def phases(coordinator: Coordinator, point: Point) -> tuple[Phase, ...]:
-    return tuple(phase for feature in coordinator.features for phase in feature.phases(coordinator, point))
+    """Return the phases that the features insert at this point of an operation."""
+    inserted: list[Phase] = []
+    for feature in installed_features(coordinator):
+        inserted.extend(feature.phases(coordinator, point))
+    return tuple(inserted)
 
 
 async def prepare(coordinator: Coordinator, step: Step) -> str:
-    for each in coordinator.features:
-        if wait := await each.prepare(coordinator, step):
-            return wait
+    """Let the features prepare a step, in order. Return what the first one waits for, or "" if all are ready."""
+    for feature in installed_features(coordinator):
+        if waiting_for := await feature.prepare(coordinator, step):
+            return waiting_for
     return ""
 
 
 async def blockers(coordinator: Coordinator, drain: PlannedDrain) -> tuple[str | Loss, ...]:
-    return tuple([line for feature in coordinator.features for line in await feature.blockers(coordinator, drain)])
+    """Return the warnings and losses that the features foresee for these drains."""
+    warnings_and_losses: list[str | Loss] = []
+    for feature in installed_features(coordinator):
+        warnings_and_losses.extend(await feature.blockers(coordinator, drain))
+    return tuple(warnings_and_losses)
 
 
 def notice(coordinator: Coordinator, event: Event) -> None:
-    for each in coordinator.features:
-        each.notice(coordinator, event)
+    """Tell every feature about an event."""
+    for feature in installed_features(coordinator):
+        feature.notice(coordinator, event)

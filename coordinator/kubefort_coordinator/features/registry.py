@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.feature import Feature, install
 from kubefort_coordinator.features.addons.feature import Addons
 from kubefort_coordinator.features.address_changes.feature import AddressChanges
 from kubefort_coordinator.features.adopt.feature import Adopt
@@ -48,3 +49,9 @@ FEATURES: tuple[Feature, ...] = (
     SelfUpgrade(),
     Shutdown(),
 )
+
+
+def with_features(coordinator: Coordinator) -> Coordinator:
+    """Install all features in a new coordinator, and return it."""
+    install(coordinator, FEATURES)
+    return coordinator

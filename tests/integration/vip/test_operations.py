@@ -25,7 +25,7 @@ from kubefort_agent.vip import client
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.netns.hosts import VIP, Host, Lab, wait_for
@@ -39,7 +39,7 @@ class VipCluster:
 
     def __init__(self, lab: Lab, directory: Path, *, keys: bool) -> None:
         self.lab, self.directory = lab, directory
-        self.coordinator = Coordinator(directory / "coordinator", features=FEATURES)
+        self.coordinator = with_features(Coordinator(directory / "coordinator"))
         records = self.coordinator.records
         records.put_settings(CoordinatorSettings("10.99.0.1"))
         record = ClusterRecord(Cluster("v1.36.2", vip=VIRTUAL), "cp1", bootstrapped=True)

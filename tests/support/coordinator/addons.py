@@ -23,7 +23,7 @@ from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.features.addons import drift
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.lab.artifacts import CURRENT
 from tests.support.coordinator.kinds import OPERATION_TYPES, PLANNERS
@@ -137,7 +137,7 @@ class Site:
 @contextlib.asynccontextmanager
 async def site_of(server: ApiServer, directory: Path, helm: Path, namespace: str) -> AsyncIterator[Site]:
     files.make_directory(directory / "coordinator")
-    coordinator = Coordinator(directory / "coordinator", features=FEATURES)
+    coordinator = with_features(Coordinator(directory / "coordinator"))
     ca = CertificateAuthority(server.ca.certificate.decode(), server.ca.pair.key.decode())
     coordinator.pki.ensure_cluster_keys("ECDSA-P256", {"kubernetes": ca})
     cluster = Cluster(CURRENT, endpoint="api.example:8443", pod_network="external")

@@ -14,7 +14,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
 
@@ -40,7 +40,7 @@ class Bench:
         self.open()
 
     def open(self) -> None:
-        self.coordinator = Coordinator(self.directory, monotonic=lambda: self.now, features=FEATURES)
+        self.coordinator = with_features(Coordinator(self.directory, monotonic=lambda: self.now))
         bench = self
 
         @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from msgspec.structs import replace
 
 POOL = ServiceLoadBalancer(("192.0.2.200-192.0.2.203",))
@@ -25,7 +25,7 @@ def case(name: str) -> list[dict[str, Any]]:
 
 def with_pool(directory: Path) -> Coordinator:
     """Return a coordinator to which all NODES are connected."""
-    coordinator = Coordinator(directory, features=FEATURES)
+    coordinator = with_features(Coordinator(directory))
     coordinator.pki.ensure_fleet_ca()
     coordinator.pki.ensure_service_key(1)
     coordinator.records.put_settings(CoordinatorSettings(NODES["cp1"]))

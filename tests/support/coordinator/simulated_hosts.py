@@ -17,7 +17,7 @@ from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember, Mem
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.vip.status import ACTIVE, BACKUP
@@ -31,9 +31,7 @@ class Fleet:
     def __init__(self, directory: Path, *, keys: bool = True, vip: bool = True) -> None:
         self.now = 1_800_000_000.0
         self.passed = 0.0
-        self.coordinator = Coordinator(
-            directory, clock=lambda: self.now, monotonic=lambda: self.passed, features=FEATURES
-        )
+        self.coordinator = with_features(Coordinator(directory, clock=lambda: self.now, monotonic=lambda: self.passed))
         records = self.coordinator.records
         records.put_settings(CoordinatorSettings("192.0.2.1"))
         self.coordinator.pki.ensure_vip_key(1)

@@ -37,7 +37,7 @@ from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 from kubefort_coordinator.core.api.transport.limits import Limits
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
-from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.core.feature import Feature, install
 from kubefort_coordinator.core.util import background
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import setup
@@ -308,11 +308,9 @@ class World:
 
     async def start(self) -> None:
         self.coordinator = Coordinator(
-            self.directory / "state",
-            enrolment_port=self.enrolment_port,
-            fleet_port=self.fleet_port,
-            features=self.features,
+            self.directory / "state", enrolment_port=self.enrolment_port, fleet_port=self.fleet_port
         )
+        install(self.coordinator, self.features)
         self.patch(self.coordinator)
         self.server = Server(self.coordinator, self.limits)
         await self.server.start("127.0.0.1", self._controllers)

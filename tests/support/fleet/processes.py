@@ -20,6 +20,8 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
+from kubefort_coordinator.features.registry import with_features
+
 
 async def _serve(work: Coroutine[Any, Any, None], answer: Callable[[str], object]) -> None:
     """Run `work` until SIGTERM or the end of the input, and raise its error if it fails."""
@@ -44,7 +46,6 @@ async def coordinator(directory: Path) -> None:
     import kubefort_coordinator.main  # noqa: F401 - loads what the real process loads, and configures gRPC
     from kubefort_coordinator.core.context import Coordinator
     from kubefort_coordinator.core.state.store import Store
-    from kubefort_coordinator.features.registry import FEATURES
     from kubefort_coordinator.features.replication.leadership import LeaderElection
 
     from tests.support.fleet.cluster import fakes
@@ -52,7 +53,7 @@ async def coordinator(directory: Path) -> None:
     clients, profile = fakes(), cProfile.Profile(time.thread_time)
 
     def make(store: Store | None) -> Coordinator:
-        made = Coordinator(directory / "state", store, features=FEATURES)
+        made = with_features(Coordinator(directory / "state", store))
         clients.install(made)
         return made
 

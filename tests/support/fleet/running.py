@@ -26,7 +26,7 @@ from kubefort.model.settings.cluster import StoreKind
 from kubefort.pki import identity
 from kubefort.system import paths
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.replication.replica import move
 from kubefort_coordinator.main import setup
 
@@ -140,7 +140,7 @@ def create_state(directory: Path, count: int, store: StoreKind) -> None:
     key, csr, issued = identity.new_key(), directory / "admin.csr", directory / "admin.crt"
     csr.write_text(identity.new_csr(key, "admin"))
     setup(directory / "state", "127.0.0.1", csr, issued)
-    with contextlib.closing(Coordinator(directory / "state", features=FEATURES)) as coordinator:
+    with contextlib.closing(with_features(Coordinator(directory / "state"))) as coordinator:
         admin = identity.Identity(key, issued.read_text(), coordinator.pki.fleet_ca.certificate)
         credentials.save(directory / "kfctl.json", credentials.admitted(f"127.0.0.1:{paths.FLEET_PORT}", admin))
         (directory / "identities.json").write_bytes(msgspec.json.encode(populate(coordinator, directory, count)))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from kubefort.pki import identity
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.main import main, setup
 
 
@@ -17,7 +17,7 @@ def test_second_setup_keeps_the_ca_and_updates_the_address(tmp_path: Path) -> No
     directory = tmp_path / "state"
     first = setup(directory, "192.0.2.1", None, None)
     assert setup(directory, "192.0.2.2", None, None) == first
-    coordinator = Coordinator(directory, features=FEATURES)
+    coordinator = with_features(Coordinator(directory))
     assert coordinator.fleet_address == "192.0.2.2:7444"
     assert coordinator.pki.ca_cert_hash == first
 
@@ -31,7 +31,7 @@ def test_operator_keeps_access_when_a_second_key_is_added(tmp_path: Path) -> Non
         setup(directory, "192.0.2.1", request, out)
         leaf = out.read_text().split("-----END CERTIFICATE-----\n")[0] + "-----END CERTIFICATE-----\n"
         hashes.append(identity.certificate_hash(leaf))
-    record = Coordinator(directory, features=FEATURES).records.operator("root@cp-1")
+    record = with_features(Coordinator(directory)).records.operator("root@cp-1")
     assert record is not None
     assert set(record.key_hashes) == set(hashes)
     assert out.stat().st_mode & 0o777 == 0o600

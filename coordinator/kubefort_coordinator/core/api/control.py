@@ -38,6 +38,7 @@ from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.engine.operation import with_live_warnings
 from kubefort_coordinator.core.engine.progress import differences
 from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.operations.registry import planners
 from kubefort_coordinator.core.pki import operators, users
 from kubefort_coordinator.core.state.records.documents import OperatorRecord
@@ -57,8 +58,8 @@ class Control(ControlServiceServicer):
         self._coordinator = coordinator
         self._runner = runner
         self._overviews = Overviews(coordinator, runner)
-        self._planners = planners(coordinator.features)
-        for each in coordinator.features:
+        self._planners = planners(installed_features(coordinator))
+        for each in installed_features(coordinator):
             vars(self).update(each.calls(coordinator, runner))
 
     async def StartOperation(self, request: wire.StartOperationRequest, context: Any) -> wire.StartOperationResponse:

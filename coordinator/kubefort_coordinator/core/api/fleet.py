@@ -47,6 +47,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.route_feed import Subscriber
 from kubefort_coordinator.core.desired.service_addresses import key_names, with_addresses_of
 from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.pki.keystore import may_fetch
 from kubefort_coordinator.core.state.records.access import Records
@@ -300,7 +301,7 @@ class Fleet(FleetServiceServicer):
         """Yield the path of a feature's file, or of a bundle's artifact."""
         coordinator = self._coordinator
         async with contextlib.AsyncExitStack() as cleanup:
-            for each in coordinator.features:
+            for each in installed_features(coordinator):
                 if path := await each.file(coordinator, CALLER.get().name, sha256, cleanup):
                     yield path
                     return

@@ -21,6 +21,7 @@ from kubefort_coordinator.core.api import fleet_ca
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import running_version
 from kubefort_coordinator.core.desired.service_addresses import by_node
+from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
@@ -166,7 +167,7 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
         csrs=external_ca.pending_csrs(coordinator.records),
         fleet_cas=fleet_ca.certificates(coordinator),
     )
-    for each in coordinator.features:
+    for each in installed_features(coordinator):
         overview = each.describe_cluster(coordinator, overview)
     return overview
 
@@ -174,7 +175,7 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
 def _of_features(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> dict[str, dict[str, Any]]:
     """Return host name → the fields of HostOverview that features fill in."""
     found: dict[str, dict[str, Any]] = {}
-    for each in coordinator.features:
+    for each in installed_features(coordinator):
         for name, fields in each.describe_hosts(coordinator, hosts).items():
             found.setdefault(name, {}).update(fields)
     return found

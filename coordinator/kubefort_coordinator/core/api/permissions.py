@@ -26,6 +26,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.operation import OperationType, interruption
+from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.operations.registry import operation_types, planners
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import OperationRecord
@@ -64,7 +65,9 @@ def role_for_request(method: str, request: Any, coordinator: Coordinator) -> Ope
     name = method.rpartition("/")[2]
     records = coordinator.records
     if name in ("StartOperation", "StartPlan"):
-        kind = (operation_types if name == "StartOperation" else planners)(coordinator.features).get(request.kind)
+        kind = (operation_types if name == "StartOperation" else planners)(installed_features(coordinator)).get(
+            request.kind
+        )
         if kind is None or request.kind not in OPERATOR_TYPES:
             return "admin"
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
@@ -135,7 +138,7 @@ def _aborted(
     preempts: Callable[[OperationRecord, Coordinator], bool] = lambda *_: False,
 ) -> list[OperationRecord]:
     """Return the running operations that starting or resuming one of this kind aborts."""
-    kinds = operation_types(coordinator.features)
+    kinds = operation_types(installed_features(coordinator))
     return [
         operation
         for operation in coordinator.records.operations()

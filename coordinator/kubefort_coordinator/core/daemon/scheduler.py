@@ -10,6 +10,7 @@ from kubefort.system import log
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.engine.controller import Controller
+from kubefort_coordinator.core.feature import installed_features
 
 LOG = log.get("schedule")
 
@@ -27,7 +28,7 @@ class Scheduler(Controller):
         coordinator.uploads.expire()
         if await feature.prepare(coordinator, hooks.StartScheduled()) or self._is_data_in_doubt():
             return
-        for kind, due in (job for feature in coordinator.features for job in feature.schedule.items()):
+        for kind, due in (job for feature in installed_features(coordinator) for job in feature.schedule.items()):
             if kind not in self.tasks:
                 job = self.start(kind, partial(self._begin_if_due, kind, due))
                 await asyncio.wait({job}, timeout=TURN_S * self._supervisor.time_scale)

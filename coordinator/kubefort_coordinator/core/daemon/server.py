@@ -24,6 +24,7 @@ from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.daemon.port import GrpcPort
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.operations.registry import operation_types
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.util import memory
@@ -88,8 +89,8 @@ class Server:
 
     def __init__(self, coordinator: Coordinator, limits: Limits | None = None) -> None:
         self._coordinator = coordinator
-        self.runner = Runner(coordinator, operation_types(coordinator.features))
-        of_features = (kind for feature in coordinator.features for kind in feature.controllers)
+        self.runner = Runner(coordinator, operation_types(installed_features(coordinator)))
+        of_features = (kind for feature in installed_features(coordinator) for kind in feature.controllers)
         self.controllers = {kind.name: kind for kind in (*CONTROLLERS, *of_features)}
         gate = AuthorizationInterceptor(coordinator.records, Auditor(coordinator))
         self.rpcs = gate.counts

@@ -9,12 +9,7 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Precedence,
-    Preview,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Precedence, Preview
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.control_plane import JoinEtcd, StartControlPlane
 from kubefort_coordinator.core.phases.hosts import PrepareHosts

@@ -43,6 +43,7 @@ from kubefort_coordinator.core.engine.operation import (
     checked_by_phases,
 )
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import detach, writes
 from kubefort_coordinator.core.phases.cordon import forget_stopped_drains
@@ -397,7 +398,7 @@ def _is_immediate(arguments: ResetArguments) -> bool:
 
 def preempts(arguments: ResetArguments, running: OperationRecord, coordinator: Coordinator) -> bool:
     """Return whether the reset aborts a rollout. Any host can stall one, which must not prevent its removal."""
-    kinds = (kind for feature in coordinator.features for kind in feature.operations)
+    kinds = (kind for feature in installed_features(coordinator) for kind in feature.operations)
     rollouts = (kind.name for kind in kinds if kind.needs in (concurrency.ROLLING, concurrency.UPGRADE))
     return _is_immediate(arguments) and running.state.kind in ("upgrade", *rollouts)
 

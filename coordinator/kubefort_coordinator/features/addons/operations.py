@@ -197,6 +197,7 @@ REPAIR: OperationType[AddonArguments] = OperationType(
         *(RepairAddon(addon=name) for name in arguments.install),
     ),
     needs=concurrency.ROLLING,
+    # What a stopped operation has repaired may be broken again.
     resumption=Resumption(by_same_request=lambda stopped, coordinator: False),
     precedence=Precedence(is_repair=True, is_preemptible=lambda running, coordinator: True),
 )

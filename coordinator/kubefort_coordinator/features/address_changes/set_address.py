@@ -17,13 +17,7 @@ from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    Lifecycle,
-    OperationType,
-    Preview,
-    Replanning,
-)
+from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, OperationType, Preview, Replanning
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.core.state.records.documents import HostRecord

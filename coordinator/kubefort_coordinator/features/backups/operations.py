@@ -16,13 +16,7 @@ from kubefort.model.operations.operation import RotateSnapshotKeyArguments
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Preview,
-    Resumption,
-    checked_by_phases,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview, Resumption, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.features.backups import retention, snapshots, snapshots_s3
 from kubefort_coordinator.features.backups.phases import (
@@ -66,6 +60,7 @@ SAVE: OperationType[SnapshotArguments] = OperationType(
     phases=_phases,
     admission=Admission(check=check),
     resumption=Resumption(
+        # A request without a name asks for the data of now, which the stopped operation may not save again.
         by_same_request=lambda stopped, _: bool(stopped.arguments.get("name") or stopped.arguments.get("file")),
         revalidate=checked_by_phases,
     ),

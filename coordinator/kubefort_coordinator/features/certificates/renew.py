@@ -12,13 +12,7 @@ from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    Lifecycle,
-    OperationType,
-    Precedence,
-    Replanning,
-)
+from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, OperationType, Precedence, Replanning
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.state.records.changes import HostChanges

@@ -21,10 +21,7 @@ from kubefort.pki import fleet_ca
 from kubefort_coordinator.core.checks import clocks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    OperationType,
-    Preview,
-)
+from kubefort_coordinator.core.engine.operation import OperationType, Preview
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records.documents import FleetCARecord, HostRecord
 from kubefort_coordinator.features.replication.store_phases import ROOT

@@ -5,11 +5,7 @@ from __future__ import annotations
 from kubefort.model.operations.etcd_operation import DefragmentEtcdArguments
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Resumption,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Resumption
 from kubefort_coordinator.features.etcd_repair.defragment_phases import ClearAlarm, CompactEtcd, DefragmentEtcd
 
 
@@ -24,5 +20,6 @@ OPERATION_TYPE: OperationType[DefragmentEtcdArguments] = OperationType(
     title=lambda arguments: "Defragment etcd",
     phases=lambda arguments, coordinator: (CompactEtcd(), DefragmentEtcd(), ClearAlarm()),
     admission=Admission(check=check),
+    # What a stopped operation has repaired may be broken again.
     resumption=Resumption(by_same_request=lambda stopped, coordinator: False),
 )

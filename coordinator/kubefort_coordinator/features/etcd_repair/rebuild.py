@@ -14,13 +14,7 @@ from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.clients.etcd.quorum import remove_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Resumption,
-    Risk,
-    checked_by_phases,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Resumption, Risk, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.control_plane import JoinEtcd
 from kubefort_coordinator.core.phases.nodes import RegisterNodes

@@ -21,6 +21,7 @@ from kubefort_coordinator.core.api.overview import PAGE_BYTES, Overviews, parse_
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import controller
 from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.util.background import Latest
 from kubefort_coordinator.features.health.checker import LIVE_WORKERS, Checker
 from kubefort_coordinator.features.health.cluster import with_edits
@@ -123,7 +124,7 @@ class CheckedOverviews(Overviews):
             return []
         names = {row.name for row in fleet.matching(rows, query)}
         found = await asyncio.gather(
-            *(feature.findings(self._coordinator, names) for feature in self._coordinator.features)
+            *(feature.findings(self._coordinator, names) for feature in installed_features(self._coordinator))
         )
         return [problem for problems in found for problem in problems]
 

@@ -16,12 +16,7 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency, journal
 from kubefort_coordinator.core.engine.controller import Controller
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    Lifecycle,
-    OperationType,
-    Preview,
-)
+from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, OperationType, Preview
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.cordon import forget_stopped_drains
 from kubefort_coordinator.core.phases.drain import CordonNode, DrainNode, UncordonNode

@@ -22,10 +22,7 @@ from kubefort_coordinator.core.clients.kubernetes.node_labels import (
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.features.nodes import drain

@@ -17,12 +17,7 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Preview,
-    Resumption,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview, Resumption
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.util.fan_out import fan_out
 from kubefort_coordinator.features.nodes import drain

@@ -10,13 +10,7 @@ from kubefort.model.operations.power_record import PowerArguments, PowerRecord
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Preview,
-    Resumption,
-    Risk,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview, Resumption, Risk
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.power import evidence, guards, switch

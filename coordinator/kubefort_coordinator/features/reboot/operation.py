@@ -180,6 +180,7 @@ OPERATION_TYPE: OperationType[RebootArguments] = OperationType(
         warnings=lambda arguments, coordinator: tuple(_warnings(arguments, coordinator)), live_warnings=live_warnings
     ),
     lifecycle=Lifecycle(on_begin=begin, on_end=ended),
+    # A resume repeats only the phases of a single host, and not those of a batch.
     resumption=Resumption(by_same_request=resumed_by_request, repeated_phases=(rollout.GATE,)),
     replanning=Replanning(replan=replan),
 )

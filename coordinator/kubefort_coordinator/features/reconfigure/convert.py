@@ -26,13 +26,7 @@ from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import run_modes, with_run_modes
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    Lifecycle,
-    OperationType,
-    Preview,
-    Replanning,
-)
+from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, OperationType, Preview, Replanning
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases import kube_proxy, objects, writes
 from kubefort_coordinator.core.phases.change import ChangeHosts

@@ -36,13 +36,7 @@ from kubefort_coordinator.core.clients.kubernetes.objects.coredns import disrupt
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_run_modes, with_settings
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    Lifecycle,
-    OperationType,
-    Preview,
-    Replanning,
-)
+from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, OperationType, Preview, Replanning
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import objects, writes

@@ -10,11 +10,7 @@ from kubefort.model.settings.cluster import StoreSetting
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    Lifecycle,
-    OperationType,
-)
+from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.features.replication.store_phases import (
     ChooseStoreAutomatically,

@@ -8,12 +8,7 @@ from typing import ClassVar
 from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Preview,
-    Resumption,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview, Resumption
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases.nodes import RegisterNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects

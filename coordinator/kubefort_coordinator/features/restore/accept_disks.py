@@ -10,12 +10,7 @@ from kubefort.model.hosts.disks import MissingData, require_acceptable
 from kubefort.model.operations.operation import AcceptDataArguments
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Preview,
-    Resumption,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview, Resumption
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 
 

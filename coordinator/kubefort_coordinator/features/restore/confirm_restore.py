@@ -11,11 +11,7 @@ from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Preview,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.features.restore.learn_phases import LearnHosts, LearnKeys
 from kubefort_coordinator.features.service_addresses import keys

@@ -11,12 +11,7 @@ from kubefort.model.operations.operation import ForceSyncArguments
 
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Preview,
-    Resumption,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview, Resumption
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.features.restore.learn_phases import LearnHosts, LearnKeys
 

@@ -20,11 +20,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.checks import preflight
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-    Preview,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases import kube_proxy, objects, writes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents

@@ -13,11 +13,7 @@ from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    Lifecycle,
-    OperationType,
-)
+from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 
 

@@ -18,10 +18,7 @@ from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import in_term, key_id
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import (
-    Admission,
-    OperationType,
-)
+from kubefort_coordinator.core.engine.operation import Admission, OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, wait_for_all
 from kubefort_coordinator.features.service_addresses import keys
 from kubefort_coordinator.features.service_addresses.holders import reported

@@ -12,7 +12,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import CONTROLLERS
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.operations.registry import operation_types
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import FEATURES, with_features
 
 from tests.support.paths import REPOSITORY
 
@@ -27,7 +27,7 @@ def test_every_feature_is_listed_and_has_a_row_in_the_architecture() -> None:
 
 
 def test_names_are_unique_and_every_rpc_is_answered(tmp_path: Path) -> None:
-    with closing(Coordinator(tmp_path, features=FEATURES)) as coordinator:
+    with closing(with_features(Coordinator(tmp_path))) as coordinator:
         calls = [name for each in FEATURES for name in each.calls(coordinator, Runner(coordinator, {}))]
     operations = [*operation_types(()), *(kind.name for each in FEATURES for kind in each.operations)]
     controllers = [kind.name for kinds in (CONTROLLERS, *(each.controllers for each in FEATURES)) for kind in kinds]

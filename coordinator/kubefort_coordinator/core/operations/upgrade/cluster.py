@@ -395,6 +395,7 @@ OPERATION_TYPE: OperationType[UpgradeArguments] = OperationType(
     admission=Admission(resolve=resolve, check=check),
     preview=Preview(warnings=warnings, live_warnings=live_warnings),
     lifecycle=Lifecycle(on_begin=begin, on_withdraw=withdraw, on_end=ended),
+    # The artifacts are tried again, because the operator may have replaced the bundle.
     resumption=Resumption(repeated_phases=(TryArtifacts.name,)),
     replanning=Replanning(replan=rollout.replan, follows_joins=True),
     precedence=Precedence(preempts=preempts),

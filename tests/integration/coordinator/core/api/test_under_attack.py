@@ -13,7 +13,7 @@ import pytest
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.support.coordinator.world import LONG, World
 from tests.support.fleet import cluster
@@ -26,7 +26,7 @@ SECONDS = float(os.environ.get("KUBEFORT_ATTACK_SECONDS", "30"))
 @pytest.mark.slow
 async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_path: Path) -> None:
     world = World(tmp_path)
-    coordinator = Coordinator(tmp_path / "state", features=FEATURES)
+    coordinator = with_features(Coordinator(tmp_path / "state"))
     identities = cluster.populate(coordinator, tmp_path / "bundles", 5)
     token = coordinator.tokens.create("worker", uses=100)
     bound = coordinator.tokens.create("worker", host="honest")  # needs no API server

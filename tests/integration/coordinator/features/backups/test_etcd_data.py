@@ -22,7 +22,7 @@ from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.features.backups import etcd_data, snapshots
 from kubefort_coordinator.features.backups.feature import Backups
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.main import setup
 
 from tests.support.coordinator.fakes import bundle
@@ -38,7 +38,7 @@ class Site:
     def __init__(self, directory: Path) -> None:
         files.write(directory / "request", identity.new_csr(identity.new_key(), "admin"))
         setup(directory / "state", "127.0.0.1", directory / "request", directory / "operator")
-        self.coordinator, self.members = Coordinator(directory / "state", features=FEATURES), Members(directory)
+        self.coordinator, self.members = with_features(Coordinator(directory / "state")), Members(directory)
         self.data = directory / "m0"
         cluster = Cluster("v1.36.2", etcd_snapshots=EtcdSnapshots(retention=1))
         self.coordinator.records.put_cluster(ClusterRecord(cluster, first="cp1", bootstrapped=True))

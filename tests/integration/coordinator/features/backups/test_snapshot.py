@@ -14,7 +14,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.features.backups import backup_file, schedule, snapshot_contents, snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import CONTROL_PLANES, Running
@@ -26,7 +26,7 @@ from tests.support.servers.processes import eventually
 @pytest.fixture
 async def real(tmp_path: Path) -> AsyncIterator[Coordinator]:
     """Provide a coordinator whose only etcd member is a real one on loopback."""
-    coordinator, members = Coordinator(tmp_path / "state", features=FEATURES), Members(tmp_path)
+    coordinator, members = with_features(Coordinator(tmp_path / "state")), Members(tmp_path)
     settings = EtcdSnapshots(retention=2)
     record = ClusterRecord(Cluster("v1.36.2", etcd_snapshots=settings), first="cp1", bootstrapped=True)
     coordinator.records.put_cluster(record)

@@ -25,7 +25,7 @@ from kubefort_coordinator.features.backups import backup_file, retention, schedu
 from kubefort_coordinator.features.backups.backup import write as write_backup
 from kubefort_coordinator.features.backups.feature import Backups
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord, require_snapshot
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.main import restore_backup
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
@@ -328,6 +328,6 @@ async def test_doctor_reports_a_backup_that_no_longer_covers_a_restore(
         write_backup(coordinator.directory, tmp_path / "backup", "age1invalid")
     assert asks_for_backup(coordinator), "a failed backup does not count"
     restore_backup(tmp_path / "next", tmp_path / "backup", KEY, "192.0.2.2")
-    assert not asks_for_backup(Coordinator(tmp_path / "next", features=FEATURES)), (
+    assert not asks_for_backup(with_features(Coordinator(tmp_path / "next"))), (
         "it is covered by the backup that it came from"
     )

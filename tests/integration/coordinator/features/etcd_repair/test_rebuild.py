@@ -34,7 +34,7 @@ from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
 from kubefort_coordinator.features.etcd_repair import defragment_phases
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.replication import full_etcd
 
 from tests.support.coordinator.fakes import FakeKubernetes
@@ -105,7 +105,7 @@ class Hosts:
     """Three control-plane hosts on loopback, and their coordinator."""
 
     def __init__(self, directory: Path) -> None:
-        self.coordinator = Coordinator(directory / "coordinator", features=FEATURES)
+        self.coordinator = with_features(Coordinator(directory / "coordinator"))
         records, pki = self.coordinator.records, self.coordinator.pki
         records.put_settings(CoordinatorSettings("127.0.0.1"))
         pki.ensure_fleet_ca()

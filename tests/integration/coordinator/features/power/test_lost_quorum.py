@@ -21,7 +21,7 @@ from kubefort.system import files, paths
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.features.power import lost_quorum, outage
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 from kubefort_coordinator.features.replication.replica import Replica, move
 
@@ -38,7 +38,7 @@ def replica_of_cp1(
     """Write the state and the configuration of a follower. Yield the BMCs of cp2 and cp3."""
     with contextlib.ExitStack() as stack:
         bmcs = []
-        with contextlib.closing(Coordinator(directory, features=FEATURES)) as coordinator:
+        with contextlib.closing(with_features(Coordinator(directory))) as coordinator:
             coordinator.pki.ensure_fleet_ca()
             coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2", fencing=Fencing(enabled)), "cp1"))
             boot_id = "earlier" if has_booted else lost_quorum.BOOT_ID.read_text().strip()

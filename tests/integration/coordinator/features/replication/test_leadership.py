@@ -49,7 +49,7 @@ from kubefort_coordinator.core.state.store import Store, migrations
 from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.power.lost_quorum import LostQuorum
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.replication import (
     election,
     keyspace,
@@ -106,8 +106,8 @@ class Replicated:
 
     def _make(self, store: Store | None) -> Coordinator:
         world = self.world
-        made = Coordinator(
-            self.state, store, enrolment_port=world.enrolment_port, fleet_port=world.fleet_port, features=FEATURES
+        made = with_features(
+            Coordinator(self.state, store, enrolment_port=world.enrolment_port, fleet_port=world.fleet_port)
         )
         world.patch(made)
         world.coordinator = made
@@ -207,7 +207,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
             yield result
             reports.cancel()
             await result.stop()
-            running.world.coordinator = Coordinator(tmp_path / "unused", features=FEATURES)  # `serving` closes it
+            running.world.coordinator = with_features(Coordinator(tmp_path / "unused"))  # `serving` closes it
 
 
 def release(directory: Path, version: str) -> str:
@@ -258,7 +258,7 @@ async def test_rolled_back_self_upgrade_continues_from_the_state_before_its_migr
         patch.setattr(migrations, "MIGRATIONS", newer)
         for function in (migrations.migrate, migrations.require_supported):
             patch.setattr(function, "__defaults__", (newer,))
-        Coordinator(cluster.state, features=FEATURES).close()
+        with_features(Coordinator(cluster.state)).close()
     upgrade = own.specs[-1].self_upgrade
     assert upgrade is not None
     files.write(cluster.state.parent / paths.self_upgrade(upgrade.id).name / "state", "returning")

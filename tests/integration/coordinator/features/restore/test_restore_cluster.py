@@ -43,7 +43,7 @@ from kubefort_coordinator.features.backups import (
 )
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.backups.s3 import Bucket, Stored
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.restore import prepare as restore_cluster
 from kubefort_coordinator.main import setup
 from msgspec.structs import replace
@@ -220,7 +220,7 @@ async def test_another_network_needs_new_addresses(cluster: Running) -> None:
     plan = await prepare(cluster, vip="198.51.100.100", **new)
     assert (plan.spec.cluster.endpoint, plan.workers) == ("198.51.100.100:6443", ("w-1",))
     setup(cluster.world.directory / "prepared", "198.51.100.9", None, None)
-    records = Coordinator(cluster.world.directory / "prepared", features=FEATURES).records
+    records = with_features(Coordinator(cluster.world.directory / "prepared")).records
     assert (records.require_host("w-1").left_behind, records.settings().moved) == (True, True)
     with pytest.raises(Refused, match="virtual IP"):
         await prepare(cluster, address="192.0.2.100")
@@ -231,7 +231,7 @@ async def test_a_host_with_a_lost_address_on_lo_is_on_the_same_network(cluster: 
     await back_up(cluster)
     plan = await prepare(cluster, address="192.0.2.1", networks=("172.21.11.0/31",))
     assert plan.spec.cluster.vip == VirtualIP("192.0.2.100", "eth0", transport="multicast")
-    with contextlib.closing(Coordinator(cluster.world.directory / "prepared", features=FEATURES)) as restored:
+    with contextlib.closing(with_features(Coordinator(cluster.world.directory / "prepared"))) as restored:
         assert not restored.records.require_host("w-1").left_behind
 
 
@@ -253,7 +253,7 @@ async def test_the_bundle_must_have_the_version_and_another_build_pauses_the_wor
     manifest = bundle(tmp_path / "rebuilt") / "manifest.json"
     manifest.write_text(manifest.read_text().replace("pause:v1.36.2", "pause:other"))
     await prepare(cluster, bundles=(str(manifest.parent),))
-    assert Coordinator(cluster.world.directory / "prepared", features=FEATURES).hosts.is_paused("w-1")
+    assert with_features(Coordinator(cluster.world.directory / "prepared")).hosts.is_paused("w-1")
 
 
 @pytest.mark.parametrize("damage", ["cut", "flipped", "swapped"])
@@ -292,7 +292,7 @@ async def test_workers_get_no_request_of_an_operation_that_ran_during_the_backup
     publisher.update_host("w-1", reboot=reboot, containerd="2.2.0")
     await back_up(cluster)
     assert (await prepare(cluster)).workers == ("w-1",)
-    spec = Coordinator(cluster.world.directory / "prepared", features=FEATURES).publisher.spec("w-1")
+    spec = with_features(Coordinator(cluster.world.directory / "prepared")).publisher.spec("w-1")
     assert (spec.reboot, spec.containerd) == (None, "")
 
 

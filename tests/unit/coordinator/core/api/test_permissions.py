@@ -24,7 +24,7 @@ from kubefort_coordinator.core.state.records.documents import (
     OperationRecord,
     TokenRecord,
 )
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.support.coordinator.kinds import OPERATION_TYPES, PLANNERS
 
@@ -33,7 +33,7 @@ TRUSTED = "example.com.node-restriction.kubernetes.io/pci"
 
 @pytest.fixture(scope="module")
 def coordinator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Coordinator]:
-    with closing(Coordinator(tmp_path_factory.mktemp("permissions"), features=FEATURES)) as made:
+    with closing(with_features(Coordinator(tmp_path_factory.mktemp("permissions")))) as made:
         yield made
 
 

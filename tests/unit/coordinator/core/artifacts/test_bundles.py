@@ -19,7 +19,7 @@ from kubefort.system import files
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 
 def bundle(directory: Path, content: bytes = b"kubelet", file: str = "bin/kubelet", version: str = "v1.36.2") -> Path:
@@ -135,7 +135,7 @@ def test_directory_without_manifest_is_refused(bundles: Bundles, tmp_path: Path)
 
 
 def test_specs_keep_artifacts_of_a_deleted_bundle(tmp_path: Path) -> None:
-    coordinator = Coordinator(tmp_path / "state", features=FEATURES)
+    coordinator = with_features(Coordinator(tmp_path / "state"))
     coordinator.bundles.add(bundle(tmp_path / "source"))
     coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp"))
     facts = Facts("w", "machine", "192.0.2.1")
@@ -144,7 +144,7 @@ def test_specs_keep_artifacts_of_a_deleted_bundle(tmp_path: Path) -> None:
     before = coordinator.publisher.spec("w")
     coordinator.close()
     shutil.rmtree(tmp_path / "state/bundles")
-    coordinator = Coordinator(tmp_path / "state", features=FEATURES)
+    coordinator = with_features(Coordinator(tmp_path / "state"))
     coordinator.publisher.publish()
     assert coordinator.publisher.spec("w") == before
     assert before.artifacts

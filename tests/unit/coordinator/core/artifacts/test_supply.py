@@ -31,7 +31,7 @@ from kubefort_coordinator.core.state.records.documents import (
     UpgradeRecord,
 )
 from kubefort_coordinator.features.component_upgrade import operation as component
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.self_upgrade import operation as self_upgrade
 from kubefort_coordinator.features.self_upgrade.operation import AddPackages
 from kubefort_coordinator.features.self_upgrade.packages import stored_packages
@@ -51,7 +51,7 @@ def _no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
-    coordinator = Coordinator(tmp_path / "state", features=FEATURES)
+    coordinator = with_features(Coordinator(tmp_path / "state"))
     coordinator.bundles.add(bundle(tmp_path / "running"))
     coordinator.records.put_settings(CoordinatorSettings("192.0.2.0"))
     coordinator.records.put_cluster(ClusterRecord(Cluster(RUNNING), "cp", bootstrapped=True))
@@ -164,7 +164,7 @@ async def test_only_the_cluster_s_keys_count(coordinator: Coordinator, tmp_path:
 
 
 async def test_new_cluster_verifies_with_the_keys_of_init(tmp_path: Path) -> None:
-    coordinator, keys = Coordinator(tmp_path / "state", features=FEATURES), (key_pair(tmp_path / "key"),)
+    coordinator, keys = with_features(Coordinator(tmp_path / "state")), (key_pair(tmp_path / "key"),)
     source = bundle(tmp_path / "source")
     with pytest.raises(Refused):
         await bundle_admission.add(coordinator, source, keys)
@@ -322,7 +322,7 @@ async def test_restored_coordinator_takes_the_bundle_that_hosts_run(coordinator:
 
     def restored() -> Coordinator:
         shutil.rmtree(tmp_path / "state/bundles")
-        return Coordinator(tmp_path / "state", features=FEATURES)
+        return with_features(Coordinator(tmp_path / "state"))
 
     coordinator = restored()
     with pytest.raises(Refused):

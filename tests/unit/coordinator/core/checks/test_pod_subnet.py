@@ -13,7 +13,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Done
 from kubefort_coordinator.core.phases.hosts import Preflight
 from kubefort_coordinator.features.health.network import check_pod_subnets
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.main import setup
 from msgspec.structs import replace
 
@@ -53,7 +53,7 @@ async def test_preflight_warns_if_the_node_gets_no_pod_cidr(
 ) -> None:
     monkeypatch.setattr(preflight, "checks", lambda *_: ())
     setup(tmp_path / "state", "127.0.0.1", None, None)
-    with closing(Coordinator(tmp_path / "state", features=FEATURES)) as coordinator:
+    with closing(with_features(Coordinator(tmp_path / "state"))) as coordinator:
         *_, name = populate(coordinator, tmp_path / "bundles", hosts)
         coordinator.publisher.update_host(name, stage="enrolled")
         small = external({"node-cidr-mask-size": "18"})

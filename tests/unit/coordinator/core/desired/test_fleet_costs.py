@@ -24,7 +24,7 @@ from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryAr
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.support.coordinator.fakes import bundle
 
@@ -39,7 +39,7 @@ def host(index: int) -> HostRecord:
 
 @contextlib.contextmanager
 def fleet(directory: Path, size: int) -> Iterator[Coordinator]:
-    with contextlib.closing(Coordinator(directory / str(size), features=FEATURES)) as coordinator:
+    with contextlib.closing(with_features(Coordinator(directory / str(size)))) as coordinator:
         with coordinator.publisher.transaction():
             coordinator.records.put_cluster(ClusterRecord(CLUSTER, "h0", bootstrapped=True))
             for index in range(size):

@@ -14,7 +14,7 @@ from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Wait
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.support.coordinator.runner import Arguments, Bench
 
@@ -181,7 +181,7 @@ async def test_operation_of_an_unknown_kind_fails_without_blocking_others(bench:
     bench.steps["a"] = lambda: Wait("the moon", 3600)
     id = bench.runner.begin("join", Arguments()).id
     await bench.close()
-    record = Coordinator(bench.directory, features=FEATURES).records
+    record = with_features(Coordinator(bench.directory)).records
     operation = record.require_operation(id)
     record.put_operation(msgspec.structs.replace(operation, state=msgspec.structs.replace(operation.state, kind="new")))
     record.store.close()

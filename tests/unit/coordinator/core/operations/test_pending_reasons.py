@@ -16,14 +16,14 @@ from kubefort_coordinator.core.engine.phase import Done, Wait
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
 from kubefort_coordinator.features.adopt.operation import CompareHosts
 from kubefort_coordinator.features.component_upgrade.operation import UpgradeComponent
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 FACTS = Facts("w1", "m", "192.0.2.1")
 
 
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
-    with contextlib.closing(Coordinator(tmp_path, features=FEATURES)) as coordinator:
+    with contextlib.closing(with_features(Coordinator(tmp_path))) as coordinator:
         coordinator.records.put_settings(CoordinatorSettings("192.0.2.2"))
         coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1", bootstrapped=True))
         coordinator.records.put_host(HostRecord("w1", "worker", "192.0.2.1", FACTS, 0, "node", containerd="2.1"))

@@ -10,11 +10,11 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.phases.nodes import StartNodes
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 
 async def test_existing_worker_node_does_not_wait_for_a_local_api_server(tmp_path: Path) -> None:
-    coordinator = Coordinator(tmp_path, features=FEATURES)
+    coordinator = with_features(Coordinator(tmp_path))
     coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1"))
     facts = Facts(hostname="w1", machine_id="w1", address="192.0.2.9")
     coordinator.records.put_host(HostRecord("w1", "worker", facts.address, facts, 1, stage="node"))

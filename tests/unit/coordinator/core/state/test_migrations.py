@@ -13,7 +13,7 @@ from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.migrations import MIGRATIONS, VERSION_KEY, Migration, migrate
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.backups import backup
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 
 def newer_store(directory: Path) -> Path:
@@ -28,7 +28,7 @@ def append(letter: bytes) -> Migration:
 
 
 def test_coordinator_records_the_schema_version(tmp_path: Path) -> None:
-    with contextlib.closing(Coordinator(tmp_path, features=FEATURES)) as coordinator:
+    with contextlib.closing(with_features(Coordinator(tmp_path))) as coordinator:
         assert coordinator.records.store.get(*VERSION_KEY) == str(len(MIGRATIONS) + 1).encode()
 
 
@@ -36,7 +36,7 @@ def test_coordinator_refuses_a_newer_store_without_changing_it(tmp_path: Path) -
     path = newer_store(tmp_path)
     before = path.read_bytes()
     with pytest.raises(Refused, match="999"):
-        Coordinator(tmp_path, features=FEATURES)
+        with_features(Coordinator(tmp_path))
     assert {each: each.read_bytes() for each in tmp_path.iterdir()} == {path: before}
 
 

@@ -43,7 +43,7 @@ from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.apply import planner, version, view
 from kubefort_coordinator.features.reconfigure import load_balancer
 from kubefort_coordinator.features.reconfigure import settings as configure
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
 
@@ -231,7 +231,7 @@ KEYS = {each.name: each.encode_name for each in msgspec.structs.fields(Cluster)}
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
     (tmp_path / "state").mkdir()
-    found = Coordinator(tmp_path / "state", features=FEATURES)
+    found = with_features(Coordinator(tmp_path / "state"))
     found.pki.ensure_fleet_ca()
     found.pki.ensure_cluster_keys("ECDSA-P256")
     yield found
@@ -351,7 +351,7 @@ def test_an_edited_view_keeps_its_secrets_and_the_plan_hides_them(coordinator: C
 @pytest.mark.parametrize("key", ["components", "files", "registries", "proxy", "kubelet", "addons"])
 def test_the_references_of_another_cluster_are_refused(coordinator: Coordinator, tmp_path: Path, key: str) -> None:
     (tmp_path / "other").mkdir()
-    other = Coordinator(tmp_path / "other", features=FEATURES)
+    other = with_features(Coordinator(tmp_path / "other"))
     other.pki.ensure_cluster_keys("ECDSA-P256")
     create(other, **{key: SAMPLES[key]})
     foreign = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", key: view.of_cluster(other)[key]}

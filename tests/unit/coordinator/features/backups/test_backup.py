@@ -25,7 +25,7 @@ from kubefort_coordinator.core.state.store import migrations
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord
 from kubefort_coordinator.features.backups import backup, backup_file
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.main import restore_backup, setup
 
 KEY = encryption.new_key()
@@ -48,7 +48,7 @@ def fill(coordinator: Coordinator) -> None:
 @pytest.fixture
 def original(tmp_path: Path) -> Coordinator:
     setup(tmp_path / "original", "192.0.2.1", None, None)
-    coordinator = Coordinator(tmp_path / "original", features=FEATURES)
+    coordinator = with_features(Coordinator(tmp_path / "original"))
     fill(coordinator)
     return coordinator
 
@@ -58,7 +58,7 @@ def restored(original: Coordinator, tmp_path: Path) -> Coordinator:
     """Return a coordinator that was restored from a backup on another host."""
     backup.write(original.directory, tmp_path / "file", PUBLIC)
     assert restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2") == original.pki.ca_cert_hash
-    return Coordinator(tmp_path / "next", features=FEATURES)
+    return with_features(Coordinator(tmp_path / "next"))
 
 
 def test_restore_keeps_cas_keys_and_state_and_uses_new_address(original: Coordinator, restored: Coordinator) -> None:
@@ -87,7 +87,7 @@ def test_backup_is_consistent_during_concurrent_writes(original: Coordinator) ->
     stop, found = threading.Event(), list[int]()
 
     def write() -> None:
-        own = Coordinator(original.directory, features=FEATURES)
+        own = with_features(Coordinator(original.directory))
         number = 0
         while not stop.is_set():
             number += 1
@@ -102,7 +102,7 @@ def test_backup_is_consistent_during_concurrent_writes(original: Coordinator) ->
         for round_ in range(5):
             directory = original.directory.with_name(f"copy{round_}")
             backup.restore(backup_file.contents(original.directory), directory, "192.0.2.2")
-            copy = Coordinator(directory, features=FEATURES)
+            copy = with_features(Coordinator(directory))
             found.append(len({each.key_hashes for each in copy.records.operators()}))
             copy.close()
     finally:
@@ -137,7 +137,7 @@ def test_an_interrupted_restore_leaves_no_state_that_could_start_unfenced(
         restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
     monkeypatch.undo()
     restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
-    assert Coordinator(tmp_path / "next", features=FEATURES).records.is_unconfirmed()
+    assert with_features(Coordinator(tmp_path / "next")).records.is_unconfirmed()
 
 
 def test_a_stolen_backup_reveals_no_later_key(original: Coordinator, restored: Coordinator, tmp_path: Path) -> None:
@@ -240,7 +240,7 @@ def migrated(original: Coordinator, monkeypatch: pytest.MonkeyPatch) -> Path:
         for function in (migrations.migrate, migrations.require_supported):
             patch.setattr(function, "__defaults__", (newer,))
         for _ in range(2):  # the second start must not replace the copy
-            Coordinator(original.directory, features=FEATURES).close()
+            with_features(Coordinator(original.directory)).close()
     return original.directory
 
 
@@ -248,7 +248,7 @@ def test_the_rollback_of_a_self_upgrade_uses_the_state_from_before_its_migration
     files.write(migrated.parent / "self-upgrade-7/state", "returning the coordinator did not confirm")
     for _ in range(2):
         backup.roll_back(migrated)
-    records = Coordinator(migrated, features=FEATURES).records
+    records = with_features(Coordinator(migrated)).records
     assert (records.require_cluster().term > 0, records.is_unconfirmed()) == (True, True)
     assert [each.state.status for each in records.operations()] == ["aborted", "running"], "it reports the rollback"
     admin = Caller(identity.OPERATORS, "alice", "", "key")
@@ -261,4 +261,4 @@ def test_any_other_downgrade_does_not_return_to_the_old_copy(migrated: Path, id:
     files.write(migrated.parent / f"self-upgrade-{id}/state", state)
     backup.roll_back(migrated)
     with pytest.raises(Refused, match="schema version"):
-        Coordinator(migrated, features=FEATURES)
+        with_features(Coordinator(migrated))

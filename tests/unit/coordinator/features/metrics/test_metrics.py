@@ -19,7 +19,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import OperationRecord, ServicesRecord
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.metrics import collect, hosts
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.main import setup
 from msgspec.structs import replace
 
@@ -35,7 +35,7 @@ def coordinator(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Coo
     monkeypatch.setattr(collect, "BATCH", 5)
     monkeypatch.setattr(collect, "_VERSIONS", hosts.Versions())
     setup(tmp_path / "state", "127.0.0.1", None, None)
-    made = Coordinator(tmp_path / "state", features=FEATURES)
+    made = with_features(Coordinator(tmp_path / "state"))
     for name in cluster.populate(made, tmp_path / "bundles", HOSTS):
         made.sessions.connected(name)
         report(made, name)

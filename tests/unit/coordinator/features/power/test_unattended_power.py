@@ -36,7 +36,7 @@ from kubefort_coordinator.features.power import controller, evidence, fence, out
 from kubefort_coordinator.features.power import switch as power
 from kubefort_coordinator.features.power.memory import PowerMemory
 from kubefort_coordinator.features.reboot import operation as reboot
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from msgspec.structs import replace
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
@@ -83,8 +83,8 @@ class Rack:
         self._serve("cp1")
 
     def _open(self) -> None:
-        self.coordinator = Coordinator(
-            self.directory, clock=lambda: self.now, monotonic=lambda: self.now, features=FEATURES
+        self.coordinator = with_features(
+            Coordinator(self.directory, clock=lambda: self.now, monotonic=lambda: self.now)
         )
         vars(self.coordinator).update(kubernetes=lambda *_: self, etcd=lambda *_: self.etcd)
 

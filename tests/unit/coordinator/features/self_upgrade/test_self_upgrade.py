@@ -17,7 +17,7 @@ from kubefort_agent.core.components.self_upgrade import self_upgrade_resources
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.self_upgrade import operation as self_upgrade
 from kubefort_coordinator.features.self_upgrade.operation import InstallPackages, StagePackages
 from kubefort_coordinator.features.self_upgrade.packages import stored_packages
@@ -38,7 +38,7 @@ def report(coordinator: Coordinator, version: str, *pending: Pending, healthy: b
 
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
-    coordinator = Coordinator(tmp_path / "state", features=FEATURES)
+    coordinator = with_features(Coordinator(tmp_path / "state"))
     coordinator.records.put_settings(CoordinatorSettings("192.0.2.2"))
     coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1", bootstrapped=True))
     for index, name in enumerate(HOSTS):

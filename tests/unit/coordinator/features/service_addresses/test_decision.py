@@ -30,7 +30,7 @@ from kubefort_coordinator.core.phases.evict import Eviction
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.core.state.records.documents import Cordon
 from kubefort_coordinator.features.apply import planner
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.service_addresses import holders, keys, pool
 from kubefort_coordinator.features.service_addresses.client import (
     Endpoints,
@@ -81,7 +81,7 @@ def test_only_candidates_get_the_address_and_the_key_without_a_new_generation(co
 
 def test_restarted_coordinator_publishes_the_same_specs(coordinator: Coordinator) -> None:
     before = [coordinator.publisher.spec(name) for name in NODES]
-    restarted = Coordinator(coordinator.directory, features=FEATURES)
+    restarted = with_features(Coordinator(coordinator.directory))
     restarted.publisher.publish()
     run_pass(restarted)
     assert [restarted.publisher.spec(name) for name in NODES] == before
