@@ -21,7 +21,8 @@ from kubefort_agent.features.service_addresses import forwarding
 from kubefort_agent.features.shutdown import pod_stop
 from kubefort_agent.system import Host, etcd_wal, facts, journal, logind, mounts, overrides, processes, swap, unit_files
 from kubefort_agent.system.kubelet import manifests, pod_logs
-from kubefort_agent.system.network import attachments, dns, pod_networks
+from kubefort_agent.system.network import dns
+from kubefort_agent.system.pods import attachments, pod_networks
 from kubefort_agent.system.runtimes import bolt, containerd_config, docker
 from kubefort_agent.system.runtimes.containerd_store import TASKS, ContainerdStore
 

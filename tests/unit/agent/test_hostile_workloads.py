@@ -15,7 +15,7 @@ from kubefort_agent.features.healing.layers import Comparer
 from kubefort_agent.system import Host
 from kubefort_agent.system.kubelet import manifests
 from kubefort_agent.system.mounts import mounted_below
-from kubefort_agent.system.network import pod_networks
+from kubefort_agent.system.pods import pod_networks
 from kubefort_agent.system.runtimes import docker
 
 from tests.support.servers.mirror import sha256, tarball

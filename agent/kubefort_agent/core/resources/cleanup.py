@@ -17,7 +17,7 @@ from kubefort.system.process import CommandFailed, run
 from kubefort_agent.core.resources import old_etcd_data
 from kubefort_agent.system.mounts import mounted_below, network_namespaces
 from kubefort_agent.system.network import firewall, loopback_delay, proxy_rules, tunnel
-from kubefort_agent.system.network.pod_networks import CNI_CONFIGURATIONS
+from kubefort_agent.system.pods.pod_networks import CNI_CONFIGURATIONS
 
 if TYPE_CHECKING:
     from kubefort_agent.system.host import Host

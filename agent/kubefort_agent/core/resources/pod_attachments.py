@@ -21,8 +21,9 @@ from pyroute2 import AsyncIPRoute, NetlinkError
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.system import Host
-from kubefort_agent.system.network import attachments, netfilter
-from kubefort_agent.system.network.attachments import Attachment
+from kubefort_agent.system.network import netfilter
+from kubefort_agent.system.pods import attachments
+from kubefort_agent.system.pods.attachments import Attachment
 
 NETWORK = "kubefort"
 BRIDGE = "cni0"

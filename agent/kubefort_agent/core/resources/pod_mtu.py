@@ -27,8 +27,8 @@ from kubefort_agent.core.resources.pod_attachments import BRIDGE, NETWORK
 from kubefort_agent.core.resources.route_choice import pack
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.system import Host
-from kubefort_agent.system.network import attachments
 from kubefort_agent.system.network.interfaces import assigned
+from kubefort_agent.system.pods import attachments
 
 CNI_CONFIG = Path("/etc/cni/net.d/10-kubefort.conflist")
 RAISE_AFTER_S = 600.0

@@ -15,7 +15,7 @@ from kubefort.system import files
 from kubefort_agent.system import Host
 from kubefort_agent.system.config_edits import Data, Edits, put, read
 from kubefort_agent.system.config_formats import SYNTAXES
-from kubefort_agent.system.network.pod_networks import CNI_CONFIGURATIONS
+from kubefort_agent.system.pods.pod_networks import CNI_CONFIGURATIONS
 
 
 class UndoStep(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):

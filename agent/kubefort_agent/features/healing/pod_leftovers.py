@@ -20,8 +20,8 @@ from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.features.healing import rebuildable
 from kubefort_agent.system import mounts
 from kubefort_agent.system.fingerprint import fingerprint
-from kubefort_agent.system.network import pod_networks
-from kubefort_agent.system.network.pod_networks import LEASES, LOOPBACK, RESULTS, STATE
+from kubefort_agent.system.pods import pod_networks
+from kubefort_agent.system.pods.pod_networks import LEASES, LOOPBACK, RESULTS, STATE
 
 _NETWORK = rebuildable.Rebuildable("pod-network", STATE)
 _VOLUME_RECORDS = "pods/*/volumes/kubernetes.io~csi/*/vol_data.json"

@@ -35,9 +35,10 @@ from msgspec.structs import replace
 from kubefort_agent.core.reconcile.grace import GracePeriods
 from kubefort_agent.features.health import cluster_ips, packet_loss
 from kubefort_agent.system import Host, processes
-from kubefort_agent.system.network import attachments, dns
-from kubefort_agent.system.network.attachments import Attachment
+from kubefort_agent.system.network import dns
 from kubefort_agent.system.network.dns import Open
+from kubefort_agent.system.pods import attachments
+from kubefort_agent.system.pods.attachments import Attachment
 
 SIZE = 12_000
 """The bytes that a connection sends and gets back: more than a jumbo frame, so that a wrong MTU shows."""

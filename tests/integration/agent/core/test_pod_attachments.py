@@ -111,7 +111,7 @@ def test_pod_that_holds_connections_does_not_lock_out_the_check(tmp_path: Path) 
 def test_lost_data_is_told_from_an_agent_that_does_not_read_it(tmp_path: Path) -> None:
     body = """
         import socket
-        from kubefort_agent.system.network import attachments
+        from kubefort_agent.system.pods import attachments
         request = Request("a", "token", "", (Target("pod", "10.244.0.3", 81, "w2"),), 3.0)
         for harm in ("true", "iptables -A FORWARD -m length --length 900:65535 -j DROP"):
             sh(f"sysctl -qw net.bridge.bridge-nf-call-iptables=1; {harm}")

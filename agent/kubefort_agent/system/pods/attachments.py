@@ -19,7 +19,7 @@ from kubefort.errors import MALFORMED
 from kubefort.system import files, syscalls
 
 from kubefort_agent.system.host import Host
-from kubefort_agent.system.network.pod_networks import RESULTS
+from kubefort_agent.system.pods.pod_networks import RESULTS
 from kubefort_agent.system.runtimes.containerd import NAMESPACE, TASKS
 from kubefort_agent.system.runtimes.containerd_config import locations
 

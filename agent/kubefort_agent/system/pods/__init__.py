@@ -1,0 +1,1 @@
+"""What the CNI has set up for pods: their networks, addresses and attachments."""
