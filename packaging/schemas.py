@@ -39,7 +39,8 @@ from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.power import PowerReading
 from kubefort_agent.core.link.coordinator_address import AgentConfig
 from kubefort_agent.core.link.pace import SavedPace
-from kubefort_agent.core.reconcile.ledger import LedgerEntry
+from kubefort_agent.core.reconcile.ledger import file_type
+from kubefort_agent.desired import DESIRED
 from kubefort_agent.features.shutdown import pod_stop
 from kubefort_agent.system import config_edits
 from kubefort_agent.vip.sequence_store import _Saved
@@ -114,7 +115,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/agent-pace": SavedPace,
     "files/agent-routes": RouteTable,
     "files/agent-edit": config_edits.ConfigEditRecord,
-    "files/agent-ledger": tuple[LedgerEntry, ...],
+    "files/agent-ledger": file_type(DESIRED.undo_steps),
     "files/backup-receipt": Receipt,
     "files/restore-plan": RestorePlan,
     "files/stored-state": StoredState,

@@ -65,6 +65,8 @@ from kubefort_agent.features.bgp import bird
 from kubefort_agent.features.healing.runtime_state import with_runtime_state
 from kubefort_agent.features.reboot.resources import Rebooted, UpdatedPackages
 from kubefort_agent.features.service_addresses.follower import AddressFollower
+from kubefort_agent.features.service_addresses.withdrawal import WithdrawServiceAddresses, leave_before_bird_restarts
+from kubefort_agent.features.virtual_ip.handover import LeaveVipGroup, move_vip_before_restart
 from kubefort_agent.features.virtual_ip.resources import virtual_ip
 from kubefort_agent.system.facts import HostFacts
 
@@ -111,7 +113,14 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
     return tuple(labelled(ordered) if facts.selinux else ordered)
 
 
-DESIRED = Desired(resources, probes, virtual_ip, AddressFollower)
+DESIRED = Desired(
+    resources=resources,
+    probes=probes,
+    virtual_ip=virtual_ip,
+    follower=AddressFollower,
+    before_apply=(move_vip_before_restart, leave_before_bird_restarts),
+    undo_steps=(LeaveVipGroup, WithdrawServiceAddresses),
+)
 
 
 def _within_minor(found: Iterable[Resource], context: Context) -> Iterator[Resource]:

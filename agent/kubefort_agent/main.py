@@ -120,7 +120,7 @@ async def _plan(root: Path) -> int:
         sys.stdout.write("This host has not received a desired state yet.\n")
         return 0
     resources = desired.resources(spec, await facts.gather(root))
-    outcome = await observe(host, resources, Ledger(host.path(paths.LEDGER)))
+    outcome = await observe(host, resources, Ledger(host.path(paths.LEDGER), desired.DESIRED.undo_steps))
     for each in outcome.pending:
         sys.stdout.write(f"{each.message}\n")
     sys.stdout.write("No changes.\n" if outcome.in_sync else f"{len(outcome.pending)} differences.\n")

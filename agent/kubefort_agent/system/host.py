@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +12,7 @@ from kubefort.errors import Unavailable
 from kubefort.model.hosts.spec import Artifact, NodeSpec
 from kubefort.system.paths import ROUTED_NEIGHBORS, ROUTES
 
+from kubefort_agent.system.host_paths import HostPaths
 from kubefort_agent.system.network.neighbors import Neighbors
 from kubefort_agent.system.network.route_file import RouteFile
 from kubefort_agent.system.network.routes import Routes
@@ -54,17 +54,15 @@ class CoordinatorSource:
 
 
 @dataclass
-class Host:
+class Host(HostPaths):
     """A host and its system interfaces.
 
     Attributes:
-        root: The prefix of every path, so that tests never touch the real system.
         check_cache: For each key, the change token at which an expensive check last passed.
         current_spec: Returns the spec that the coordinator has sent on the open connection, or None if there is none.
         event: Emits a warning event with a reason, a message and lines of detail.
     """
 
-    root: Path = Path("/")
     source: CoordinatorSource = field(default_factory=CoordinatorSource)
     systemd: Systemd = field(default_factory=Systemd)
     containerd: Containerd = field(default_factory=Containerd)
@@ -93,15 +91,6 @@ class Host:
         other.route_file = self.route_file
         return other
 
-    def path(self, path: Path | str) -> Path:
-        """Return an absolute host path, prefixed with `root`."""
-        return _join(self.root, str(path))
-
-    def resolve(self, path: Path) -> Path:
-        """Like `path`, but follow one symlink, such as kubelet's PEM file. The link target is a host path."""
-        local = self.path(path)
-        return self.path(os.readlink(local)) if local.is_symlink() else local
-
     async def cached_check(
         self, key: str, token: object, check: Callable[[], Awaitable[tuple[T, ...]]]
     ) -> tuple[T, ...]:
@@ -117,9 +106,3 @@ class Host:
         """Discard the state that the system interfaces have cached."""
         self.systemd.clear_cache()
         self.containerd.clear_cache()
-
-
-@functools.lru_cache(1024)
-def _join(root: Path, path: str) -> Path:
-    """Join the paths. Cached because the same paths are checked repeatedly, and a Path caches its parsed parts."""
-    return root / path.lstrip("/")

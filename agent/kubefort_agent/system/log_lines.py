@@ -8,6 +8,9 @@ from datetime import datetime
 
 from kubefort.model.hosts.log import LogLine
 
+PODS = "var/log/pods"
+"""The directory of the logs of pods, relative to the root."""
+
 Lines = tuple[LogLine, ...]
 Log = AsyncGenerator[Lines, None]
 """Batches of lines, oldest first, read on demand."""

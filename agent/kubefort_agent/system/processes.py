@@ -19,7 +19,7 @@ from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import PROXY
 from kubefort.system.files import text_or_empty, visible
 
-from kubefort_agent.system.kubelet.pod_logs import PODS
+from kubefort_agent.system.log_lines import PODS
 
 POLL_INTERVAL_S = 0.1
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from kubefort.model.network.bgp import ANNOUNCE_TABLE, Bgp, Preference
 from kubefort.model.network.vip_services import SOCKET_PATH
-from kubefort_agent.core.resources.undo import WithdrawServiceAddresses
+from kubefort_agent.features.service_addresses.withdrawal import WithdrawServiceAddresses
 from kubefort_agent.system import Host
 from kubefort_agent.vip.client import leave_services
 from kubefort_agent.vip.rerouted import GRACE_S

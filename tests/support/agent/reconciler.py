@@ -63,11 +63,17 @@ class Life:
 
     def start(self) -> None:
         self.specs = SpecFile(self.host.path("/var/lib/kubefort/spec.json"))
-        self.ledger = Ledger(self.host.path("/var/lib/kubefort/owned.json"))
+        self.ledger = Ledger(self.host.path("/var/lib/kubefort/owned.json"), DESIRED.undo_steps)
         self.report = StatusReporter("n1", self.host.root)
         wanted = only(lambda spec, facts: self.wanted.resources(spec, facts))
         self.reconciler = Reconciler(
-            self.host, self.specs, self.ledger, wanted, self.preflight, self.report, lambda *_: asyncio.sleep(0)
+            self.host,
+            self.specs,
+            self.ledger,
+            desired=wanted,
+            preflight=self.preflight,
+            report=self.report,
+            after_pass=lambda *_: asyncio.sleep(0),
         )
 
     async def preflight(self, host: Host, spec: NodeSpec) -> tuple[Check, ...]:

@@ -88,14 +88,14 @@ def around_resources(crashes: CrashPoints) -> None:
 
     apply, lock = converge._apply, asyncio.Lock()
 
-    async def apply_with_crashes(host: Any, resource: Any, gate: Any, progress: Any) -> Any:
+    async def apply_with_crashes(host: Any, resource: Any, *arguments: Any) -> Any:
         async with lock:  # otherwise a crash at a concurrent resource hides that this one was reached
             crashes.trigger_once("before", resource.key)
-            pending = await apply(host, resource, gate, progress)
+            pending = await apply(host, resource, *arguments)
             crashes.trigger_once("after", resource.key)
         return pending
 
-    converge._apply = apply_with_crashes
+    converge._apply = apply_with_crashes  # type: ignore[assignment]
 
 
 def main() -> None:

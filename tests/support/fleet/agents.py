@@ -33,6 +33,7 @@ from kubefort.v1 import fleet_pb2
 from kubefort_agent.core.components.probes import probes
 from kubefort_agent.core.link.pace import StatusPace
 from kubefort_agent.core.link.stream import CoordinatorAddresses, CoordinatorLink
+from kubefort_agent.core.link.stream_state import StreamState
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.reconciler import Reconciler
 from kubefort_agent.core.reconcile.report import StatusReporter
@@ -118,12 +119,14 @@ class SimulatedHost:
             await stub.ReportHealth(result)
 
         wanted, ledger = dataclasses.replace(DESIRED, resources=self.resources), Ledger(host.path(paths.LEDGER))
-        self.reconciler = Reconciler(host, specs, ledger, wanted, _nothing_to_check, report, all_healthy)
+        self.reconciler = Reconciler(
+            host, specs, ledger, desired=wanted, preflight=_nothing_to_check, report=report, after_pass=all_healthy
+        )
         self.link = CoordinatorLink(
             CoordinatorAddresses(lambda: (fleet.coordinator_of(name),), lambda: (fleet.coordinator_of(name),)),
             host.path(paths.IDENTITY),
             report,
-            held=lambda: specs.spec,
+            state=StreamState(lambda: specs.spec),
             accept=lambda spec: self.reconciler.accept(spec, name),
             answers={
                 "checks": _no_findings,

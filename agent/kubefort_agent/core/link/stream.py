@@ -24,6 +24,7 @@ from kubefort.v1 import fleet_pb2
 from kubefort_agent.core.link.coordinator_client import translated
 from kubefort_agent.core.link.identity import validity_error
 from kubefort_agent.core.link.pace import StatusPace
+from kubefort_agent.core.link.stream_state import StreamState
 from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.system.fingerprint import fingerprint
 
@@ -37,8 +38,6 @@ PROTOCOL = 1
 STATUS_INTERVAL_S = 10.0
 STABLE_AFTER_S = 30.0
 """After a stream has lasted this many seconds, the reconnect backoff is reset."""
-RECONNECT_S = 5.0
-"""How long after the end of a stream a fetch waits for the next stream."""
 TIMEOUT = 30.0
 """Seconds without a coordinator before the fallback addresses are tried. Each dead address takes as long to fail."""
 LOOKUP_SPREADS = 10
@@ -108,7 +107,7 @@ class CoordinatorLink:
     """Keeps one stream open to the first coordinator that responds, trying the most recent address first.
 
     Args:
-        held: Returns the host's current spec.
+        state: Gives the host's stored spec, and receives the state of the stream.
         accept: Takes a new spec.
         answers: The handler for each kind of request, by its field in ConnectResponse.
         refused: Called if a coordinator rejects the client certificate on disk.
@@ -122,7 +121,7 @@ class CoordinatorLink:
         identity: Path,
         report: StatusReporter,
         *,
-        held: Callable[[], NodeSpec | None],
+        state: StreamState,
         accept: Callable[[NodeSpec], None],
         answers: Mapping[str, Answer],
         refused: Callable[[], None] = lambda: None,
@@ -132,7 +131,7 @@ class CoordinatorLink:
         self._coordinators = coordinators
         self._identity = identity
         self._report = report
-        self._held = held
+        self.state = state
         self._accept = accept
         self._answers = answers
         self._refused = refused
@@ -140,28 +139,13 @@ class CoordinatorLink:
         self._found: tuple[str, ...] = ()
         self._next_lookup = 0.0
         self._routes_applied: int | None = None
-        self._stub: FleetServiceAsyncStub | None = None
-        self._last = ""
-        self._last_contact = time.monotonic()
-        self._has_spec = False
         self._pace = pace or StatusPace()
         self._left = False
         self._outdated = False
 
-    def stub(self) -> FleetServiceAsyncStub | None:
-        return self._stub
-
-    def is_reconnecting(self) -> bool:
-        """Return whether a stream has ended less than RECONNECT_S ago, and the next is not open yet."""
-        return self._stub is None and bool(self._last) and time.monotonic() - self._last_contact < RECONNECT_S
-
-    def current_spec(self) -> NodeSpec | None:
-        """Return the host's spec if the coordinator has sent it on the stream that is open now."""
-        return self._held() if self._has_spec else None
-
     def reconnect(self) -> None:
         """Leave the stream and forget its address, which the coordinator's host is about to lose."""
-        self._last = ""
+        self.state.last_address = None
         self._outdated = True
         self._report.changed.set()
 
@@ -173,25 +157,25 @@ class CoordinatorLink:
             await self._try_addresses()
             if time.monotonic() - started > STABLE_AFTER_S:
                 pauses = backoff(0.5, 10.0)
-            soon = self._replicas() and time.monotonic() - self._last_contact < TIMEOUT
+            soon = self._replicas() and self.state.seconds_since_contact() < TIMEOUT
             pause = min(next(pauses), 1.0) if soon else next(pauses)
             await asyncio.sleep(min(pause, 1.0) if self._left else self._pace.pause(pause))
 
     def _replicas(self) -> str:
         """Return the comma-separated addresses of all coordinator replicas, or "" if there is a single coordinator."""
-        spec = self._held()
+        spec = self.state.stored_spec()
         return ",".join(self._coordinators.elsewhere()) if spec is not None and spec.store_epoch else ""
 
     async def _try_addresses(self) -> None:
         """Try each address once."""
         try:
-            known = dict.fromkeys(filter(None, (self._last, *self._coordinators.known())))
+            known = dict.fromkeys(filter(None, (self.state.last_address, *self._coordinators.known())))
             # A restarted agent has forgotten which host answered last, and the coordinator may have moved there.
-            if not self._last or time.monotonic() - self._last_contact > TIMEOUT:
+            if not self.state.last_address or self.state.seconds_since_contact() > TIMEOUT:
                 known |= dict.fromkeys(self._coordinators.elsewhere())
             elif self._replicas():
                 known = {}
-            if self._coordinators.announced is not None and time.monotonic() - self._last_contact > TIMEOUT:
+            if self._coordinators.announced is not None and self.state.seconds_since_contact() > TIMEOUT:
                 if time.monotonic() >= self._next_lookup:
                     self._found = await self._coordinators.announced()
                     self._next_lookup = time.monotonic() + LOOKUP_SPREADS * self._pace.spread_s
@@ -202,7 +186,7 @@ class CoordinatorLink:
             return
         for address in known:
             presented = fingerprint(self._identity / "tls.crt")
-            contact = self._last_contact
+            contact = self.state.last_contact
             self._left = False
             try:
                 await self._stream(address)
@@ -214,7 +198,7 @@ class CoordinatorLink:
                     self._refused()
             except Exception:  # noqa: BLE001 - the agent must keep managing the host
                 _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
-            if self._left or (self._pace.spread_s and self._last_contact != contact):
+            if self._left or (self._pace.spread_s and self.state.last_contact != contact):
                 return  # the whole fleet may have lost this stream, and must not try the next address at once
 
     async def _stream(self, address: str) -> None:
@@ -241,15 +225,17 @@ class CoordinatorLink:
                         if answer.HasField("pace"):
                             self._pace.follow(answer.pace)
                             self._report.changed.set()
-                            if self._stub is None and self._pace.needs_new_channel(ping_s, ping_interval(address)):
+                            if self.state.open_stub is None and self._pace.needs_new_channel(
+                                ping_s, ping_interval(address)
+                            ):
                                 self._left = True
-                                self._last = address
+                                self.state.last_address = address
                                 return
                             continue
-                        if self._stub is None:
+                        if self.state.open_stub is None:
                             _log.info("connected", address=address)
-                            self._stub = stub
-                            self._last = address
+                            self.state.open_stub = stub
+                            self.state.last_address = address
                         if answer.HasField("spec"):
                             self._receive_spec(answer.spec)
                         elif answer.HasField("routes"):
@@ -260,10 +246,7 @@ class CoordinatorLink:
                             task.add_done_callback(tasks.discard)
                             await asyncio.sleep(0)  # an order to shut down counts even if the stream ends next
                 finally:
-                    if self._stub is not None:
-                        self._last_contact = time.monotonic()
-                    self._stub = None
-                    self._has_spec = False
+                    self.state.record_end()
                     call.cancel()
                     for task in tasks:
                         task.cancel()
@@ -280,10 +263,10 @@ class CoordinatorLink:
             _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
 
     def _receive_spec(self, document: bytes) -> None:
-        self._has_spec = False
+        self.state.has_received_spec = False
         try:
             self._accept(decode(document, NodeSpec, "the spec from the coordinator"))
-            self._has_spec = True
+            self.state.has_received_spec = True
         except (InvalidInput, Refused) as error:
             _log.error("spec refused", error=str(error))
             self._report.event("SpecRefused", str(error), kind="Warning")
@@ -303,7 +286,7 @@ class CoordinatorLink:
     async def _requests(self, identity: object, trusts: str = "", ping_s: float = 0.0) -> AsyncIterator[Request]:
         """Yield the hello, then the status on every change and at the pace, and the events."""
         report = self._report
-        held = self._held()
+        held = self.state.stored_spec()
         self._routes_applied = None
         yield Request(
             hello=fleet_pb2.Hello(

@@ -8,15 +8,12 @@ import errno
 import itertools
 import os
 import traceback
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from kubefort.errors import KubefortError, TimedOut, Unavailable, describe, describe_bug
-from kubefort.kubeadm.names import BALANCERS
+from kubefort.errors import KubefortError, TimedOut, describe, describe_bug
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.status import Pending
-from kubefort.model.network import bgp, vip_services
-from kubefort.model.network.vip import SOCKET_PATH, VipRequest
 from kubefort.system import files, log
 from kubefort.system.paths import ETCD_DATA, KUBELET, KUBERNETES
 from kubefort.system.process import CommandFailed
@@ -32,12 +29,8 @@ from kubefort_agent.core.resources.kubeconfig import Kubeconfig
 from kubefort_agent.core.resources.route import PodRoutes
 from kubefort_agent.core.resources.smoke_test import SmokeTest
 from kubefort_agent.core.resources.undo import WipeCluster
-from kubefort_agent.core.resources.unit import Unit
-from kubefort_agent.core.runmodes import RUN_MODES
 from kubefort_agent.system import Host
 from kubefort_agent.system.host import FetchInterrupted
-from kubefort_agent.vip.client import ask, leave_services
-from kubefort_agent.vip.services.announcer import WITHDRAW_S
 
 CONCURRENT_KINDS: tuple[tuple[type[object], ...], ...] = (
     (Image,),
@@ -51,12 +44,6 @@ HEAVY = (Image, Binary, SmokeTest)
 MAX_CONCURRENT = 2
 """How many HEAVY resources are applied at a time."""
 
-SERVING = frozenset(mode.key(name) for mode in RUN_MODES.values() for name in ("kube-apiserver", "etcd", *BALANCERS))
-"""Keys of the resources that serve clients of the virtual IP. Applying one of them may restart it."""
-
-BIRD = Unit(bgp.UNIT, "").key
-"""Applying it may restart BIRD, which withdraws all addresses at once."""
-
 CLUSTER = "cluster"
 """The ledger's first entry, and so the last to be undone: what the cluster leaves on a host apart from resources."""
 
@@ -64,6 +51,9 @@ _log = log.get("converge")
 
 Progress = Callable[[str], contextlib.AbstractAsyncContextManager[None]]
 """Reports, for as long as the context is open, that the resource with this key is being applied."""
+
+BeforeApply = Callable[[Host, Resource], Awaitable[None]]
+"""A feature's hook that runs just before any resource is applied, for example to move clients off a component."""
 
 
 @dataclass
@@ -122,6 +112,7 @@ async def converge(
     is_due: Callable[[Resource], bool],
     repair: bool,
     vip: Collection[str] = (),
+    before_apply: Sequence[BeforeApply] = (),
 ) -> Outcome:
     """Apply the resources that are due, and check all that follow an applied one, because they may depend on it.
 
@@ -151,7 +142,7 @@ async def converge(
                 diffs.append((resource, diff))
         gate = asyncio.Semaphore(MAX_CONCURRENT)
         results = await asyncio.gather(
-            *(_apply(host, resource, gate, progress) for resource, _ in diffs), return_exceptions=True
+            *(_apply(host, resource, gate, progress, before_apply) for resource, _ in diffs), return_exceptions=True
         )
         for (resource, found), result in zip(diffs, results, strict=True):
             if isinstance(result, Exception):
@@ -240,15 +231,14 @@ def _group(resource: Resource) -> object:
     return next((kinds for kinds in CONCURRENT_KINDS if isinstance(resource, kinds)), resource.key)
 
 
-async def _apply(host: Host, resource: Resource, gate: asyncio.Semaphore, progress: Progress) -> list[Pending]:
+async def _apply(
+    host: Host, resource: Resource, gate: asyncio.Semaphore, progress: Progress, before_apply: Sequence[BeforeApply]
+) -> list[Pending]:
     """Apply a resource and return the differences that remain."""
     async with gate if isinstance(resource, HEAVY) else contextlib.nullcontext(), progress(resource.key):
         _log.info("applying", resource=resource.key)
-        if resource.key in SERVING:
-            with contextlib.suppress(Unavailable):  # kubefort-vip is not running on this host
-                await ask(VipRequest(command="move"), host.path(SOCKET_PATH), timeout=3.0)
-        if resource.key == BIRD and await leave_services(host.path(vip_services.SOCKET_PATH), 2 * WITHDRAW_S):
-            await asyncio.sleep(WITHDRAW_S)
+        for hook in before_apply:
+            await hook(host, resource)
         await resource.apply(host)
         host.check_cache.pop(resource.key, None)
     return _pending(host, resource, await resource.diff(host))

@@ -21,7 +21,8 @@ from kubefort_agent.core.components.disks import directories
 from kubefort_agent.core.reconcile.converge import describe_error
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import StatusReporter
-from kubefort_agent.core.resources.undo import RemoveContainerdData, Undo, WipeCluster
+from kubefort_agent.core.resources.undo import RemoveContainerdData, WipeCluster
+from kubefort_agent.core.resources.undo_files import UndoStep
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import docker
 from kubefort_agent.system.runtimes.containerd_config import locations
@@ -124,7 +125,7 @@ class DataGate:
         self._report.publish(missing_data=())
 
 
-def _sparing(undo: Undo, kept: set[str]) -> Undo:
+def _sparing(undo: UndoStep, kept: set[str]) -> UndoStep:
     if isinstance(undo, WipeCluster):
         return WipeCluster(tuple(directory for directory in undo.directories if directory not in kept))
     if isinstance(undo, RemoveContainerdData):

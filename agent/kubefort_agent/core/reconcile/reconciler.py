@@ -28,6 +28,7 @@ from kubefort_agent.core.components.network import routes
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.reconcile.converge import (
     CLUSTER,
+    BeforeApply,
     Outcome,
     converge,
     describe_error,
@@ -47,6 +48,7 @@ from kubefort_agent.core.resources import cleanup
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.coordinator import keep_replica
 from kubefort_agent.core.resources.route import PodRoutes
+from kubefort_agent.core.resources.undo_files import UndoStep
 from kubefort_agent.system import Host, facts, memory
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.fingerprint import fingerprint
@@ -77,12 +79,16 @@ class Desired:
         probes: Derives the health probes of the components.
         virtual_ip: Derives the resources that no other failure may hold back. They need no facts about the host.
         follower: Returns the context manager that runs around the pass over a spec.
+        before_apply: The features' hooks that run before a resource is applied.
+        undo_steps: The classes of the undo steps that the features' resources put into the ledger.
     """
 
     resources: Callable[[NodeSpec, HostFacts], tuple[Resource, ...]]
     probes: Callable[[NodeSpec], Sequence[Probe]]
     virtual_ip: Callable[[Context], Iterable[Resource]]
     follower: Callable[[Host, SpecFile, Ledger, NodeSpec], contextlib.AbstractAsyncContextManager[UrgentSpecFollower]]
+    before_apply: tuple[BeforeApply, ...]
+    undo_steps: tuple[type[UndoStep], ...]
 
 
 Preflight = Callable[[Host, NodeSpec], Awaitable[tuple[Check, ...]]]
@@ -96,6 +102,7 @@ class Reconciler:
         host: Host,
         specs: SpecFile,
         ledger: Ledger,
+        *,
         desired: Desired,
         preflight: Preflight,
         report: StatusReporter,
@@ -227,7 +234,14 @@ class Reconciler:
         async with self._desired.follower(self._host, self._specs, self._ledger, spec) as follower:
             current = follower.current(resource for resource in resources if resource.key not in postponed)
             outcome = await converge(
-                self._host, current, self._ledger, progress, is_due=self._is_due, repair=repair, vip=vip
+                self._host,
+                current,
+                self._ledger,
+                progress,
+                is_due=self._is_due,
+                repair=repair,
+                vip=vip,
+                before_apply=self._desired.before_apply,
             )
         if outcome.applied:
             await self._data.remember(spec)

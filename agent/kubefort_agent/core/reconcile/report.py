@@ -72,19 +72,27 @@ class Published(TypedDict, total=False):
 class StatusReporter:
     """Collects status and events, which queue while disconnected. Watchers call it from their threads.
 
+    Args:
+        read_kubelet_files: Reads the files of the kubelet that kubeadm set up, for a host that is being adopted.
+
     Attributes:
         changed: Is set when there is news to send.
         waits_for_disk: Whether a disk is missing, or may be.
     """
 
-    def __init__(self, host_name: str, root: Path = Path("/")) -> None:
+    def __init__(
+        self,
+        host_name: str,
+        root: Path = Path("/"),
+        read_kubelet_files: Callable[[Path, NodeSpec], KubeletFiles | None] = lambda root, spec: None,
+    ) -> None:
         self.host_name = host_name
         self.changed = SharedEvent()
         self.waits_for_disk = False
         self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
         self.reboot = boot.RebootCheck(root, platform.release())
         self.grace = GracePeriods(root)
-        self.running_kubelet: Callable[[Path, NodeSpec], KubeletFiles | None] = lambda root, spec: None
+        self._read_kubelet_files = read_kubelet_files
         self._boot_id = boot.boot_id(root)
         self._root = root
         self._spec: NodeSpec | None = None
@@ -231,7 +239,7 @@ class StatusReporter:
             preflight=self._checks,
             version=__version__,
             warnings=tuple(warning for warnings in self._warnings.copy().values() for warning in warnings),
-            kubelet=self.running_kubelet(self._root, spec) if spec and waits else None,
+            kubelet=self._read_kubelet_files(self._root, spec) if spec and waits else None,
             boot_id=self._boot_id,
             booted=self.reboot.booted,
             reboot_required=self.reboot.reasons(),

@@ -13,7 +13,7 @@ from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.releases.artifact_rules import PACKAGE_VERSION, name_problem, problem
 from kubefort.system import files, log, paths
 
-from kubefort_agent.system import Host
+from kubefort_agent.system.host_paths import HostPaths
 
 _log = log.get("spec")
 
@@ -84,7 +84,7 @@ class SpecFile:
         return True
 
 
-def repair_records(host: Host) -> list[Path]:
+def repair_records(host: HostPaths) -> list[Path]:
     """Restore the damaged ones of the agent's records that have a copy, and return their paths."""
     edits = (paths.EDITS / each.name for each in host.path(paths.EDITS).glob("*.json"))
     repaired = []

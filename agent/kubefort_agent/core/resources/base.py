@@ -9,7 +9,7 @@ from typing import ClassVar
 from kubefort.errors import KubefortError
 from kubefort.model.hosts import reasons
 
-from kubefort_agent.core.resources.undo import Undo
+from kubefort_agent.core.resources.undo_files import UndoStep
 from kubefort_agent.system import Host
 
 
@@ -67,6 +67,6 @@ class Resource(ABC):
         """Stop the resource's process until the next apply. Raises KubefortError if it does not stop."""
         raise AssertionError(f"{self.key} has no process to stop")
 
-    async def undo(self, host: Host) -> tuple[Undo, ...]:
+    async def undo(self, host: Host) -> tuple[UndoStep, ...]:
         """Return the steps that remove the resource and restore the previous state. Called before the first apply."""
         return ()

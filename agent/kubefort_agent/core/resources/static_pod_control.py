@@ -21,7 +21,7 @@ from kubefort.system.paths import MANIFESTS
 
 from kubefort_agent.system import processes
 from kubefort_agent.system.host import Host
-from kubefort_agent.system.kubelet import pod_logs
+from kubefort_agent.system.log_lines import PODS
 
 START_TIMEOUT_S = 6.0
 MIN_CONTAINER_AGE_S = 0.5
@@ -67,7 +67,7 @@ def is_blocked(host: Host, name: str, data: str) -> bool:
     with contextlib.suppress(OSError):
         written = host.path(MANIFESTS / f"{name}.yaml").stat().st_mtime
         waited = time.time() - written
-        pods = list((host.root / pod_logs.PODS).glob(f"kube-system_{name}-*"))
+        pods = list((host.root / PODS).glob(f"kube-system_{name}-*"))
         tried = any(pod.stat().st_mtime >= written for pod in pods) or any(
             each.stat().st_mtime >= written + BLOCKED_AFTER_S for pod in pods for each in pod.glob("*/*.log")
         )

@@ -5,7 +5,6 @@ Each `run` restores the previous state and is safe to repeat.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import shutil
@@ -14,12 +13,10 @@ from typing import Union
 
 from kubefort.config import kubectl
 from kubefort.disks import Disks
-from kubefort.errors import KubefortError, Unavailable
+from kubefort.errors import KubefortError
 from kubefort.firewall import firewalls, rules
 from kubefort.model.document import decode
 from kubefort.model.hosts.spec import NodeSpec
-from kubefort.model.network import vip_services
-from kubefort.model.network.vip import SOCKET_PATH, VipRequest
 from kubefort.system import files, log
 from kubefort.system.paths import COORDINATOR, DATABASE, LOCAL_OPERATOR, OPERATOR_CONFIG, SPEC
 from kubefort.system.process import CommandFailed, run
@@ -41,10 +38,6 @@ from kubefort_agent.system.network import firewall, redirect
 from kubefort_agent.system.runtimes import docker, installations
 from kubefort_agent.system.runtimes.containerd_config import UNIT
 from kubefort_agent.system.systemd import RUNNING
-from kubefort_agent.vip.announce import Announcements, RouteOwner
-from kubefort_agent.vip.client import ask, status
-from kubefort_agent.vip.services.announcer import left_over
-from kubefort_agent.vip.services.rules import TABLE as SERVICES_TABLE
 
 
 class RestoreSysctl(UndoStep, frozen=True):
@@ -342,32 +335,6 @@ async def edit_kubectl_entries(host: Host, action: kubectl.Action) -> None:
             log.get("undo").warning("skipping a kubeconfig", user=user, error=error.message)
 
 
-class LeaveVipGroup(UndoStep, frozen=True):
-    """Makes a kubefort-vip that keeps running for Service addresses give up the virtual IP.
-
-    It does not do so merely because its configuration file is gone, which may be an accident.
-    """
-
-    async def run(self, host: Host) -> None:
-        try:
-            await ask(VipRequest(command="leave"), host.path(SOCKET_PATH))
-        except Unavailable:  # It has stopped. If it was killed, its BGP announcement is still there.
-            from kubefort_agent.vip.anycast import clean  # imported lazily to save memory
-
-            await asyncio.to_thread(clean, host.path(SOCKET_PATH.parent))
-
-
-class WithdrawServiceAddresses(UndoStep, frozen=True):
-    """Withdraws the Service addresses of BGP pools that a killed kubefort-vip left. A running one does so itself."""
-
-    async def run(self, host: Host) -> None:
-        with contextlib.suppress(TimeoutError):
-            if left_over() and not await status(host.path(vip_services.SOCKET_PATH)):
-                Announcements(RouteOwner.SERVICES).write({})
-                for family in ("ip", "ip6"):
-                    await run("nft", "delete", "table", family, SERVICES_TABLE, check=False)
-
-
 class WipeCluster(UndoStep, frozen=True):
     """Removes what kubelet, etcd and pods leave: devices, chains, and directories that were unused before the join."""
 
@@ -407,7 +374,6 @@ Undo = Union[  # noqa: UP007 - msgspec needs the types at run time
     RemoveContainer,
     RemoveDockerImage,
     RemoveKubectlEntries,
-    LeaveVipGroup,
-    WithdrawServiceAddresses,
     WipeCluster,
 ]
+"""The undo steps of the core. kubefort_agent.desired lists those of the features."""

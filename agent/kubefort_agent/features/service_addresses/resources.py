@@ -29,8 +29,8 @@ from kubefort_agent.core.components.network import vip_unit
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import difference
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
-from kubefort_agent.core.resources.undo import Undo, WithdrawServiceAddresses
-from kubefort_agent.core.resources.undo_files import RestoreFile
+from kubefort_agent.core.resources.undo_files import RestoreFile, UndoStep
+from kubefort_agent.features.service_addresses.withdrawal import WithdrawServiceAddresses
 from kubefort_agent.system import Host
 from kubefort_agent.system.network.interfaces import device_with, interface_of, on_subnets_of, subnets
 
@@ -141,7 +141,7 @@ class ServiceAnnouncements(Resource):
     async def apply(self, host: Host) -> None:
         return
 
-    async def undo(self, host: Host) -> tuple[Undo, ...]:
+    async def undo(self, host: Host) -> tuple[UndoStep, ...]:
         return (WithdrawServiceAddresses(),)
 
 
@@ -163,7 +163,7 @@ class ServicesConfig(Resource):
     async def apply(self, host: Host) -> None:
         files.write(host.path(CONFIG_PATH), self._content(host), 0o600)
 
-    async def undo(self, host: Host) -> tuple[Undo, ...]:
+    async def undo(self, host: Host) -> tuple[UndoStep, ...]:
         return (RestoreFile(str(CONFIG_PATH)), RestoreFile(str(vip_services.FORWARDING_PATH)))
 
     def _content(self, host: Host) -> bytes:

@@ -24,9 +24,9 @@ from kubefort_agent.core.components.network import vip_unit
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import difference
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
-from kubefort_agent.core.resources.undo import LeaveVipGroup, Undo
-from kubefort_agent.core.resources.undo_files import RestoreFile
+from kubefort_agent.core.resources.undo_files import RestoreFile, UndoStep
 from kubefort_agent.features.service_addresses.resources import service_addresses
+from kubefort_agent.features.virtual_ip.handover import LeaveVipGroup
 from kubefort_agent.system import Host
 from kubefort_agent.system.network.interfaces import interface_of, on_subnet_of, on_subnets_of
 
@@ -161,7 +161,7 @@ class VipConfig(Resource):
     async def apply(self, host: Host) -> None:
         files.write(host.path(vipfile.CONFIG_PATH), self._content(host), 0o600)
 
-    async def undo(self, host: Host) -> tuple[Undo, ...]:
+    async def undo(self, host: Host) -> tuple[UndoStep, ...]:
         return (RestoreFile(str(vipfile.CONFIG_PATH)), LeaveVipGroup())
 
     def _content(self, host: Host) -> bytes:

@@ -19,9 +19,8 @@ from typing import BinaryIO, cast
 
 from kubefort.model.hosts.log import MAX_LINE_LENGTH, LogLine, LogQuery
 
-from kubefort_agent.system.log_lines import Log, batches, in_thread, parse_timestamp
+from kubefort_agent.system.log_lines import PODS, Log, batches, in_thread, parse_timestamp
 
-PODS = "var/log/pods"
 POLL_INTERVAL_S = 0.5
 """How often to check a followed log for new lines."""
 

@@ -22,7 +22,7 @@ from kubefort.system.paths import CONTAINERD_RECORDS
 
 from kubefort_agent.system.config_edits import get
 from kubefort_agent.system.fingerprint import fingerprint
-from kubefort_agent.system.host import Host
+from kubefort_agent.system.host_paths import HostPaths
 from kubefort_agent.system.runtimes import bolt
 from kubefort_agent.system.runtimes.containerd import BLOBS, NAMESPACE
 from kubefort_agent.system.runtimes.containerd_config import current, locations
@@ -81,7 +81,7 @@ class ContainerdStore:
         token: Tells whether this view is still current.
     """
 
-    def __init__(self, host: Host, version: str) -> None:
+    def __init__(self, host: HostPaths, version: str) -> None:
         self._host = host
         places = locations(host.root)
         self.home = Path(places.root)

@@ -17,7 +17,7 @@ from kubefort.system.process import CommandFailed
 from kubefort.system.process import run as run_command
 
 from kubefort_agent.system.fingerprint import fingerprint
-from kubefort_agent.system.host import Host
+from kubefort_agent.system.host_paths import HostPaths
 from kubefort_agent.system.log_lines import Log, batches, in_thread, parse_timestamp
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ RETRY_INTERVAL_S = 1.0
 """How long to wait before checking again for a container that exited while its log was being followed."""
 
 
-def home(host: Host) -> Path:
+def home(host: HostPaths) -> Path:
     """Return Docker's data directory, as a host path."""
     with contextlib.suppress(FileNotFoundError, *MALFORMED):
         return Path(json.loads(host.path("/etc/docker/daemon.json").read_bytes())["data-root"])

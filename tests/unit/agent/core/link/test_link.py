@@ -18,11 +18,12 @@ from kubefort.model.settings.cluster import Cluster
 from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2, fleet_pb2_grpc
 from kubefort_agent.agent import control_planes
-from kubefort_agent.core.link import coordinator_client
+from kubefort_agent.core.link import coordinator_client, stream_state
 from kubefort_agent.core.link import stream as link_module
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_agent.core.link.pace import StatusPace
 from kubefort_agent.core.link.stream import CoordinatorAddresses, CoordinatorLink
+from kubefort_agent.core.link.stream_state import StreamState
 from kubefort_agent.core.reconcile.converge import Outcome, converge
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import StatusReporter
@@ -136,7 +137,12 @@ async def running(
 ) -> CoordinatorLink:
     (directory / "tls.crt").write_text("x")
     return CoordinatorLink(
-        CoordinatorAddresses(lambda: addresses), directory, report, held=lambda: HELD, accept=accept, answers={}
+        CoordinatorAddresses(lambda: addresses),
+        directory,
+        report,
+        state=StreamState(lambda: HELD),
+        accept=accept,
+        answers={},
     )
 
 
@@ -154,11 +160,11 @@ async def test_hello_spec_status_and_events(coordinator: tuple[Coordinator, str]
         while isinstance(received, NodeStatus):
             received = await within(20, service.received.get())
         assert received.message == "a file"
-        assert link.stub() is not None
+        assert link.state.stub() is not None
     finally:
         task.cancel()
         await asyncio.wait({task})
-    assert link.stub() is None
+    assert link.state.stub() is None
 
 
 async def test_changed_client_certificate_causes_a_reconnect(
@@ -260,7 +266,7 @@ async def test_call_during_a_disconnect_raises_unavailable_without_cancelling_th
     task = asyncio.ensure_future(link.run())
     try:
         await within(20, specs.get())
-        source = CoordinatorClient(link.stub, tmp_path / "artifacts")
+        source = CoordinatorClient(link.state.stub, tmp_path / "artifacts")
         work = source.secret("x") if what == "secret" else source.artifact(artifact_of(service.content))
         asking = asyncio.ensure_future(work)
         await within(20, service.asked.wait())
@@ -276,16 +282,16 @@ async def test_call_during_a_disconnect_raises_unavailable_without_cancelling_th
 async def test_download_continues_after_a_reconnect(
     coordinator: tuple[Coordinator, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link_module, "RECONNECT_S", 3600.0)
+    monkeypatch.setattr(stream_state, "RECONNECT_S", 3600.0)
     service, address = coordinator
     service.silent = True
     report, specs = StatusReporter("n1", tmp_path), asyncio.Queue[NodeSpec]()
     link = await running((address,), report, tmp_path, specs.put_nowait)
-    assert not link.is_reconnecting(), "an agent that starts without a coordinator must not wait"
+    assert not link.state.is_reconnecting(), "an agent that starts without a coordinator must not wait"
     task = asyncio.ensure_future(link.run())
     try:
         await within(20, specs.get())
-        source = CoordinatorClient(link.stub, tmp_path / "artifacts", is_reconnecting=link.is_reconnecting)
+        source = CoordinatorClient(link.state.stub, tmp_path / "artifacts", is_reconnecting=link.state.is_reconnecting)
         asking = asyncio.ensure_future(source.artifact(artifact_of(service.content)))
         await within(20, service.asked.wait())
         service.silent = False
@@ -410,7 +416,7 @@ async def test_restored_coordinator_is_found_on_a_control_plane_host(
         CoordinatorAddresses(lambda: known, lambda: (address,)),
         tmp_path,
         report,
-        held=lambda: HELD,
+        state=StreamState(lambda: HELD),
         accept=lambda _: None,
         answers={},
     )
@@ -440,7 +446,7 @@ async def test_large_fleet_rarely_looks_up_the_coordinator(
         CoordinatorAddresses(tuple, announced=announced),
         tmp_path,
         StatusReporter("n1"),
-        held=lambda: HELD,
+        state=StreamState(lambda: HELD),
         accept=lambda _: None,
         answers={},
         pace=pace,

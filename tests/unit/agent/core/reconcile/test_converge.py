@@ -11,7 +11,6 @@ from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.hosts.status import Check, Pending
 from kubefort.model.network.vip import VipReply, VipRequest
-from kubefort_agent.core.reconcile import converge
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import StatusReporter
@@ -22,6 +21,8 @@ from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.image import Image
 from kubefort_agent.core.resources.package_version import PackageVersion
 from kubefort_agent.core.resources.undo import Undo
+from kubefort_agent.features.service_addresses import withdrawal
+from kubefort_agent.features.virtual_ip import handover
 from kubefort_agent.system import Host
 
 from tests.support.agent.binaries import FakeBinaries
@@ -307,7 +308,7 @@ async def test_virtual_ip_moves_before_a_serving_component_restarts(
     class Runner(File):
         key: str = "unit kube-apiserver.service"
 
-    monkeypatch.setattr(converge, "ask", ask)
+    monkeypatch.setattr(handover, "ask", ask)
     life = Life(host, Wanted(file("other"), Runner(Path("/etc/a"), b"")))
     assert await life.cycle(SPEC)
     assert asked == [("move", False)]
@@ -326,7 +327,7 @@ async def test_service_addresses_leave_before_bird_restarts(host: Host, monkeypa
     class Bird(File):
         key: str = "unit kubefort-bird.service"
 
-    monkeypatch.setattr(converge, "leave_services", leave_services)
+    monkeypatch.setattr(withdrawal, "leave_services", leave_services)
     assert await Life(host, Wanted(file("other"), Bird(Path("/etc/a"), b""))).cycle(SPEC)
     assert applied == [False]
 
