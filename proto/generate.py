@@ -19,11 +19,11 @@ SUFFIXES = ("_pb2.py", "_pb2.pyi", "_pb2_grpc.py", "_pb2_grpc.pyi")
 def compile_into(directory: Path, sources: list[Path]) -> None:
     """Run protoc with the mypy-protobuf plugins of this interpreter's environment, writing into `directory`."""
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
-    well_known = next(iter(_proto.__path__))
+    well_known_types = next(iter(_proto.__path__))
     outputs = [f"--{kind}_out={directory}" for kind in ("python", "grpc_python")]
     stubs = [f"--{kind}_out=quiet:{directory}" for kind in ("mypy", "mypy_grpc")]
     names = [str(source.relative_to(HERE)) for source in sources]
-    if protoc.main(["protoc", f"-I{HERE}", f"-I{well_known}", *outputs, *stubs, *names]) != 0:
+    if protoc.main(["protoc", f"-I{HERE}", f"-I{well_known_types}", *outputs, *stubs, *names]) != 0:
         sys.exit(1)
 
 
@@ -36,8 +36,20 @@ def generated_below(directory: Path) -> dict[Path, bytes]:
     }
 
 
+def update_file(path: Path, content: bytes | None) -> None:
+    """Replace a generated file atomically, or remove it if `content` is None. `path` is relative to HERE."""
+    if content is None:
+        (HERE / path).unlink()
+        print(f"removed proto/{path}")
+        return
+    temporary = HERE / path.with_name(f".{path.name}.new")
+    temporary.write_bytes(content)
+    temporary.replace(HERE / path)
+    print(f"wrote proto/{path}")
+
+
 def main() -> None:
-    check = sys.argv[1:] == ["--check"]
+    check_only = sys.argv[1:] == ["--check"]
     sources = sorted(HERE.rglob("*.proto"))
     with tempfile.TemporaryDirectory() as temporary:
         target = Path(temporary)
@@ -46,21 +58,11 @@ def main() -> None:
         wanted = generated_below(target)
     present = generated_below(HERE)
     stale = sorted(path for path in wanted.keys() | present.keys() if wanted.get(path) != present.get(path))
-    if check:
-        if stale:
-            sys.exit(
-                "generated code is not up to date, run make generate:\n" + "\n".join(f"  {path}" for path in stale)
-            )
-        return
+    if check_only and stale:
+        listing = "\n".join(f"  {path}" for path in stale)
+        sys.exit(f"generated code is not up to date, run make generate:\n{listing}")
     for path in stale:
-        if path in wanted:
-            fresh = HERE / path.with_name(f".{path.name}.new")
-            fresh.write_bytes(wanted[path])
-            fresh.replace(HERE / path)
-            print(f"wrote proto/{path}")
-        else:
-            (HERE / path).unlink()
-            print(f"removed proto/{path}")
+        update_file(path, wanted.get(path))
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from kubefort.errors import InvalidInput
 from kubefort.model.document import Document, decode, encode
@@ -28,10 +29,13 @@ MARKER = ".kubefort-disk"
 WAITING = 75
 """The exit code of `kubefort-agent wait-for-disks` if a disk is still missing (EX_TEMPFAIL)."""
 
+_OTHER_DATA = 0
+"""Stands for the number of a marker that belongs to other data. Real numbers start at 1, so it is behind any record."""
+
 _ETCD_STARTED = STATE / "units/etcd.yaml"
 """The agent's record of an adopted manifest. Unlike the record of etcd's directory, it outlasts `kfctl accept-data`."""
 _ETCD_MARKER = f"member/{MARKER}"
-_CONTENT = {
+_TELLTALE_FILES = {
     "config": "agent.yaml",
     "state": "identity/tls.crt",
     "coordinator": "pki",
@@ -40,7 +44,8 @@ _CONTENT = {
     "kubelet": "config.yaml",
     "containerd": "io.containerd.metadata.v1.bolt/meta.db",
     "docker": "containers",
-    "etcd": _ETCD_MARKER,  # not the log: an etcd that restarts after a disk was unmounted writes a new one
+    # Not the log: an etcd that restarts after a disk was unmounted writes a new one.
+    "etcd": _ETCD_MARKER,
 }
 """Name → a file that shows the data if the marker was left behind, as by `mv DIRECTORY/* ELSEWHERE`."""
 _REPLACEABLE = ("binaries", "kubelet", "containerd", "docker")
@@ -74,6 +79,22 @@ class DirectoryRecord(Document, frozen=True):
     mount: str
 
 
+class _Place(NamedTuple):
+    """Where a directory is: its path without symbolic links, and the mount point of the disk that has that path."""
+
+    real_path: str
+    mount: str
+
+
+def _recorded_place(record: DirectoryRecord) -> _Place:
+    return _Place(record.real, record.mount)
+
+
+def _is_unmounted(record: DirectoryRecord, place: _Place) -> bool:
+    """Return whether a directory is now on a disk above its recorded mount point, as it is after an unmount."""
+    return place.mount != record.mount and Path(record.mount).is_relative_to(place.mount)
+
+
 class Disks:
     """The directories of the host below `root`, with its records and mounts as they were at construction."""
 
@@ -81,48 +102,69 @@ class Disks:
         self._root = root
         self._mounts = Mounts(root)
         self.records: dict[str, DirectoryRecord] = {}
-        for name in _CONTENT:
+        for name in _TELLTALE_FILES:
             with contextlib.suppress(OSError, InvalidInput):  # a damaged record is written again
                 self.records[name] = decode(self._local(DISK_RECORDS / name).read_bytes(), DirectoryRecord, name)
         self._scratch: set[str] = set()
         with contextlib.suppress(OSError):
-            self._scratch = {os.path.normpath(each) for (each,) in table(self._local(SCRATCH_DISKS), 1)}
+            self._scratch = {os.path.normpath(mount_point) for (mount_point,) in table(self._local(SCRATCH_DISKS), 1)}
 
     def recorded(self) -> tuple[DataDirectory, ...]:
-        return tuple(DataDirectory(name, Path(each.path), each.users) for name, each in self.records.items())
+        return tuple(DataDirectory(name, Path(record.path), record.users) for name, record in self.records.items())
 
     def missing(self, directories: Iterable[DataDirectory] | None = None) -> dict[str, MissingData]:
         """Return, by name, those of the directories whose data is not there. The default is all recorded ones."""
-        found = {each.name: self._check(each) for each in (self.recorded() if directories is None else directories)}
-        return {name: each for name, each in found.items() if each is not None}
+        if directories is None:
+            directories = self.recorded()
+        results = {directory.name: self._find_missing_data(directory) for directory in directories}
+        return {name: missing for name, missing in results.items() if missing is not None}
 
-    def _check(self, directory: DataDirectory) -> MissingData | None:
+    def _find_missing_data(self, directory: DataDirectory) -> MissingData | None:
+        """Return why a directory's data is missing, or None if there is no disk to wait for."""
         path = str(directory.path)
-        record = self._record(directory)
-        real = self._mounts.resolve(path)
-        if expected := self._mounts.expected(real):
-            return MissingData(path, expected, "Configured")
+        real_path = self._mounts.resolve(path)
+        absent_mount = self._mounts.expected(real_path)
+        if absent_mount is not None:
+            return MissingData(path, absent_mount, "Configured")
+
+        record = self._record_of(directory)
         if record is None:
+            return None  # the directory is new
+        marker_number = self._marker_number(record)
+        has_marker = marker_number is not None
+        if marker_number is not None and marker_number >= record.number:
             return None
-        number = self._number(record)
-        if number is not None and number >= record.number:
+
+        place = _Place(real_path, self._mounts.holding(real_path))
+        if not has_marker and self._has_unmarked_data(directory, record, place):
             return None
-        mount = self._mounts.holding(real)
-        unmounted = mount != record.mount and Path(record.mount).is_relative_to(mount)
-        # What lies under a mount point may be from before the disk, unless it has a file that only Kubefort writes.
-        may_be_stale = unmounted and real == record.real and directory.name != "etcd"
-        content = self._local(directory.path / _CONTENT[directory.name])
-        if number is None and not may_be_stale and os.path.exists(content):
+        if self._is_scratch(directory.name, place.mount):
             return None
-        if self._is_scratch(directory.name, mount):
-            return None
-        if (real, mount) == (record.real, record.mount) and self._is_known(mount):
+        if place == _recorded_place(record) and self._has_right_disk(place.mount):
             return None  # the disk is here, so the directory was deleted or replaced
-        if real != path and not os.path.isdir(self._local(real)):
-            return MissingData(path, record.mount if real == record.real and mount != record.mount else real, "Link")
-        if unmounted:
-            return MissingData(path, record.mount, "Unmounted")
-        return MissingData(path, mount if real == path else real, "Empty" if number is None else "Other")
+        return self._explain_missing_data(record, place, has_marker=has_marker)
+
+    def _has_unmarked_data(self, directory: DataDirectory, record: DirectoryRecord, place: _Place) -> bool:
+        """Return whether a directory has its data although it has no marker, as after `mv DIRECTORY/* ELSEWHERE`."""
+        is_under_mount_point = _is_unmounted(record, place) and place.real_path == record.real
+        # What lies under a mount point may be from before the disk. Only etcd's telltale file rules that out, because
+        # only Kubefort writes it.
+        if is_under_mount_point and directory.name != "etcd":
+            return False
+        return os.path.exists(self._local(directory.path / _TELLTALE_FILES[directory.name]))
+
+    def _explain_missing_data(self, record: DirectoryRecord, place: _Place, *, has_marker: bool) -> MissingData:
+        """Return the cause, and the disk to blame, for a directory that lacks its data and now leads to `place`."""
+        is_link = place.real_path != record.path
+        if is_link and not os.path.isdir(self._local(place.real_path)):
+            # If the link is unchanged but its target is now on another disk, the recorded disk is what is gone.
+            if place.real_path == record.real and place.mount != record.mount:
+                return MissingData(record.path, record.mount, "Link")
+            return MissingData(record.path, place.real_path, "Link")
+        if _is_unmounted(record, place):
+            return MissingData(record.path, record.mount, "Unmounted")
+        disk = place.real_path if is_link else place.mount
+        return MissingData(record.path, disk, "Other" if has_marker else "Empty")
 
     def _is_scratch(self, name: str, mount: str) -> bool:
         """Return whether a directory may start empty, because its disk is mounted and the owner has listed that."""
@@ -131,64 +173,99 @@ class Disks:
     def create_on_scratch_disks(self) -> None:
         """Create the recorded directories that formatting has removed: a link to one would dangle. Raises OSError."""
         for name, record in self.records.items():
-            real = self._mounts.resolve(record.path)
-            if self._is_scratch(name, self._mounts.holding(real)):
-                self._local(real).mkdir(0o711, parents=True, exist_ok=True)
+            real_path = self._mounts.resolve(record.path)
+            if self._is_scratch(name, self._mounts.holding(real_path)):
+                self._local(real_path).mkdir(0o711, parents=True, exist_ok=True)
 
-    def _record(self, directory: DataDirectory) -> DirectoryRecord | None:
+    def _record_of(self, directory: DataDirectory) -> DirectoryRecord | None:
+        """Return a directory's record, or None if it has none or the record is for another path."""
         record = self.records.get(directory.name)
-        return record if record is not None and record.path == str(directory.path) else None
+        if record is None or record.path != str(directory.path):
+            return None
+        return record
 
-    def _number(self, record: DirectoryRecord) -> int | None:
-        """Return the number in the directory's marker: 0 if it marks other data, None if there is no valid marker."""
+    def _marker_number(self, record: DirectoryRecord) -> int | None:
+        """Return the number in a directory's marker, _OTHER_DATA if its ID differs, or None without a valid marker."""
         try:
             with self._local(Path(record.path) / MARKER).open(errors="replace") as file:
-                found = re.fullmatch(r"([0-9a-f]{32}) ([0-9]{1,9})\n", file.read(64))
+                marker = re.fullmatch(r"(?P<id>[0-9a-f]{32}) (?P<number>[0-9]{1,9})\n", file.read(64))
         except OSError:
             return None
-        return None if found is None else int(found[2]) if found[1] == record.id else 0
+        if marker is None:
+            return None
+        return int(marker["number"]) if marker["id"] == record.id else _OTHER_DATA
 
-    def _is_known(self, mount: str) -> bool:
+    def _has_right_disk(self, mount: str) -> bool:
         """Return whether the right disk is at a mount point: the system's own, or one with the data of a directory."""
-        return mount in ("/", self._mounts.holding(str(DISK_RECORDS))) or any(
-            mount not in self._scratch  # a directory that was marked again there vouches for no other
-            and each.mount == mount == self._mounts.holding(self._mounts.resolve(each.path))
-            and (self._number(each) or 0) >= each.number
-            for each in self.records.values()
-        )
+        if mount in ("/", self._mounts.holding(str(DISK_RECORDS))):
+            return True
+        if mount in self._scratch:
+            # A directory that was marked again after the disk was formatted vouches for no other.
+            return False
+        for record in self.records.values():
+            if record.mount != mount:
+                continue
+            is_still_on_disk = self._mounts.holding(self._mounts.resolve(record.path)) == mount
+            if is_still_on_disk and (self._marker_number(record) or _OTHER_DATA) >= record.number:
+                return True
+        return False
 
     def remember(self, host: str, directory: DataDirectory) -> None:
         """Mark and record a directory if it exists and its data is not missing. Safe to interrupt. Raises OSError."""
         local = self._local(directory.path)
-        old = self._record(directory)
-        if not local.is_dir() or self._check(directory):
+        if not local.is_dir() or self._find_missing_data(directory) is not None:
             return
-        real = self._mounts.resolve(str(directory.path))
-        place = (real, self._mounts.holding(real))
-        id, number, found = (old.id, old.number, self._number(old)) if old else (uuid.uuid4().hex, 0, None)
-        if old is None or found != number or place != (old.real, old.mount):
-            number = max(number, found or 0) + 1
-            files.write(local / MARKER, f"{id} {number}\n")  # first: a marker may be ahead of its record, never behind
-        new = DirectoryRecord(host, str(directory.path), directory.users, id, number, *place)
+        real_path = self._mounts.resolve(str(directory.path))
+        place = _Place(real_path, self._mounts.holding(real_path))
+        old = self._record_of(directory)
+
+        # The marker is written first: it may be ahead of its record, but never behind.
+        if old is None:
+            id = uuid.uuid4().hex
+            number = 1
+            files.write(local / MARKER, f"{id} {number}\n")
+        else:
+            id = old.id
+            number = old.number
+            marker_number = self._marker_number(old)
+            if marker_number != old.number or place != _recorded_place(old):
+                number = max(old.number, marker_number or 0) + 1
+                files.write(local / MARKER, f"{id} {number}\n")
+
+        new = DirectoryRecord(
+            host=host,
+            path=str(directory.path),
+            users=directory.users,
+            id=id,
+            number=number,
+            real=place.real_path,
+            mount=place.mount,
+        )
         if new != old:
             files.write(self._local(DISK_RECORDS / directory.name), encode(new))
             self.records[directory.name] = new
-        if directory.name == "etcd" and (local / "member/wal").is_dir() and not (local / _ETCD_MARKER).exists():
+
+        has_etcd_log = directory.name == "etcd" and (local / "member/wal").is_dir()
+        if has_etcd_log and not (local / _ETCD_MARKER).exists():
             files.write(local / _ETCD_MARKER, b"")
 
     def forget(self, name: str) -> None:
         """Stop waiting for a directory, so that whatever it holds counts as new. Only its own marker is removed."""
         record = self.records.pop(name, None)
-        records = self._local(DISK_RECORDS)
-        if records.is_dir():
-            files.remove(records / name)
-            with contextlib.suppress(OSError):
-                records.rmdir()
-        if record is not None and self._number(record):
+        records_directory = self._local(DISK_RECORDS)
+        if records_directory.is_dir():
+            files.remove(records_directory / name)
+            with contextlib.suppress(OSError):  # it may have other records
+                records_directory.rmdir()
+        if record is None:
+            return
+        has_own_marker = self._marker_number(record) not in (None, _OTHER_DATA)
+        if has_own_marker:
             with contextlib.suppress(OSError):
                 files.remove(self._local(Path(record.path) / MARKER))
 
     def _local(self, path: Path | str) -> Path:
+        """Return where this process finds a path of the host."""
         return self._root / str(path).lstrip("/")
 
 
@@ -208,6 +285,7 @@ def etcd_can_found(root: Path) -> bool:
 
 
 def etcd_would_found(root: Path) -> bool:
+    """Return whether etcd, if it started now, would found a new and empty cluster."""
     return not etcd_has_data(root) and etcd_can_found(root)
 
 

@@ -49,19 +49,34 @@ class TimedOut(Unavailable):
 
 def describe(error: BaseException) -> str:
     """Return an exception as text for people. The text is never empty, and never holds a Python repr."""
-    # HTTP libraries wrap the system's error several times, and put its repr into their own text.
-    cause: BaseException | None = None if isinstance(error, KubefortError) else error
-    while cause is not None:
-        error = cause if isinstance(cause, OSError) else error
-        cause = next((each for each in cause.args if isinstance(each, BaseException)), cause.__cause__)
-        cause = None if isinstance(cause, KubefortError) else cause
+    error = _underlying_os_error(error) or error
     if isinstance(error, OSError) and error.strerror:
+        text = error.strerror
         # asyncio puts a tuple with the address into the text of a failed connection.
-        text = os.strerror(error.errno) if error.errno and error.errno in _CONNECT_ERRORS else error.strerror
+        if error.errno is not None and error.errno in _CONNECT_ERRORS:
+            text = os.strerror(error.errno)
         return f"{error.filename}: {text}" if error.filename else text
-    if len(error.args) > 1 and type(error).__str__ is BaseException.__str__:
+    prints_as_tuple = len(error.args) > 1 and type(error).__str__ is BaseException.__str__
+    if prints_as_tuple:
         return ": ".join(map(str, error.args))
-    return str(error) or ("timed out" if isinstance(error, TimeoutError) else type(error).__name__)
+    if text := str(error):
+        return text
+    return "timed out" if isinstance(error, TimeoutError) else type(error).__name__
+
+
+def _underlying_os_error(error: BaseException) -> OSError | None:
+    """Return the innermost OSError in a chain of wrapped exceptions, or None. The search ends at a KubefortError.
+
+    HTTP libraries wrap the system's error several times, and put its repr into their own text.
+    """
+    os_error = None
+    current: BaseException | None = error
+    while current is not None and not isinstance(current, KubefortError):
+        if isinstance(current, OSError):
+            os_error = current
+        wrapped = [argument for argument in current.args if isinstance(argument, BaseException)]
+        current = wrapped[0] if wrapped else current.__cause__
+    return os_error
 
 
 def describe_bug(error: BaseException) -> str:

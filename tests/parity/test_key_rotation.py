@@ -62,7 +62,12 @@ class LocalSource(CoordinatorSource):
         spec = self._coordinator.publisher.spec(NAME)
         wanted = next(each for each in certificates(spec.cluster, spec.node) if each.name == name)
         return self._coordinator.credentials.ca(wanted.ca, NAME).sign(
-            request, wanted.common_name, wanted.organizations, wanted.usages, wanted.dns_names, wanted.ip_addresses
+            request,
+            wanted.common_name,
+            wanted.organizations,
+            usages=wanted.usages,
+            dns_names=wanted.dns_names,
+            ip_addresses=wanted.ip_addresses,
         )
 
 

@@ -45,10 +45,10 @@ def sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
         request,
         wanted.common_name,
         wanted.organizations,
-        wanted.usages,
-        wanted.dns_names,
-        wanted.ip_addresses,
-        min(CERTIFICATE_LIFETIME, not_after - now),
+        usages=wanted.usages,
+        dns_names=wanted.dns_names,
+        ip_addresses=wanted.ip_addresses,
+        lifetime=min(CERTIFICATE_LIFETIME, not_after - now),
     )
 
 

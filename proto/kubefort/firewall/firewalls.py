@@ -13,7 +13,12 @@ WATCHED = (*firewalld.WATCHED, *ufw.WATCHED)
 
 def active(root: Path) -> tuple[str, ...]:
     """Return the names of the firewalls that are on."""
-    return tuple(name for name, on in (("firewalld", firewalld.running(root)), ("ufw", ufw.enabled(root))) if on)
+    names = []
+    if firewalld.running(root):
+        names.append("firewalld")
+    if ufw.enabled(root):
+        names.append("ufw")
+    return tuple(names)
 
 
 def difference(rules: RuleSet, root: Path) -> tuple[str, ...]:

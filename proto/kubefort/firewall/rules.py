@@ -35,12 +35,28 @@ class RuleSet:
 
 def for_host(spec: NodeSpec) -> RuleSet:
     """Return the rules of a cluster member."""
+    node = spec.node
     vips = sorted({vip.address.partition("/")[0] for vip in spec.vips})
-    addresses = tuple(each for each in (spec.node.address, spec.node.second_address, *vips) if each)
-    routers = tuple(node.address for node in spec.control_planes() if vips and node.name != spec.node.name)
-    sharing = {node for address in spec.service_addresses for node in (*address.candidates, *address.draining)}
-    routers += tuple(sorted(sharing - {spec.node.address, *routers}))
-    return RuleSet(HOST, addresses, ports.reachable(spec), spec.cluster.pod_subnets, routers)
+    addresses = tuple(address for address in (node.address, node.second_address, *vips) if address)
+    return RuleSet(
+        HOST,
+        addresses=addresses,
+        ports=ports.reachable(spec),
+        pods=spec.cluster.pod_subnets,
+        routers=_other_vrrp_routers(spec),
+    )
+
+
+def _other_vrrp_routers(spec: NodeSpec) -> tuple[str, ...]:
+    """Return the addresses of the hosts that share a virtual IP or a Service address with this host."""
+    control_planes: list[str] = []
+    if spec.vips:
+        control_planes = [node.address for node in spec.control_planes() if node.name != spec.node.name]
+    service_routers: set[str] = set()
+    for service_address in spec.service_addresses:
+        service_routers.update(service_address.candidates, service_address.draining)
+    service_routers -= {spec.node.address, *control_planes}
+    return (*control_planes, *sorted(service_routers))
 
 
 def for_coordinator(address: str) -> RuleSet:

@@ -22,7 +22,7 @@ PROTOCOLS = Path("/etc/protocols")
 WATCHED = (SETTINGS, *STORED)
 TIMEOUT_S = 120.0
 
-_TUPLE = re.compile(
+_STORED_RULE = re.compile(
     r"^### tuple ### (route:)?\S+ (\S+) (\S+) (\S+) any (\S+) in(?: comment=([0-9a-f]*))?$", re.MULTILINE
 )
 """Action, protocol, port, destination, source port, source, direction and the comment in hexadecimal."""
@@ -31,20 +31,29 @@ _TUPLE = re.compile(
 class UfwRule(NamedTuple):
     """What a rule matches, in the notation of user.rules. `route` is set for forwarded traffic."""
 
-    route: bool
-    protocol: str
-    ports: str
-    destination: str
     source: str
+    destination: str
+    protocol: str = "any"
+    ports: str = "any"
+    route: bool = False
 
     def arguments(self, *verb: str) -> tuple[str, ...]:
-        return (
-            *(("route",) if self.route else ()),
-            *verb,
-            *(("proto", self.protocol) if self.protocol != "any" else ()),
-            *("from", self.source, "to", self.destination),
-            *(("port", self.ports) if self.ports != "any" else ()),
-        )
+        """Return the arguments of `ufw` that apply a verb, such as "allow", to this rule."""
+        arguments = []
+        if self.route:
+            arguments.append("route")
+        arguments += verb
+        if self.protocol != "any":
+            arguments += ["proto", self.protocol]
+        arguments += ["from", self.source, "to", self.destination]
+        if self.ports != "any":
+            arguments += ["port", self.ports]
+        return tuple(arguments)
+
+
+class _RuleChanges(NamedTuple):
+    to_add: list[UfwRule]
+    to_delete: list[UfwRule]
 
 
 def _read(root: Path, path: Path) -> str:
@@ -53,73 +62,114 @@ def _read(root: Path, path: Path) -> str:
 
 def enabled(root: Path) -> bool:
     """Return whether ufw is on. Removing the package without purging it leaves ENABLED=yes behind."""
-    on = re.search(r"""^ENABLED=["']?yes""", _read(root, SETTINGS), re.MULTILINE | re.IGNORECASE)
-    return on is not None and shutil.which("ufw") is not None
+    setting = re.search(r"""^ENABLED=["']?yes""", _read(root, SETTINGS), re.MULTILINE | re.IGNORECASE)
+    return setting is not None and shutil.which("ufw") is not None
 
 
 def stored(root: Path) -> dict[UfwRule, str]:
     """Return the inbound and route rules that name no interface or application, each with its encoded comment."""
     text = "\n".join(_read(root, path) for path in STORED)
-    return {UfwRule(bool(route), *match): comment for route, *match, comment in _TUPLE.findall(text)}
+    comments = {}
+    for route, protocol, ports, destination, source, comment in _STORED_RULE.findall(text):
+        rule = UfwRule(source=source, destination=destination, protocol=protocol, ports=ports, route=bool(route))
+        comments[rule] = comment
+    return comments
 
 
 def _anywhere(address: str) -> str:
+    """Return the subnet of all addresses in the IP family of `address`."""
     return "::/0" if ":" in address else "0.0.0.0/0"
 
 
-def _normal(address: str) -> str:
+def _ufw_notation(address: str) -> str:
+    """Return an address or a subnet as ufw stores it: a single address has no prefix length."""
     network = ipaddress.ip_network(address)
     return str(network.network_address if network.num_addresses == 1 else network)
 
 
-def _vrrp(rules: RuleSet) -> UfwRule:
-    return UfwRule(False, "vrrp", "any", _anywhere(rules.addresses[0]), _anywhere(rules.addresses[0]))
+def _vrrp_rule(rules: RuleSet) -> UfwRule:
+    anywhere = _anywhere(rules.addresses[0])
+    return UfwRule(source=anywhere, destination=anywhere, protocol="vrrp")
+
+
+def _port_list(rules: RuleSet, protocol: str) -> str | None:
+    """Return the ports of a protocol in ufw's notation, such as "6443,30000:32767", or None if there are none."""
+    ranges = {(port.number, port.last or port.number) for port in rules.ports if port.protocol == protocol}
+    if not ranges:
+        return None
+    return ",".join(str(first) if first == last else f"{first}:{last}" for first, last in sorted(ranges))
 
 
 def wanted(rules: RuleSet, *, knows_vrrp: bool) -> Iterator[UfwRule]:
     """Yield the rules. If ufw does not know the protocol VRRP, all traffic from the other routers is allowed."""
     for protocol in ("tcp", "udp"):
-        ranges = sorted({(port.number, port.last or port.number) for port in rules.ports if port.protocol == protocol})
-        numbers = ",".join(str(first) if first == last else f"{first}:{last}" for first, last in ranges)
-        yield from (
-            UfwRule(False, protocol, numbers, _normal(address), _anywhere(address))
-            for address in rules.addresses
-            if ranges
-        )
+        ports = _port_list(rules, protocol)
+        if ports is None:
+            continue
+        for address in rules.addresses:
+            yield UfwRule(source=_anywhere(address), destination=_ufw_notation(address), protocol=protocol, ports=ports)
+
     if rules.vrrp and knows_vrrp:
-        yield _vrrp(rules)
+        yield _vrrp_rule(rules)
     elif rules.vrrp:
-        yield from (UfwRule(False, "any", "any", _anywhere(router), _normal(router)) for router in rules.routers)
-    for subnet in map(_normal, rules.pods):
-        yield UfwRule(False, "any", "any", _anywhere(subnet), subnet)
-        yield UfwRule(True, "any", "any", _anywhere(subnet), subnet)
-        yield UfwRule(True, "any", "any", subnet, _anywhere(subnet))
+        for router in rules.routers:
+            yield UfwRule(source=_ufw_notation(router), destination=_anywhere(router))
+
+    for subnet in map(_ufw_notation, rules.pods):
+        anywhere = _anywhere(subnet)
+        yield UfwRule(source=subnet, destination=anywhere)
+        yield UfwRule(source=subnet, destination=anywhere, route=True)
+        yield UfwRule(source=anywhere, destination=subnet, route=True)
 
 
-def _changes(rules: RuleSet, root: Path) -> tuple[list[UfwRule], list[UfwRule]]:
-    """Return the rules to add and to delete. ufw would overwrite an owner's rule with the same match, so that stays."""
-    found = stored(root)
-    comment = rules.name.encode().hex()
-    needed = list(wanted(rules, knows_vrrp=rules.vrrp and _vrrp(rules) in found))
-    missing = [rule for rule in needed if rule not in found] if enabled(root) else []
-    surplus = [rule for rule in found if found[rule] == comment and rule not in needed]
-    return missing, surplus if surplus and shutil.which("ufw") else []
+def _changes(rules: RuleSet, root: Path) -> _RuleChanges:
+    """Compare ufw's stored rules with the wanted ones. Rules are added only if ufw is on, but deleted in any case."""
+    stored_rules = stored(root)
+    # A stored VRRP rule proves that this ufw knows the protocol. See `_try_to_allow_vrrp`.
+    knows_vrrp = rules.vrrp and _vrrp_rule(rules) in stored_rules
+    wanted_rules = list(wanted(rules, knows_vrrp=knows_vrrp))
+
+    to_add = []
+    if enabled(root):
+        # An owner's rule with the same match counts as present, because ufw would overwrite it with ours.
+        to_add = [rule for rule in wanted_rules if rule not in stored_rules]
+
+    our_comment = rules.name.encode().hex()
+    our_rules = [rule for rule, comment in stored_rules.items() if comment == our_comment]
+    to_delete = [rule for rule in our_rules if rule not in wanted_rules]
+    if to_delete and shutil.which("ufw") is None:
+        to_delete = []  # the package was removed, and has left its files behind
+    return _RuleChanges(to_add, to_delete)
 
 
 def difference(rules: RuleSet, root: Path) -> tuple[str, ...]:
-    missing, surplus = _changes(rules, root)
-    signed = (*(("+", rule) for rule in missing), *(("-", rule) for rule in surplus))
-    return tuple(f"ufw: {sign} {' '.join(rule.arguments('allow'))}" for sign, rule in signed)
+    """Return a line for each rule that `apply` would add (+) or delete (-)."""
+    changes = _changes(rules, root)
+    added = [f"ufw: + {' '.join(rule.arguments('allow'))}" for rule in changes.to_add]
+    deleted = [f"ufw: - {' '.join(rule.arguments('allow'))}" for rule in changes.to_delete]
+    return (*added, *deleted)
 
 
 async def apply(rules: RuleSet, root: Path) -> None:
-    comment = ("comment", rules.name)
-    # An older ufw rejects the protocol. Without /etc/protocols, ufw would store a rule that iptables cannot load.
-    named = re.search(r"^vrrp\s", _read(root, PROTOCOLS), re.MULTILINE)
-    if rules.vrrp and named and _changes(rules, root)[0] and _vrrp(rules) not in stored(root):
-        await run("ufw", *_vrrp(rules).arguments("allow"), *comment, check=False, timeout=TIMEOUT_S)
-    missing, surplus = _changes(rules, root)
-    for rule in missing:
-        await run("ufw", *rule.arguments("allow"), *comment, timeout=TIMEOUT_S)
-    for rule in surplus:
+    """Add the missing rules, and then delete those that are no longer wanted. Raises CommandFailed."""
+    if rules.vrrp:
+        await _try_to_allow_vrrp(rules, root)
+    changes = _changes(rules, root)
+    for rule in changes.to_add:
+        await run("ufw", *rule.arguments("allow"), "comment", rules.name, timeout=TIMEOUT_S)
+    for rule in changes.to_delete:
         await run("ufw", *rule.arguments("delete", "allow"), timeout=TIMEOUT_S)
+
+
+async def _try_to_allow_vrrp(rules: RuleSet, root: Path) -> None:
+    """Add the rule for the protocol VRRP, if ufw accepts it.
+
+    An older ufw rejects the protocol. That is not an error: `_changes` then allows the other routers by address.
+    """
+    if not re.search(r"^vrrp\s", _read(root, PROTOCOLS), re.MULTILINE):
+        return  # ufw would store a rule that iptables cannot load
+    if not _changes(rules, root).to_add:
+        return  # ufw is off, or already allows all that is needed
+    rule = _vrrp_rule(rules)
+    if rule not in stored(root):
+        await run("ufw", *rule.arguments("allow"), "comment", rules.name, check=False, timeout=TIMEOUT_S)

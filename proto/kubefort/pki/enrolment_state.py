@@ -26,19 +26,19 @@ def clear_enrolment(root: Path = Path("/")) -> None:
     The certificate and spec are removed last: while the certificate exists, the agent starts and can retry.
     """
 
-    def below(path: Path) -> Path:
+    def under_root(path: Path) -> Path:
         return root / str(path).lstrip("/")
 
-    shutil.rmtree(below(paths.ARTIFACTS), ignore_errors=True)
+    shutil.rmtree(under_root(paths.ARTIFACTS), ignore_errors=True)
     for path in (files.copy_of(paths.SPEC), files.copy_of(paths.LEDGER), paths.LEDGER):
-        files.remove(below(path))
-    files.remove(below(paths.ROUTES))
-    files.remove(below(paths.ROUTED_NEIGHBORS))
-    files.remove(below(paths.PACE))
+        files.remove(under_root(path))
+    files.remove(under_root(paths.ROUTES))
+    files.remove(under_root(paths.ROUTED_NEIGHBORS))
+    files.remove(under_root(paths.PACE))
     try:
-        files.write(below(paths.AGENT_CONFIG), below(paths.AGENT_CONFIG_DEFAULT).read_bytes())
+        files.write(under_root(paths.AGENT_CONFIG), under_root(paths.AGENT_CONFIG_DEFAULT).read_bytes())
     except FileNotFoundError:
-        files.remove(below(paths.AGENT_CONFIG))
-    files.remove(below(paths.IDENTITY) / "tls.crt")
-    shutil.rmtree(below(paths.IDENTITY), ignore_errors=True)
-    files.remove(below(paths.SPEC))
+        files.remove(under_root(paths.AGENT_CONFIG))
+    files.remove(under_root(paths.IDENTITY) / "tls.crt")
+    shutil.rmtree(under_root(paths.IDENTITY), ignore_errors=True)
+    files.remove(under_root(paths.SPEC))

@@ -17,9 +17,11 @@ def common_name(version: int, fleet: str) -> str:
 
 def fleet_id(ca: str) -> str:
     """Return 12 hex digits that all versions of a fleet CA (PEM) share. They guard against mistakes, not attacks."""
-    name = identity.subject_names(identity.load_certificate(ca))[1]
-    found = re.fullmatch(rf"{FIRST_NAME}-([0-9a-f]{{12}})-v[0-9]+", name)
-    return found[1] if found else identity.certificate_hash(ca)[-12:]
+    name = identity.subject_names(identity.load_certificate(ca)).common_name
+    later_version = re.fullmatch(rf"{FIRST_NAME}-(?P<fleet>[0-9a-f]{{12}})-v[0-9]+", name)
+    if later_version is not None:
+        return later_version["fleet"]
+    return identity.certificate_hash(ca)[-12:]
 
 
 def certificates(bundle: str) -> list[str]:

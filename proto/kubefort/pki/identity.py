@@ -13,14 +13,14 @@ import socket
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe
 from kubefort.system import files
 
 if TYPE_CHECKING:
     import grpc.aio
-    from cryptography.x509 import Certificate, CertificateSigningRequest
+    from cryptography.x509 import Certificate, CertificateSigningRequest, ObjectIdentifier
 
 SERVER_NAME = "kubefort-coordinator"
 AGENTS = "kubefort:agents"
@@ -85,10 +85,11 @@ def new_csr(key: str, common_name: str) -> str:
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.x509.oid import NameOID
 
-    private: Any = serialization.load_pem_private_key(key.encode(), None)
+    private_key: Any = serialization.load_pem_private_key(key.encode(), None)
     # The signer sets the subject, so this one is only a hint. X.509 limits a common name to 64 characters.
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64])] if common_name else [])
-    request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(private, hashes.SHA256())
+    attributes = [x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64])] if common_name else []
+    subject = x509.Name(attributes)
+    request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(private_key, hashes.SHA256())
     return request.public_bytes(serialization.Encoding.PEM).decode()
 
 
@@ -112,20 +113,28 @@ def public_key_hash(holder: Certificate | CertificateSigningRequest) -> str:
     return f"sha256:{hashlib.sha256(info).hexdigest()}"
 
 
-def subject_names(holder: Certificate | CertificateSigningRequest) -> tuple[str, str]:
-    """Return the subject's organization and common name, with "" for a missing attribute."""
+class SubjectNames(NamedTuple):
+    organization: str
+    common_name: str
+
+
+def subject_names(holder: Certificate | CertificateSigningRequest) -> SubjectNames:
+    """Return the subject's first organization and its common name, with "" for a missing attribute."""
     from cryptography.x509.oid import NameOID
 
-    found = [holder.subject.get_attributes_for_oid(oid) for oid in (NameOID.ORGANIZATION_NAME, NameOID.COMMON_NAME)]
-    organization, common_name = (str(names[0].value) if names else "" for names in found)
-    return organization, common_name
+    def first_value(oid: ObjectIdentifier) -> str:
+        attributes = holder.subject.get_attributes_for_oid(oid)
+        return str(attributes[0].value) if attributes else ""
+
+    return SubjectNames(first_value(NameOID.ORGANIZATION_NAME), first_value(NameOID.COMMON_NAME))
 
 
 def organizations(certificate: Certificate) -> list[str]:
     """Return all organizations of the subject. Kubernetes reads them as the user's groups."""
     from cryptography.x509.oid import NameOID
 
-    return [str(each.value) for each in certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
+    attributes = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
+    return [str(attribute.value) for attribute in attributes]
 
 
 def certificate_hash(certificate: str) -> str:
@@ -155,36 +164,43 @@ def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
     """
     from cryptography.hazmat.primitives import serialization
 
-    host, _, port = address.rpartition(":")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # the hash is verified below instead
-    context.set_alpn_protocols(["h2"])
-    plain = None
-    try:
-        with (
-            socket.create_connection((host.strip("[]"), int(port)), timeout) as plain,
-            context.wrap_socket(plain, server_hostname=SERVER_NAME) as secured,
-        ):
-            sslobj: Any = secured._sslobj  # type: ignore[attr-defined]  # public from Python 3.13 on
-            chain = [bytes(ssl.PEM_cert_to_DER_cert(each.public_bytes())) for each in sslobj.get_unverified_chain()]
-    except (OSError, ValueError) as error:
-        closed = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
-        dropped = plain is not None and isinstance(error, (TimeoutError, *closed))
-        raise (NoHandshake if dropped else Unavailable)(
-            f"cannot connect to {address}: {describe(error)}",
-            "check the address, and run `systemctl status kubefort-coordinator` on that host",
-        ) from error
-    found = [load_certificate(der) for der in chain]
-    for certificate in found:
+    chain = [load_certificate(der) for der in _fetch_unverified_chain(address, timeout)]
+    for certificate in chain:
         if public_key_hash(certificate) == ca_cert_hash.lower():
-            _check_time(found)
+            _check_time(chain)
             return certificate.public_bytes(serialization.Encoding.PEM).decode()
     raise UnknownCA(
         f"cannot verify the coordinator at {address}: no certificate matches the CA certificate hash {ca_cert_hash}",
         "copy the join command from `kfctl token create` again; a rotation of the fleet CA changes the hash. "
         "If it is current, another server is using this address",
     )
+
+
+def _fetch_unverified_chain(address: str, timeout: float) -> list[bytes]:
+    """Return the certificates (DER) that the server at `address` presents. Raises NoHandshake or Unavailable."""
+    host, _, port = address.rpartition(":")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # the caller verifies the hash instead
+    context.set_alpn_protocols(["h2"])
+    has_connected = False
+    try:
+        with socket.create_connection((host.strip("[]"), int(port)), timeout) as connection:
+            has_connected = True
+            with context.wrap_socket(connection, server_hostname=SERVER_NAME) as tls_connection:
+                # get_unverified_chain is public only from Python 3.13 on.
+                sslobj: Any = tls_connection._sslobj  # type: ignore[attr-defined]
+                pems = [certificate.public_bytes() for certificate in sslobj.get_unverified_chain()]
+                return [bytes(ssl.PEM_cert_to_DER_cert(pem)) for pem in pems]
+    except (OSError, ValueError) as error:
+        message = f"cannot connect to {address}: {describe(error)}"
+        hint = "check the address, and run `systemctl status kubefort-coordinator` on that host"
+        is_silent_or_closed = isinstance(
+            error, (TimeoutError, ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
+        )
+        if has_connected and is_silent_or_closed:
+            raise NoHandshake(message, hint) from error
+        raise Unavailable(message, hint) from error
 
 
 def _check_time(chain: list[Certificate]) -> None:
@@ -213,16 +229,17 @@ class Identity:
     def load(cls, directory: Path) -> Identity:
         """Read the files that `save` wrote. Raises Unavailable if they are missing or damaged."""
         try:
-            found = [(directory / name).read_text(errors="replace") for name in ("tls.key", "tls.crt", "ca.crt")]
+            pems = [(directory / name).read_text(errors="replace") for name in ("tls.key", "tls.crt", "ca.crt")]
+            # While `replace` runs, and after it has crashed, those three files may not belong together.
             with contextlib.suppress(FileNotFoundError):
-                found = json.loads((directory / PENDING).read_text())
-            if any(files.is_torn(each.encode()) for each in found):
-                raise Unavailable(f"the client certificate in {directory} is damaged", "run `kfctl doctor` for the fix")
-            return cls(*found)
+                pems = json.loads((directory / PENDING).read_text())
         except FileNotFoundError as error:
             raise Unavailable(
                 f"no client certificate in {directory}", "run `kfctl init` on the first host, or `kfctl join` on others"
             ) from error
+        if any(files.is_torn(pem.encode()) for pem in pems):
+            raise Unavailable(f"the client certificate in {directory} is damaged", "run `kfctl doctor` for the fix")
+        return cls(*pems)
 
     def save(self, directory: Path) -> None:
         """Write tls.key, tls.crt and ca.crt durably, readable only by the owner."""
@@ -243,7 +260,7 @@ class Identity:
 
     @property
     def common_name(self) -> str:
-        return subject_names(load_certificate(self.certificate))[1]
+        return subject_names(load_certificate(self.certificate)).common_name
 
     @property
     def expires(self) -> datetime.datetime:
@@ -254,30 +271,41 @@ class Identity:
     def lifetime_remaining(self) -> float:
         """Return the remaining fraction of the certificate's validity period, which is negative after it expires."""
         certificate = load_certificate(self.certificate)
-        whole = certificate.not_valid_after_utc - certificate.not_valid_before_utc
-        return (certificate.not_valid_after_utc - datetime.datetime.now(datetime.timezone.utc)) / whole
+        lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+        return (certificate.not_valid_after_utc - datetime.datetime.now(datetime.timezone.utc)) / lifetime
+
+
+def _is_replicated(address: str) -> bool:
+    """Return whether `address` lists several coordinators, as IP:port,IP:port."""
+    return "," in address
 
 
 def ping_interval(address: str) -> float:
     """Return the default seconds between pings on a channel to `address`."""
-    return FAILOVER_PING_S if "," in address else PING_S
+    return FAILOVER_PING_S if _is_replicated(address) else PING_S
 
 
-def _channel(address: str, credentials: Any, ping_s: float = 0.0) -> grpc.aio.Channel:
+def _channel(address: str, credentials: Any, ping_s: float | None = None) -> grpc.aio.Channel:
+    """Open a TLS channel that pings every `ping_s` seconds (default: `ping_interval`)."""
     import grpc.aio
 
-    options: tuple[tuple[str, object], ...]
-    options = (*_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME), ("grpc.enable_http_proxy", 0))
-    options += (("grpc.keepalive_time_ms", round(1000 * (ping_s or ping_interval(address)))),)
-    if "," in address:  # gRPC uses the first address that responds
-        address = f"{'ipv6' if '[' in address else 'ipv4'}:{address}"
-        options += tuple(_FAILOVER_OPTIONS.items())
-    if ping_s > PING_S:
-        options += tuple(_LARGE_FLEET_OPTIONS.items())
-    return grpc.aio.secure_channel(address, credentials, options=tuple(dict(options).items()))
+    options: dict[str, object] = dict(_OPTIONS)
+    options["grpc.ssl_target_name_override"] = SERVER_NAME
+    options["grpc.enable_http_proxy"] = 0
+    options["grpc.keepalive_time_ms"] = round(1000 * (ping_s or ping_interval(address)))
+    target = address
+    if _is_replicated(address):
+        # With these schemes, gRPC takes a list, and uses the first address that responds.
+        scheme = "ipv6" if "[" in address else "ipv4"
+        target = f"{scheme}:{address}"
+        options.update(_FAILOVER_OPTIONS)
+    # The coordinator asks for slower pings if its fleet is large.
+    if ping_s is not None and ping_s > PING_S:
+        options.update(_LARGE_FLEET_OPTIONS)
+    return grpc.aio.secure_channel(target, credentials, options=tuple(options.items()))
 
 
-def channel(address: str, identity: Identity, ping_s: float = 0.0) -> grpc.aio.Channel:
+def channel(address: str, identity: Identity, ping_s: float | None = None) -> grpc.aio.Channel:
     """Return an mTLS channel to FleetService and ControlService at `address`: host:port, or IP:port,IP:port."""
     import grpc
 

@@ -23,23 +23,45 @@ _SECRET_AFTER = (
 )
 _USER_INFO = re.compile(r"(?<=://)[^/\s]+(?=@)")
 _OPENING = r"""[|>][-+]?|\[|"{3}|'{3}"""
-_ANNOUNCES = re.compile(rf"""(?:name:\s*\S*{_NAME}["']?|{_NAME}["']?\s*[=:]\s*(?:{_OPENING}))\s*$""", re.IGNORECASE)
+_SECRET_ON_NEXT_LINE = re.compile(
+    rf"""(?:name:\s*\S*{_NAME}["']?|{_NAME}["']?\s*[=:]\s*(?:{_OPENING}))\s*$""", re.IGNORECASE
+)
 """A line after which a secret follows: an environment variable's name in a pod, or the start of a longer value."""
-_ENCODED = re.compile(r"^(\s*)(?=.*[a-z])(?=.*[A-Z])[A-Za-z0-9+/]{40,}={0,2}\s*$")
+_BASE64_LINE = re.compile(r"^(\s*)(?=.*[a-z])(?=.*[A-Z])[A-Za-z0-9+/]{40,}={0,2}\s*$")
 
 
 def redact(lines: Iterable[str]) -> Iterator[str]:
     """Yield one line for each line, with the secret values replaced. Names stay, so that a lost setting is visible."""
-    announced = in_key = False
+    follows_secret_name = False
+    in_private_key = False
     for line in lines:
-        in_key = in_key and "-----END" not in line
-        if in_key or _ENCODED.match(line):
+        ends_pem_block = "-----END" in line
+        if ends_pem_block:
+            in_private_key = False
+
+        if in_private_key or _BASE64_LINE.match(line):
             yield HIDDEN
-        elif announced and "valueFrom:" not in line:
-            yield f"{line[: line.index('value:')]}value: {HIDDEN}" if "value:" in line else HIDDEN
-        elif starts := [found.end() for pattern in _SECRET_AFTER if (found := pattern.search(line))]:
-            yield _USER_INFO.sub(HIDDEN, line[: min(starts)]) + HIDDEN
+        elif follows_secret_name and "valueFrom:" not in line:  # valueFrom only refers to a secret
+            yield _hide_value(line)
         else:
-            yield _USER_INFO.sub(HIDDEN, line)
-        announced = bool(_ANNOUNCES.search(line))
-        in_key = in_key or ("PRIVATE KEY-----" in line and "-----END" not in line)
+            yield _hide_credentials(line)
+
+        follows_secret_name = _SECRET_ON_NEXT_LINE.search(line) is not None
+        if "PRIVATE KEY-----" in line and not ends_pem_block:
+            in_private_key = True
+
+
+def _hide_value(line: str) -> str:
+    """Hide what follows "value:" in a line, or the whole line if it has no such key."""
+    before, key, _ = line.partition("value:")
+    return f"{before}value: {HIDDEN}" if key else HIDDEN
+
+
+def _hide_credentials(line: str) -> str:
+    """Hide the user and password of each URL in a line, and everything after the first name of a secret."""
+    matches = [pattern.search(line) for pattern in _SECRET_AFTER]
+    secret_starts = [match.end() for match in matches if match is not None]
+    if not secret_starts:
+        return _USER_INFO.sub(HIDDEN, line)
+    before_secret = line[: min(secret_starts)]
+    return _USER_INFO.sub(HIDDEN, before_secret) + HIDDEN

@@ -22,16 +22,25 @@ The blocks do not slide. Otherwise, an attacker who knows the start of a key and
 one character at a time.
 """
 SHORTEST = 4
+"""Shorter secrets are not hidden."""
+_SHORTEST_ENCODED_FORM = 7
+_SHORTEST_TOKEN = 16
+_BASE64_FILLER_CHARACTERS = {0: 0, 1: 2, 2: 3}
+"""The number of bytes in front of a secret → how many characters at the start of the base64 text depend on them."""
 
 _WORDS = re.compile(r"(?>k8s|v\d++(?:alpha\d|beta\d|(?>\.\d++)*+)|[A-Z]?[a-z]++|[-./_:])++")
-_ENCODED = frozenset(string.ascii_letters + string.digits + "+/")
+_BASE64_CHARACTERS = frozenset(string.ascii_letters + string.digits + "+/")
 _ENUMERATIONS = frozenset({"status", "role", "stage", "state", "kind", "source", "severity", "effect", "outcome"})
-_GO_ESCAPES = {ord(each): f"\\u{ord(each):04x}" for each in "<>&"}
+_GO_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&"}
+"""What Go's JSON encoder escapes and Python's does not."""
 
 
 def is_words(text: str) -> bool:
     """Return whether text looks like a name or a path, such as kube-system or audit.k8s.io/v1, and not random."""
-    return _WORDS.fullmatch(text) is not None and sum(map(str.isupper, text)) <= len(text) / 5 + 1
+    if _WORDS.fullmatch(text) is None:
+        return False
+    capitals = sum(character.isupper() for character in text)
+    return capitals <= len(text) / 5 + 1
 
 
 def is_guessable(secret: bytes) -> bool:
@@ -41,19 +50,59 @@ def is_guessable(secret: bytes) -> bool:
 
 def encodings(secret: bytes) -> set[str]:
     """Return the forms in which a secret can appear in text."""
-    forms = {secret.hex(), secret.hex().upper(), " ".join(map(str, secret))}  # the last is a []byte in Go
-    for offset in range(3):  # in base64, the form depends on the position within the encoded text
-        encoded = base64.b64encode(bytes(offset) + secret).decode()
-        certain = encoded[(0, 2, 3)[offset] : (offset + len(secret)) * 4 // 3]
-        forms |= {certain, certain.replace("+", "-").replace("/", "_"), quote(certain, safe="")}
-    forms = {form for form in forms if len(form) >= 7}
+    go_byte_slice = " ".join(map(str, secret))
+    encoded_forms = {secret.hex(), secret.hex().upper(), go_byte_slice} | _base64_forms(secret)
+    forms = {form for form in encoded_forms if len(form) >= _SHORTEST_ENCODED_FORM}
     with contextlib.suppress(UnicodeDecodeError):
-        text = secret.decode()
-        escaped = {json.dumps(text)[1:-1], json.dumps(text, ensure_ascii=False)[1:-1]}
-        escaped |= {each.translate(_GO_ESCAPES) for each in escaped}
-        forms |= {text, quote(text), quote(text, safe=""), quote_plus(text), *escaped}
-        forms |= {json.dumps(each)[1:-1] for each in escaped}
+        forms |= _text_forms(secret.decode())
     return forms
+
+
+def _base64_forms(secret: bytes) -> set[str]:
+    """Return what a base64 text has in it if it encodes data that contains the secret.
+
+    Base64 encodes groups of three bytes, so a secret has three forms, by its offset in a group. The characters at both
+    ends that also depend on the neighbouring bytes are left out.
+    """
+    forms = set()
+    for offset, start in _BASE64_FILLER_CHARACTERS.items():
+        encoded = base64.b64encode(bytes(offset) + secret).decode()
+        end = (offset + len(secret)) * 4 // 3
+        standard = encoded[start:end]
+        url_safe = standard.replace("+", "-").replace("/", "_")
+        forms |= {standard, url_safe, quote(standard, safe="")}
+    return forms
+
+
+def _text_forms(text: str) -> set[str]:
+    """Return a text as it is, percent-encoded, escaped for JSON, and escaped for JSON twice."""
+    in_json = {_escape_for_json(text), _escape_for_json(text, ensure_ascii=False)}
+    in_json |= {form.translate(_GO_ESCAPES) for form in in_json}
+    in_nested_json = {_escape_for_json(form) for form in in_json}
+    in_url = {quote(text), quote(text, safe=""), quote_plus(text)}
+    return {text} | in_url | in_json | in_nested_json
+
+
+def _escape_for_json(text: str, *, ensure_ascii: bool = True) -> str:
+    """Return a text as it stands between the quotes of a JSON string."""
+    return json.dumps(text, ensure_ascii=ensure_ascii)[1:-1]
+
+
+def _is_token(secret: bytes) -> bool:
+    """Return whether even a part of a secret is worth hiding. Parts of a phrase, a URL or a list are ordinary text."""
+    if len(secret) < _SHORTEST_TOKEN:
+        return False
+    return not secret.isascii() or re.search(rb"[ ,]|://", secret) is None
+
+
+def _random_blocks(form: str) -> Iterator[str]:
+    """Cut a form into blocks of BLOCK characters, and yield those that look random. The last block may overlap."""
+    last_start = len(form) - BLOCK
+    for start in (*range(0, last_start, BLOCK), last_start):
+        block = form[start : start + BLOCK]
+        is_repetitive = len(set(block)) <= 3
+        if not is_words(block) and not is_repetitive:
+            yield block
 
 
 class KnownValues:
@@ -63,30 +112,35 @@ class KnownValues:
     """
 
     def __init__(self, secrets: Iterable[bytes], *, patterns: bool = False, parts: bool = True) -> None:
-        self._patterns = patterns
-        self._short: set[str] = set()
-        self._by_start: dict[str, set[str]] = {}
-        for secret in {each for each in secrets if len(each) >= SHORTEST}:
-            # Parts of a phrase, a URL or a list are ordinary text.
-            is_token = parts and len(secret) >= 16 and (not secret.isascii() or not re.search(rb"[ ,]|://", secret))
+        self._hides_patterns = patterns
+        self._short_forms: set[str] = set()
+        self._forms_by_first_block: dict[str, set[str]] = {}
+        for secret in set(secrets):
+            if len(secret) < SHORTEST:
+                continue
+            hides_parts = parts and _is_token(secret)
             for form in encodings(secret):
                 self._add(form)
-                if is_token and " " not in form:
-                    starts = (*range(0, len(form) - BLOCK, BLOCK), len(form) - BLOCK)
-                    for block in (form[start : start + BLOCK] for start in starts):
-                        if not is_words(block) and len(set(block)) > 3:
-                            self._add(block)
+                if hides_parts and " " not in form:
+                    for block in _random_blocks(form):
+                        self._add(block)
 
     def _add(self, form: str) -> None:
-        (self._short if len(form) < BLOCK else self._by_start.setdefault(form[:BLOCK], set())).add(form)
+        if len(form) < BLOCK:
+            self._short_forms.add(form)
+        else:
+            self._forms_by_first_block.setdefault(form[:BLOCK], set()).add(form)
 
     def lines(self, lines: Sequence[str]) -> list[str]:
         """Return one line for each line, without secrets."""
-        flat = "".join(lines)
-        if hits := list(self._spans(flat)):
-            lines = _hide(lines, hits, 0)
-        if self._patterns and (hits := list(patterns.spans("\n".join(lines)))):
-            lines = _hide(lines, hits, 1)
+        # Known values are searched without the line breaks, so that one that is split over lines is found too.
+        spans = list(self._spans("".join(lines)))
+        if spans:
+            lines = _hide(lines, spans, separator="", whole_words=True)
+        if self._hides_patterns:
+            spans = list(patterns.spans("\n".join(lines)))
+            if spans:
+                lines = _hide(lines, spans, separator="\n", whole_words=False)
         return list(lines)
 
     def text(self, text: str) -> str:
@@ -97,18 +151,30 @@ class KnownValues:
         if isinstance(data, dict):
             return {key: value if _is_enumeration(key, value) else self.data(value) for key, value in data.items()}
         if isinstance(data, (list, tuple)):
-            return self.lines(data) if all(isinstance(each, str) for each in data) else list(map(self.data, data))
-        return self.text(data) if isinstance(data, str) and len(data) >= SHORTEST else data
+            if all(isinstance(item, str) for item in data):
+                return self.lines(data)
+            return list(map(self.data, data))
+        if isinstance(data, str) and len(data) >= SHORTEST:
+            return self.text(data)
+        return data
 
     def _spans(self, text: str) -> Iterator[Span]:
-        for form in self._short:
-            start = -1
-            while (start := text.find(form, start + 1)) >= 0:
+        """Yield the start and end of each occurrence of a known value in a text. The spans can overlap."""
+        for form in self._short_forms:
+            start = text.find(form)
+            while start >= 0:
                 yield start, start + len(form)
-        known = self._by_start
-        for start in [at for at in range(len(text) - BLOCK + 1 if known else 0) if text[at : at + BLOCK] in known]:
-            forms = known[text[start : start + BLOCK]]
-            yield from ((start, start + len(form)) for form in forms if text.startswith(form, start))
+                start = text.find(form, start + 1)
+
+        # Longer forms are looked up by their first block, so that one pass over the text finds all of them.
+        index = self._forms_by_first_block
+        if not index:
+            return
+        starts = [start for start in range(len(text) - BLOCK + 1) if text[start : start + BLOCK] in index]
+        for start in starts:
+            for form in index[text[start : start + BLOCK]]:
+                if text.startswith(form, start):
+                    yield start, start + len(form)
 
 
 def _is_enumeration(key: str, value: object) -> bool:
@@ -116,27 +182,41 @@ def _is_enumeration(key: str, value: object) -> bool:
     return key in _ENUMERATIONS and isinstance(value, str) and len(value) < 14 and is_words(value)
 
 
-def _hide(lines: Sequence[str], spans: Iterable[Span], gap: int) -> list[str]:
-    """Replace spans of the joined lines, and the rest of the words at their ends. `gap` is the separator's length."""
-    mask = bytearray(sum(map(len, lines)) + gap * len(lines))
+def _hide(lines: Sequence[str], spans: Iterable[Span], *, separator: str, whole_words: bool) -> list[str]:
+    """Return the lines with HIDDEN in place of the spans, which are positions in `separator.join(lines)`.
+
+    With `whole_words`, the base64 characters on both sides of a span are hidden too.
+    """
+    # The mask has a byte for each character of the joined lines: 1 if it is secret. This merges overlapping spans.
+    mask = bytearray(sum(map(len, lines)) + len(separator) * len(lines))
     for start, end in spans:
         mask[start:end] = b"\1" * (end - start)
-    result = []
+    redacted = []
     offset = 0
     for line in lines:
-        parts = list[str]()
-        done = 0
-        for found in re.finditer(b"\1+", mask[offset : offset + len(line)]):
-            start = max(found.start(), done)
-            end = found.end()
-            if end <= done:
-                continue
-            while not gap and start > done and line[start - 1] in _ENCODED:
+        line_mask = mask[offset : offset + len(line)]
+        line_spans = [run.span() for run in re.finditer(b"\1+", line_mask)]
+        redacted.append(_hide_in_line(line, line_spans, whole_words=whole_words))
+        offset += len(line) + len(separator)
+    return redacted
+
+
+def _hide_in_line(line: str, spans: Iterable[Span], *, whole_words: bool) -> str:
+    """Return a line with HIDDEN in place of the spans, which are in order. Spans that touch share one HIDDEN."""
+    pieces: list[str] = []
+    position = 0  # the end of what `pieces` covers
+    for span_start, span_end in spans:
+        if span_end <= position:
+            continue  # it is within the word of the previous span
+        start = max(span_start, position)
+        end = span_end
+        if whole_words:
+            while start > position and line[start - 1] in _BASE64_CHARACTERS:
                 start -= 1
-            while not gap and end < len(line) and line[end] in _ENCODED:
+            while end < len(line) and line[end] in _BASE64_CHARACTERS:
                 end += 1
-            parts += [line[done:start], HIDDEN] if start > done or not parts else []
-            done = end
-        result.append("".join(parts) + line[done:])
-        offset += len(line) + gap
-    return result
+        touches_previous = bool(pieces) and start == position
+        if not touches_previous:
+            pieces += [line[position:start], HIDDEN]
+        position = end
+    return "".join(pieces) + line[position:]

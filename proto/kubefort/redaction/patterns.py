@@ -17,9 +17,11 @@ _VALUE = (
     r"""(?:\\++"(?P<escaped>(?>[^\\\n]|\\(?!"))*+)|"(?P<double>(?>[^"\\\n]|\\.)*+)"""
     r"""|'(?P<single>[^'\n]*+)|(?P<bare>[^\s"]++))"""
 )
+"""A value in escaped, double, single or no quotes. Each has a group, so a match's `lastgroup` names the value."""
 _HARMLESS = re.compile(
     r"(?:(?>/[a-z][a-z0-9_.-]*+)++|true|false|null|<?nil>?|\{\}?|\[\]?|[|>][-+]?|\(hidden\))?[,;)}\]]*"
 )
+"""A value that is no secret: a path, a boolean, a null, the start of a structure, or what is already hidden."""
 _NAMED = re.compile(
     rf"""(?P<name>{NAME})(?:\\*+["'])?[ \t]*+(?P<sign>[=:]|%3[AD])[ \t]*+{_VALUE}""", re.IGNORECASE | re.MULTILINE
 )
@@ -39,8 +41,8 @@ _BEFORE_VALUE = tuple(
     )
 )
 _FORMS = tuple(
-    re.compile(each, re.MULTILINE)
-    for each in (
+    re.compile(form, re.MULTILINE)
+    for form in (
         r"""(?i:authorization|cookie)(?:\\*+["'])?(?::|=(?!\[?\w+,))[ \t\[]*+(?:\\*+["'])?([^"'\\\n]++)""",
         r"(?:[Bb]earer|Basic)(?: |%20)(?![a-z]++\b)([\w.+/=~%-]{8,})",
         r"://([^/\s@\"]++(?>@[^/\s@\"]++(?=@))*+)@",
@@ -62,6 +64,7 @@ _FORMS = tuple(
         r"(?<![A-Za-z0-9+/=])([A-Za-z0-9+/=]++)(?=(?:\s|\\++n)[-+ ]{0,8}?-----END [A-Z ]{0,20}PRIVATE KEY)",
     )
 )
+"""Secrets that their form or their context gives away. Group 1 of each pattern is the secret."""
 _BASE64 = re.compile(r"[A-Za-z0-9+/]{32,}+={0,2}")
 _WORD_WITH_AT = re.compile(r'(?<![^\s"])[^\s"@%]*+[@%][^\s"]*+')
 _BEFORE_HOST = re.compile(
@@ -75,30 +78,55 @@ _AFTER_USER = re.compile(r"://(?:(?:[\w.-]++|\[[0-9a-f:]++\])(?::\d++)?/[^?,;]*+
 
 def spans(text: str) -> Iterator[Span]:
     """Yield the start and end of each secret in a text. The spans can overlap."""
-    for found in _NAMED.finditer(text):
-        group = found.lastgroup or ""
-        is_sentence = group == "bare" and found["sign"] == ":" and _PROSE.match(text, found.start(group))
-        if not (is_sentence and "pass" not in found["name"].lower()) and not _HARMLESS.fullmatch(found[group]):
-            yield found.span(group)
+    for match in _NAMED.finditer(text):
+        if not _is_sentence(match) and not _has_harmless_value(match):
+            yield match.span(_value_group(match))
     for pattern in _BEFORE_VALUE:
-        for found in pattern.finditer(text):
-            if not _HARMLESS.fullmatch(found[group := found.lastgroup or ""]):
-                yield found.span(group)
+        for match in pattern.finditer(text):
+            if not _has_harmless_value(match):
+                yield match.span(_value_group(match))
     for pattern in _FORMS:
-        yield from (found.span(1) for found in pattern.finditer(text))
-    yield from (found.span() for found in _BASE64.finditer(text) if _is_random(found[0]))
+        for match in pattern.finditer(text):
+            yield match.span(1)
+    for match in _BASE64.finditer(text):
+        if _is_random(match[0]):
+            yield match.span()
     yield from _passwords_before_hosts(text)
+
+
+def _value_group(match: re.Match[str]) -> str:
+    """Return the name of the group that has the value, for a pattern that ends with _VALUE."""
+    assert match.lastgroup is not None
+    return match.lastgroup
+
+
+def _has_harmless_value(match: re.Match[str]) -> bool:
+    return _HARMLESS.fullmatch(match[_value_group(match)]) is not None
+
+
+def _is_sentence(match: re.Match[str]) -> bool:
+    """Return whether a match of _NAMED is prose, such as "invalid token: the ...". What follows "password" never is."""
+    if _value_group(match) != "bare" or match["sign"] != ":" or "pass" in match["name"].lower():
+        return False
+    return _PROSE.match(match.string, match.start("bare")) is not None
 
 
 def _passwords_before_hosts(text: str) -> Iterator[Span]:
     """Yield the password of each user:password@host, from the first colon to the last @, as it can contain both."""
     for word in _WORD_WITH_AT.finditer(text):
-        end = max((each.start() for each in _BEFORE_HOST.finditer(text, *word.span())), default=word.start())
-        start = next((each.end() for each in _AFTER_USER.finditer(text, word.start(), end) if each["colon"]), end)
-        if start < end:
-            yield start, end
+        at_signs = [match.start() for match in _BEFORE_HOST.finditer(text, word.start(), word.end())]
+        if not at_signs:
+            continue
+        end = at_signs[-1]
+        for match in _AFTER_USER.finditer(text, word.start(), end):
+            if match["colon"]:
+                if match.end() < end:
+                    yield match.end(), end
+                break
 
 
 def _is_random(text: str) -> bool:
     """Return whether text has the mixture of cases that base64 has, and that paths, names and checksums lack."""
-    return sum(map(str.isupper, text)) >= len(text) / 4 and sum(map(str.islower, text)) >= len(text) / 8
+    upper_case = sum(map(str.isupper, text))
+    lower_case = sum(map(str.islower, text))
+    return upper_case >= len(text) / 4 and lower_case >= len(text) / 8

@@ -26,42 +26,63 @@ def is_secret(keys: tuple[str, ...], value: str) -> bool:
     """
     if not value or keys[-1] == "feature-gates":  # the name of a gate can end in "Token"
         return False
-    return (
-        keys[-2:] in (("files", "content"), ("env", "value"), ("httpHeaders", "value"))
-        or not {"extraEnvs", "staticPodURLHeader", "manifest-url-header"}.isdisjoint(keys)
-        or any(patterns.spans(f"{keys[-1]}={value}"))
-    )
+    if keys[-2:] in (("files", "content"), ("env", "value"), ("httpHeaders", "value")):
+        return True
+    if any(key in ("extraEnvs", "staticPodURLHeader", "manifest-url-header") for key in keys):
+        return True
+    return any(patterns.spans(f"{keys[-1]}={value}"))
 
 
 def public_settings(cluster: Cluster) -> Cluster:
     """Return the cluster settings without any that can hold a credential."""
+    public = {name: getattr(cluster, name) for name, setting in SETTINGS.items() if setting.public}
+    run_modes = {name: ComponentSettings(component.run_mode) for name, component in cluster.components.items()}
+
     snapshots = cluster.etcd_snapshots
-    s3 = snapshots.s3 and replace(snapshots.s3, endpoint=URL_SECRET.sub(HIDDEN, snapshots.s3.endpoint))
+    s3 = snapshots.s3
+    if s3 is not None:
+        s3 = replace(s3, endpoint=URL_SECRET.sub(HIDDEN, s3.endpoint))
+
+    authorities = {}
+    for name, authority in cluster.certificate_authorities.items():
+        key_file = HIDDEN if authority.key_file else authority.key_file
+        authorities[name] = ProvidedCA(HIDDEN, key_file)
+
+    etcd_urls = tuple(URL_SECRET.sub(HIDDEN, url) for url in cluster.external_etcd)
+    proxy_mode = {name: value for name, value in cluster.kube_proxy.items() if name == "mode"}
     return Cluster(
-        **{name: getattr(cluster, name) for name, setting in SETTINGS.items() if setting.public},
-        components={name: ComponentSettings(each.run_mode) for name, each in cluster.components.items()},
+        **public,
+        components=run_modes,
         etcd_snapshots=replace(snapshots, s3=s3),
-        certificate_authorities={
-            name: ProvidedCA(HIDDEN, each.key_file and HIDDEN) for name, each in cluster.certificate_authorities.items()
-        },
-        external_etcd=tuple(URL_SECRET.sub(HIDDEN, each) for each in cluster.external_etcd),
-        kube_proxy={name: value for name, value in cluster.kube_proxy.items() if name == "mode"},
+        certificate_authorities=authorities,
+        external_etcd=etcd_urls,
+        kube_proxy=proxy_mode,
     )
 
 
-def reveals(cluster: Cluster, known: Cluster | None) -> bool:
-    """Return whether the settings may give a credential to someone who has only the settings `known`."""
-    harmless = (public_settings(cluster), *((known,) if known else ()))
-    return any(all(getattr(cluster, name) != getattr(each, name) for each in harmless) for name in SETTINGS)
+def reveals(cluster: Cluster, already_known: Cluster | None) -> bool:
+    """Return whether the settings may give a credential to someone who has only `already_known` (None: nothing)."""
+    public = public_settings(cluster)
+    for name in SETTINGS:
+        value = getattr(cluster, name)
+        is_public = value == getattr(public, name)
+        is_known = already_known is not None and value == getattr(already_known, name)
+        if not is_public and not is_known:
+            return True
+    return False
 
 
 def outline(cluster: Cluster) -> dict[str, object]:
     """Return the public settings and, under "hidden", the names of other settings that are in use."""
+    components = {}
+    for name, component in cluster.components.items():
+        components[name] = {
+            "extraArgs": list(component.extra_args),
+            "extraEnvs": list(component.extra_envs),
+            "patch": bool(component.patch),
+        }
     hidden = {
-        "components": {
-            name: {"extraArgs": list(each.extra_args), "extraEnvs": list(each.extra_envs), "patch": bool(each.patch)}
-            for name, each in cluster.components.items()
-        },
+        "components": components,
         "files": [file.path for file in cluster.files],
         "registries": list(cluster.registries),
         "proxy": cluster.proxy is not None,

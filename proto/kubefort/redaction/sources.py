@@ -25,6 +25,11 @@ from kubefort.system import paths
 
 MAX_FILE_BYTES = 4 << 20
 
+_GZIP_MAGIC = b"\x1f\x8b\x08"
+_GZIP_WINDOW_BITS = 16 + zlib.MAX_WBITS
+_RANDOM_KEY_BYTES = 32
+_MAX_ONE_LINE_SECRET_BYTES = 4096
+
 _PRIVATE_SETTINGS = SECRET_KEYS | {"values", "kubelet", "kubeProxy", "fields"}
 _OPAQUE_SETTINGS = frozenset({"extraArgs", "extraEnvs", "kubeletExtraArgs", "flags", "username", "staticPodURLHeader"})
 """Settings in which even a value that looks like a name counts as a secret."""
@@ -35,6 +40,7 @@ _ORDINARY = re.compile(
     rf"[A-Za-z]{{1,7}}|(?:[\d.]{{1,7}}+[a-zA-Z%]{{0,2}}+){{1,3}}(?<![\d]{{8}})|{_PATH}|(?>\w++=(?:true|false),?)++"
     r"|(?:https?://)?(?:\d++(?:\.\d++){3}|\[?[\da-f]*+:[\da-f]*+:[\da-f:]*+\]?)(?:[:/]\d++)?|stored:\w++"
 )
+"""A short word, a quantity, a path, feature gates, an IP address, or a reference to a stored file."""
 _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----([^-]+)")
 _ANY_PEM = re.compile(r"-----BEGIN [A-Z ]+-----[^-]+-----END [A-Z ]+-----")
 
@@ -60,7 +66,8 @@ def of_host(root: Path) -> Iterator[bytes]:
         try:
             yield from in_settings(msgspec.json.decode(spec))
         except (msgspec.DecodeError, UnicodeDecodeError):
-            yield from _in_text(spec.decode(errors="replace"))
+            # A damaged spec still has its secrets.
+            yield from _in_private_text(spec.decode(errors="replace"))
     yield from in_settings(stored(root, "SELECT body FROM documents WHERE kind IN ('cluster', 'operation')"))
 
 
@@ -71,120 +78,157 @@ def of_coordinator(directory: Path) -> Iterator[bytes]:
 
 def coordinator_stamp(directory: Path) -> list[int]:
     """Return a value that changes when `of_coordinator` may find another secret. Files are replaced by renaming."""
-    found = []
-    for path in (
-        directory / "secrets",
-        directory / "s3-credentials",
-        *directory.glob("pki/**/"),
-        *directory.glob("secrets/*/"),
-    ):
+    watched = [directory / "secrets", directory / "s3-credentials"]
+    watched += directory.glob("pki/**/")
+    watched += directory.glob("secrets/*/")
+    modification_times = []
+    for path in watched:
         with contextlib.suppress(FileNotFoundError):
-            found.append(path.stat().st_mtime_ns)
-    return found
+            modification_times.append(path.stat().st_mtime_ns)
+    return modification_times
 
 
 def stored(root: Path, query: str) -> list[Any]:
     """Return the JSON documents that a query selects from the coordinator's database, if this host has one."""
-    found = []
-    for path in filter(Path.is_file, (_below(root, paths.DATABASE), _below(root, paths.REPLICA))):
+    documents = []
+    for path in (_below(root, paths.DATABASE), _below(root, paths.REPLICA)):
+        if not path.is_file():
+            continue
         with (
             contextlib.suppress(sqlite3.Error, msgspec.DecodeError, UnicodeDecodeError),
             contextlib.closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as database,
         ):
-            found += [msgspec.json.decode(body) for (body,) in database.execute(query)]
-    return found
+            documents += [msgspec.json.decode(body) for (body,) in database.execute(query)]
+    return documents
 
 
 def in_settings(data: Any, keys: tuple[str, ...] = ()) -> Iterator[bytes]:
-    """Yield the secrets in JSON data that contains cluster settings or the arguments of operations."""
+    """Yield the secrets in JSON data that contains cluster settings or the arguments of operations.
+
+    `keys` lead from the top of the document to `data`.
+    """
     if isinstance(data, dict):
         for key, value in data.items():
+            # An environment variable in a pod's spec is as private as one in extraEnvs.
             is_variable = key == "value" and "env" in keys
             yield from in_settings(value, (*keys, "extraEnvs" if is_variable else key))
     elif isinstance(data, (list, tuple)):
         for value in data:
             yield from in_settings(value, keys)
     elif isinstance(data, str) and _PRIVATE_SETTINGS.intersection(keys):
-        if _SECRET_NAME.search(keys[-1]) and not re.fullmatch(f"{_PATH}|true|false", data):
-            yield from _decoded(data)
-        elif data.isdigit() and keys[-1].lower().endswith(("bytes", "size")):
-            return
-        elif _OPAQUE_SETTINGS.intersection(keys) and data not in HARMLESS and not _ORDINARY.fullmatch(data):
-            yield data.encode()
-        yield from _in_text(data)
+        yield from _in_private_setting(data, keys)
     elif isinstance(data, str) and "://" in data:
-        yield from _recognized(data)
+        yield from _recognized_secrets(data)
+
+
+def _in_private_setting(value: str, keys: tuple[str, ...]) -> Iterator[bytes]:
+    """Yield the whole value of a setting if its name or its place makes it a secret, and the secrets within it."""
+    name = keys[-1]
+    if _SECRET_NAME.search(name) and not re.fullmatch(f"{_PATH}|true|false", value):
+        yield from _with_decodings(value)
+    elif value.isdigit() and name.lower().endswith(("bytes", "size")):
+        return  # a long number would otherwise pass for a secret
+    elif _OPAQUE_SETTINGS.intersection(keys) and value not in HARMLESS and not _ORDINARY.fullmatch(value):
+        yield value.encode()
+    yield from _in_private_text(value)
 
 
 def _in_files(directory: Path, globs: Iterable[str]) -> Iterator[bytes]:
-    for path in (path for glob in globs for path in directory.glob(glob) if path.suffix not in (".crt", ".pub")):
-        try:
-            if not path.is_file():
+    """Yield the secrets in the files that match the globs, other than certificates and public keys."""
+    for glob in globs:
+        for path in directory.glob(glob):
+            if path.suffix in (".crt", ".pub") or not path.is_file():
                 continue
-            with path.open("rb") as file:
-                content = file.read(MAX_FILE_BYTES)
-        except FileNotFoundError:
-            continue
-        if content.startswith(b"\x1f\x8b\x08"):  # the manifests or the chart of an add-on
-            with contextlib.suppress(zlib.error):
-                yield from _in_manifests(zlib.decompressobj(31).decompress(content, 4 * MAX_FILE_BYTES))
-        elif "-key" in path.name and len(content) == 32:  # random bytes
-            yield content
-        elif path.name.startswith("file-") or path.name == "s3-credentials":  # from the operator, in any format
-            if len(content) <= 4096 and b"\n" not in content.strip():
-                yield content.strip()
-            yield from _in_text(content.decode(errors="ignore"))
-        else:
-            yield from _recognized(content.decode(errors="ignore"))
+            try:
+                with path.open("rb") as file:
+                    content = file.read(MAX_FILE_BYTES)
+            except FileNotFoundError:
+                continue
+            yield from _in_file(path.name, content)
+
+
+def _in_file(name: str, content: bytes) -> Iterator[bytes]:
+    """Yield the secrets in a file. Its name and its first bytes tell which kind of file it is."""
+    if content.startswith(_GZIP_MAGIC):
+        # The manifests or the chart of an add-on.
+        with contextlib.suppress(zlib.error):
+            manifests = zlib.decompressobj(_GZIP_WINDOW_BITS).decompress(content, 4 * MAX_FILE_BYTES)
+            yield from _in_manifests(manifests)
+    elif "-key" in name and len(content) == _RANDOM_KEY_BYTES:
+        yield content
+    elif name.startswith("file-") or name == "s3-credentials":
+        # A file from the operator, in any format. If it is one short line, all of it may be the secret.
+        if len(content) <= _MAX_ONE_LINE_SECRET_BYTES and b"\n" not in content.strip():
+            yield content.strip()
+        yield from _in_private_text(content.decode(errors="ignore"))
+    else:
+        yield from _recognized_secrets(content.decode(errors="ignore"))
 
 
 def _in_manifests(lines: bytes) -> Iterator[bytes]:
+    """Yield the values of the Secrets among Kubernetes objects, which are in JSON, one on each line."""
     for line in lines.splitlines():
-        if line.startswith(b"{") and b'"kind":"Secret"' in line:
-            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, AttributeError):
-                found = msgspec.json.decode(line)
-                for value in (*(found.get("data") or {}).values(), *(found.get("stringData") or {}).values()):
-                    yield from (each for each in _decoded(str(value)) if len(each) >= 8)
+        is_secret = line.startswith(b"{") and b'"kind":"Secret"' in line
+        if not is_secret:
+            continue
+        with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, AttributeError):
+            secret = msgspec.json.decode(line)
+            data = secret.get("data") or {}
+            string_data = secret.get("stringData") or {}
+            for value in (*data.values(), *string_data.values()):
+                yield from (form for form in _with_decodings(str(value)) if len(form) >= 8)
 
 
-def _in_text(text: str) -> Iterator[bytes]:
+def _in_private_text(text: str) -> Iterator[bytes]:
     """Yield what may be secret in a private text: its recognized secrets, its random words, and its phrases."""
-    yield from _recognized(text)
+    yield from _recognized_secrets(text)
     text = _ANY_PEM.sub("", text)
     words = re.findall(r"""[^\s,=:@"'{}\[\]]{8,}""", text)
-    values = (line.partition(": ")[2] or line for line in map(str.strip, text.splitlines()))
-    for each in (*words, *(value.strip("\"'") for value in values if 12 <= len(value) <= 200)):
-        if not is_words(each.removeprefix("- ")) and not _ORDINARY.fullmatch(each):
-            yield each.encode()
+    phrases = []
+    for line in map(str.strip, text.splitlines()):
+        _, _, yaml_value = line.partition(": ")
+        phrase = yaml_value or line
+        if 12 <= len(phrase) <= 200:
+            phrases.append(phrase.strip("\"'"))
+    for candidate in words + phrases:
+        if not is_words(candidate.removeprefix("- ")) and not _ORDINARY.fullmatch(candidate):
+            yield candidate.encode()
 
 
-def _recognized(text: str) -> Iterator[bytes]:
+def _recognized_secrets(text: str) -> Iterator[bytes]:
+    """Yield the private keys in a text, whole and line by line, and what kubefort.redaction.patterns finds in it."""
     for body in _PRIVATE_KEY.findall(text):
-        lines = body.replace("\\n", "\n").split()
+        lines = body.replace("\\n", "\n").split()  # in JSON, the line breaks are escaped
         yield from (line.encode() for line in lines if len(line) >= 12)
-        yield from _decoded("".join(lines))
+        yield from _with_decodings("".join(lines))
     text = _ANY_PEM.sub("", text)
     for start, end in patterns.spans(text):
         value = text[start:end]
-        if text[start - 3 : start] == "://":
-            value = unquote(value.partition(":")[2] or value)
+        is_user_info = text[start - 3 : start] == "://"
+        if is_user_info:
+            # A URL has either user:password or only a token.
+            _, _, password = value.partition(":")
+            value = unquote(password or value)
         if value not in HARMLESS and "://" not in value:
-            yield from _decoded(value)
+            yield from _with_decodings(value)
 
 
-def _decoded(value: str) -> Iterator[bytes]:
+def _with_decodings(value: str) -> Iterator[bytes]:
     """Yield a value and, if it is hexadecimal or base64, what it stands for."""
-    with contextlib.suppress(ValueError):
+    with contextlib.suppress(ValueError):  # it is not base64
         if re.fullmatch("[0-9a-f]{32,}", value):
             yield bytes.fromhex(value)
         elif len(value) >= 12:
             content = base64.b64decode(value, validate=True)
-            if content.startswith(b"-----BEGIN"):  # as in a kubeconfig. Certificates are not secret.
-                yield from _recognized(content.decode())
+            if content.startswith(b"-----BEGIN"):
+                # Encoded PEM, as in a kubeconfig. Only its keys are secret, not its certificates.
+                yield from _recognized_secrets(content.decode())
                 return
             yield content
-            if re.fullmatch(rb"[!-~]+:[ -~]+", content):  # a user name and a password
-                yield content.partition(b":")[2]
+            is_user_and_password = re.fullmatch(rb"[!-~]+:[ -~]+", content) is not None
+            if is_user_and_password:
+                _, _, password = content.partition(b":")
+                yield password
     yield value.encode()
 
 

@@ -36,10 +36,10 @@ async def restore(
     tool: Path,
     source: Path,
     target: Path,
+    *,
     name: str,
     peer_url: str,
     token: str,
-    *,
     copied: bool = False,
     bump: int = BUMP,
 ) -> None:
@@ -49,23 +49,29 @@ async def restore(
         token: The initial-cluster-token, which keeps out members of the previous cluster.
         copied: `source` is a member's database file, which has no trailing checksum, instead of a snapshot.
         bump: Increase the revision by this much, so that watchers relist, if the tool supports it (etcd 3.6, and late
-            patch releases of 3.4 and 3.5).
+            patch releases of 3.4 and 3.5). With 0, the revision stays.
 
     Raises:
         CommandFailed: The snapshot is corrupt.
     """
-    jump = (f"--bump-revision={bump}", "--mark-compacted") if bump and await can_bump(tool) else ()
-    await run(
-        *(str(tool), "snapshot", "restore", str(source), f"--data-dir={target}", f"--name={name}"),
-        *(f"--initial-cluster={name}={peer_url}", f"--initial-advertise-peer-urls={peer_url}"),
-        *(f"--initial-cluster-token={token}", *jump, *(("--skip-hash-check",) if copied else ())),
-        timeout=TIMEOUT_S,
-    )
+    flags = [
+        f"--data-dir={target}",
+        f"--name={name}",
+        f"--initial-cluster={name}={peer_url}",
+        f"--initial-advertise-peer-urls={peer_url}",
+        f"--initial-cluster-token={token}",
+    ]
+    if bump and await can_bump(tool):
+        flags += [f"--bump-revision={bump}", "--mark-compacted"]
+    if copied:
+        flags.append("--skip-hash-check")
+    await run(str(tool), "snapshot", "restore", str(source), *flags, timeout=TIMEOUT_S)
 
 
 async def can_bump(tool: Path) -> bool:
     """Return whether the tool supports --bump-revision."""
-    return "--bump-revision" in (await run(str(tool), "snapshot", "restore", "--help", check=False)).stdout
+    usage = await run(str(tool), "snapshot", "restore", "--help", check=False)
+    return "--bump-revision" in usage.stdout
 
 
 async def content(tool: Path, database: Path) -> DatabaseSummary:

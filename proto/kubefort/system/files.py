@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import io
-import itertools
 import json
 import os
 import re
+import stat
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -45,8 +45,11 @@ def is_torn(content: bytes) -> bool:
     """Return whether a text file shows the marks of a lost write: it is empty, has zeros, or is partial PEM or JSON."""
     if not content or b"\0" in content:
         return True
-    if not content.startswith((b"{", b"[")):
-        return content.count(b"-----BEGIN ") > len(re.findall(rb"-----END [\w ]+-----", content))
+    is_json = content.startswith((b"{", b"["))
+    if not is_json:
+        pem_starts = content.count(b"-----BEGIN ")
+        pem_ends = len(re.findall(rb"-----END [\w ]+-----", content))
+        return pem_starts > pem_ends
     try:
         json.loads(content)
     except (ValueError, RecursionError):
@@ -109,12 +112,17 @@ def is_sync_due(written: int, position: int) -> bool:
 
 
 class _SyncedInSteps(io.FileIO):
+    """A file that calls fsync after every SYNC_BYTES that are written to it."""
+
     def write(self, data: Any, /) -> int:
-        """Write up to the end of the step. BufferedWriter passes the rest again, and all of it after an error."""
-        steps, used = divmod(self.tell(), SYNC_BYTES)
-        if steps and not used:
+        """Write no further than the next multiple of SYNC_BYTES, and return the number of bytes written.
+
+        BufferedWriter passes the rest again. After an error it passes all of `data` again, so the sync comes first.
+        """
+        full_steps, bytes_in_step = divmod(self.tell(), SYNC_BYTES)
+        if full_steps > 0 and bytes_in_step == 0:
             os.fsync(self.fileno())
-        return super().write(memoryview(data)[: SYNC_BYTES - used])
+        return super().write(memoryview(data)[: SYNC_BYTES - bytes_in_step])
 
 
 def open_large(file: Path | int, mode: str = "wb") -> io.BufferedWriter:
@@ -140,14 +148,15 @@ def repair_from_copy(path: Path) -> bool:
         remove(copy)
         return False
     content = path.read_bytes()
-    spare = copy.read_bytes() if copy.exists() else b""
+    copy_content = copy.read_bytes() if copy.exists() else b""
     if not is_torn(content):
-        if spare != content:
+        if copy_content != content:
             write(copy, content, 0o600)
-    elif not is_torn(spare):
-        write(path, spare, 0o600)
-        return True
-    return False
+        return False
+    if is_torn(copy_content):  # a missing copy is empty, and so counts as torn
+        return False
+    write(path, copy_content, 0o600)
+    return True
 
 
 def rewrite(path: Path, content: bytes, mode: int = 0o644) -> None:
@@ -155,13 +164,13 @@ def rewrite(path: Path, content: bytes, mode: int = 0o644) -> None:
 
     `mode` applies only if the file does not exist.
     """
-    real = path.resolve()
+    real_path = path.resolve()
     try:
-        found = real.stat()
+        status = real_path.stat()
     except FileNotFoundError:
-        write(real, content, mode)
+        write(real_path, content, mode)
     else:
-        write(real, content, found.st_mode & 0o7777, (found.st_uid, found.st_gid))
+        write(real_path, content, stat.S_IMODE(status.st_mode), owner=(status.st_uid, status.st_gid))
 
 
 def link(path: Path, target: str) -> None:
@@ -191,8 +200,11 @@ def set_aside(path: Path, name: str) -> Path:
 
     Nothing is overwritten: if `name` exists, the first free one of `name`.2, `name`.3, ... is used.
     """
-    names = (path.with_name(name if number == 1 else f"{name}.{number}") for number in itertools.count(1))
-    target = next(each for each in names if not os.path.lexists(each))
+    target = path.with_name(name)
+    number = 1
+    while os.path.lexists(target):
+        number += 1
+        target = path.with_name(f"{name}.{number}")
     os.replace(path, target)
     sync_directory(path.parent)
     return target
@@ -208,7 +220,9 @@ def move(path: Path, target: Path) -> None:
 
 def visible(directory: Path) -> list[str]:
     """Return the sorted names in a directory, without dot files and lost+found, which the kubelet and etcd ignore."""
-    names = (path.name for path in directory.iterdir()) if directory.is_dir() else ()
+    if not directory.is_dir():
+        return []
+    names = [path.name for path in directory.iterdir()]
     return sorted(name for name in names if not name.startswith(".") and name != "lost+found")
 
 

@@ -9,23 +9,26 @@ from collections.abc import MutableMapping
 from typing import Any
 
 # structlog imports rich if it is installed, which costs 5 MB for coloured tracebacks that the journal cannot show.
-_hidden = "rich" not in sys.modules
-if _hidden:
+_hides_rich = "rich" not in sys.modules
+if _hides_rich:
     sys.modules["rich"] = None  # type: ignore[assignment]
 import structlog  # noqa: E402
 
-if _hidden:
+if _hides_rich:
     del sys.modules["rich"]
 
 _PRIORITY = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}
+"""Log level → syslog priority. journald reads it from a prefix such as <6>; see sd-daemon(3)."""
+_NOTICE = 5
 
 
-def _journald(_: Any, __: str, event: MutableMapping[str, Any]) -> str:
+def _render_for_journald(_: Any, __: str, event: MutableMapping[str, Any]) -> str:
     level = str(event.pop("level", "info"))
     message = str(event.pop("event", ""))
     fields = " ".join(f"{key}={value!r}" for key, value in event.items())
     text = f"{message} {fields}".strip().replace("\n", "\\n")
-    return f"<{_PRIORITY.get(level, 6)}>{text}"
+    priority = _PRIORITY.get(level, _PRIORITY["info"])
+    return f"<{priority}>{text}"
 
 
 def setup(level: str = "info") -> None:
@@ -33,7 +36,7 @@ def setup(level: str = "info") -> None:
     under_systemd = "JOURNAL_STREAM" in os.environ
     processors: list[Any] = [structlog.contextvars.merge_contextvars, structlog.processors.add_log_level]
     if under_systemd:
-        processors.append(_journald)
+        processors.append(_render_for_journald)
     else:
         processors += [structlog.processors.TimeStamper(fmt="iso"), structlog.dev.ConsoleRenderer(colors=False)]
     structlog.configure(
@@ -51,5 +54,5 @@ def get(name: str) -> Any:
 
 def verbatim(line: str) -> None:
     """Log one line as it is, whatever the log level, so that tools can parse the journal's message."""
-    sys.stderr.write(f"<5>{line}\n" if "JOURNAL_STREAM" in os.environ else f"{line}\n")
+    sys.stderr.write(f"<{_NOTICE}>{line}\n" if "JOURNAL_STREAM" in os.environ else f"{line}\n")
     sys.stderr.flush()

@@ -15,7 +15,11 @@ from kubefort.system.process import CommandFailed, run
 SHORT_LIFETIME_S = 10
 """kubefort-vip gives its addresses a lifetime of a few seconds, and keeps renewing them."""
 
-_IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC = 72, 2  # RFC 5014, linux/in6.h
+_DISCARD_PORT = 9
+
+# RFC 5014, linux/in6.h
+_IPV6_ADDR_PREFERENCES = 72
+_PREFER_SRC_PUBLIC = 2
 
 
 class AddressSuitability(enum.IntEnum):
@@ -49,60 +53,94 @@ class Assigned(NamedTuple):
 
 async def assigned() -> list[Assigned]:
     """Return the addresses in the kernel's order, or nothing if they are unknown."""
+    addresses: list[Assigned] = []
     try:
         result = await run("ip", "-json", "address", "show", "scope", "global", "up", timeout=10)
-        return [each for link in json.loads(result.stdout or "[]") for each in _of_link(link)]
+        for link in json.loads(result.stdout or "[]"):
+            addresses += _addresses_of_link(link)
     except (CommandFailed, ValueError):
         return []
+    return addresses
 
 
-def _of_link(link: dict[str, Any]) -> Iterator[Assigned]:
-    subnets = []
-    added = []
-    for info in (each for each in link.get("addr_info", ()) if "local" in each):
-        interface = ipaddress.ip_interface(f"{info['local']}/{info['prefixlen']}")
-        found = Assigned(interface, link.get("ifname", ""), _state(info), bool(info.get("dynamic")))
-        is_single = info.get("secondary") or interface.network.num_addresses == 1
-        added.append((found, is_single))
-        if found.state == AddressSuitability.LASTING and not is_single:
-            subnets.append(interface.network)
-    for found, is_single in added:
-        is_additional = is_single and any(found.interface.ip in subnet for subnet in subnets)
-        yield found._replace(state=max(found.state, AddressSuitability.ADDITIONAL)) if is_additional else found
+def _addresses_of_link(link: dict[str, Any]) -> Iterator[Assigned]:
+    """Yield the addresses of one interface in the output of `ip -json address`."""
+    entries = [entry for entry in link.get("addr_info", ()) if "local" in entry]
+    lasting_subnets = [
+        _interface(entry).network
+        for entry in entries
+        if _suitability(entry) == AddressSuitability.LASTING and _brings_a_subnet(entry)
+    ]
+    for entry in entries:
+        interface = _interface(entry)
+        state = _suitability(entry)
+        is_additional = not _brings_a_subnet(entry) and any(interface.ip in subnet for subnet in lasting_subnets)
+        if is_additional and state == AddressSuitability.LASTING:
+            state = AddressSuitability.ADDITIONAL
+        yield Assigned(interface, device=link.get("ifname", ""), state=state, leased=bool(entry.get("dynamic")))
 
 
-def _state(info: dict[str, Any]) -> AddressSuitability:
-    if info.get("dadfailed"):
+def _interface(entry: dict[str, Any]) -> ipaddress.IPv4Interface | ipaddress.IPv6Interface:
+    return ipaddress.ip_interface(f"{entry['local']}/{entry['prefixlen']}")
+
+
+def _brings_a_subnet(entry: dict[str, Any]) -> bool:
+    """Return whether an address is the primary one of a subnet, and not a secondary one, a /32 or a /128."""
+    return not entry.get("secondary") and _interface(entry).network.num_addresses > 1
+
+
+def _suitability(entry: dict[str, Any]) -> AddressSuitability:
+    if entry.get("dadfailed"):
         return AddressSuitability.DUPLICATE
-    if info.get("temporary"):
+    if entry.get("temporary"):
         return AddressSuitability.TEMPORARY
-    if info.get("deprecated") or info.get("valid_life_time", SHORT_LIFETIME_S) < SHORT_LIFETIME_S:
+    if entry.get("deprecated") or entry.get("valid_life_time", SHORT_LIFETIME_S) < SHORT_LIFETIME_S:
         return AddressSuitability.DEPRECATED
-    return AddressSuitability.TENTATIVE if info.get("tentative") else AddressSuitability.LASTING
+    return AddressSuitability.TENTATIVE if entry.get("tentative") else AddressSuitability.LASTING
 
 
-def source_towards(destination: str, port: int = 9, own_port: int = 0) -> str:
-    """Return the kernel's source address towards an address, but no temporary one, or "" if there is no route."""
+def source_towards(destination: str, port: int = _DISCARD_PORT, own_port: int = 0) -> str | None:
+    """Return the kernel's source address towards an address, but no temporary one, or None if there is no route.
+
+    The route is that from the local port `own_port` (0: any) to `port`.
+    """
     family = socket.AF_INET6 if ":" in destination else socket.AF_INET
-    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        if family == socket.AF_INET6:
-            probe.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC)
-        with contextlib.suppress(OSError):
-            probe.bind(("", own_port))
-        probe.connect((destination, port))  # nothing is sent
-        found = ipaddress.ip_address(probe.getsockname()[0])
-        # The kernel falls back to a link-local address while the host's own is missing or tentative.
-        return "" if found.is_unspecified or (found.version == 6 and found.is_link_local) else str(found)
-    return ""
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            if family == socket.AF_INET6:
+                probe.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC)
+            with contextlib.suppress(OSError):
+                probe.bind(("", own_port))
+            probe.connect((destination, port))  # nothing is sent
+            source = ipaddress.ip_address(probe.getsockname()[0])
+    except OSError:
+        return None
+    # The kernel falls back to a link-local address while the host's own is missing or tentative.
+    is_fallback = source.version == 6 and source.is_link_local
+    if source.is_unspecified or is_fallback:
+        return None
+    return str(source)
 
 
-def instead_of(source: str, own: Sequence[Assigned]) -> str:
-    """Return `source`, or a more lasting address of its interface and IP family. Return "" if none is usable."""
-    given = next((each for each in own if each.address == source), None)
+def instead_of(source: str, addresses: Sequence[Assigned]) -> str | None:
+    """Return `source`, or a more lasting address of its interface and IP family. Return None if none is usable.
+
+    A `source` that is not among the host's `addresses` is returned as it is.
+    """
+    given = next((address for address in addresses if address.address == source), None)
     if given is None:
         return source
-    best = min(
-        (each for each in own if (each.device, each.interface.version) == (given.device, given.interface.version)),
-        key=lambda each: (each.state, each != given, given.interface.ip not in each.interface.network),
-    )
-    return best.address if best.state.is_usable else ""
+
+    def rank(candidate: Assigned) -> tuple[AddressSuitability, bool, bool]:
+        """Put the most suitable address first. Among equals, prefer `source`, and then an address in its subnet."""
+        is_another_address = candidate != given
+        is_in_another_subnet = given.interface.ip not in candidate.interface.network
+        return candidate.state, is_another_address, is_in_another_subnet
+
+    candidates = [
+        address
+        for address in addresses
+        if address.device == given.device and address.interface.version == given.interface.version
+    ]
+    best = min(candidates, key=rank)
+    return best.address if best.state.is_usable else None

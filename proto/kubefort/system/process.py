@@ -8,6 +8,7 @@ import os
 import signal
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from kubefort.errors import KubefortError
 from kubefort.system.retry import within
@@ -15,6 +16,9 @@ from kubefort.system.retry import within
 MAX_LINE_BYTES = 16 << 20
 CHUNK_BYTES = 1 << 16
 """The maximum size of a chunk that `stream` yields."""
+_MAX_QUOTED_CHARACTERS = 2000
+_COMMAND_NOT_FOUND = 127
+"""The exit code with which a shell reports a command that it cannot execute."""
 
 
 @dataclass(frozen=True)
@@ -34,9 +38,12 @@ class CommandFailed(KubefortError):
         self.code = code
         self.stdout = stdout
         self.stderr = stderr
-        how = "timed out" if code is None else f"failed with exit code {code}"
-        detail = (stderr.strip() or stdout.strip())[-2000:]
-        super().__init__(f"`{' '.join(argv)}` {how}" + (f": {detail}" if detail else ""))
+        outcome = "timed out" if code is None else f"failed with exit code {code}"
+        message = f"`{' '.join(argv)}` {outcome}"
+        output = stderr.strip() or stdout.strip()
+        if output:
+            message += f": {output[-_MAX_QUOTED_CHARACTERS:]}"
+        super().__init__(message)
 
 
 async def run(
@@ -53,14 +60,14 @@ async def run(
     """
     process = await _start(argv, asyncio.subprocess.DEVNULL if stdin is None else asyncio.subprocess.PIPE, env)
     try:
-        out, err = await within(timeout, process.communicate(stdin))
+        stdout, stderr = await within(timeout, process.communicate(stdin))
     except BaseException as error:
         await _kill(process)
         if isinstance(error, TimeoutError):
             raise CommandFailed(argv, None, "", "") from error
         raise
     code = process.returncode if process.returncode is not None else -1
-    output = Output(code, out.decode(errors="replace"), err.decode(errors="replace"))
+    output = Output(code, stdout.decode(errors="replace"), stderr.decode(errors="replace"))
     if check and code != 0:
         raise CommandFailed(argv, code, output.stdout, output.stderr)
     return output
@@ -86,20 +93,21 @@ async def stream(*argv: str) -> AsyncGenerator[bytes, None]:
     try:
         while chunk := await process.stdout.read(CHUNK_BYTES):
             yield chunk
-        code, detail = await process.wait(), await process.stderr.read(CHUNK_BYTES)
+        code = await process.wait()
+        stderr = await process.stderr.read(CHUNK_BYTES)
     finally:
         if process.returncode is None:
             await _kill(process)
     if code != 0:
-        raise CommandFailed(argv, code, "", detail.decode(errors="replace"))
+        raise CommandFailed(argv, code, "", stderr.decode(errors="replace"))
 
 
 async def stream_lines(*argv: str) -> AsyncGenerator[bytes, None]:
     """Yield the complete lines of a trusted command's output, without their line breaks. See `stream`."""
-    rest = b""
+    unfinished_line = b""
     async with contextlib.aclosing(stream(*argv)) as chunks:
         async for chunk in chunks:
-            *lines, rest = (rest + chunk).split(b"\n")
+            *lines, unfinished_line = (unfinished_line + chunk).split(b"\n")
             for line in lines:
                 yield line
 
@@ -120,17 +128,17 @@ class LineProtocolProcess:
             self._process = await _start(self._argv, asyncio.subprocess.PIPE, limit=MAX_LINE_BYTES)
         process = self._process
         try:
-            answer, detail = await within(timeout, _exchange(process, line))
+            response, stderr = await within(timeout, _exchange(process, line))
         except BaseException as error:
             self._process = None
             await _kill(process)
             if isinstance(error, TimeoutError):
                 raise CommandFailed(self._argv, None, "", "") from error
             raise
-        if not answer:
+        if response is None:
             self._process = None
-            raise CommandFailed(self._argv, process.returncode, "", detail)
-        return answer
+            raise CommandFailed(self._argv, process.returncode, "", stderr)
+        return response
 
     def close(self) -> None:
         process = self._process
@@ -139,24 +147,32 @@ class LineProtocolProcess:
             process.stdin.close()
 
 
-async def _exchange(process: asyncio.subprocess.Process, line: bytes) -> tuple[bytes, str]:
-    """Return (response, ""), or (b"", stderr) if the process exited."""
+class _LineReply(NamedTuple):
+    """The response line of a process, or None and its standard error if it has exited instead."""
+
+    response: bytes | None
+    stderr: str = ""
+
+
+async def _exchange(process: asyncio.subprocess.Process, line: bytes) -> _LineReply:
+    """Send a request line, and wait for the response line or for the exit of the process."""
     if process.stdin is None or process.stdout is None or process.stderr is None:
         raise ValueError("the process was started without pipes")
     with contextlib.suppress(ConnectionError):  # the process has exited; stderr gives the reason
         process.stdin.write(line + b"\n")
         await process.stdin.drain()
-    answer = await process.stdout.readline()
-    if answer:
-        return answer, ""
-    detail = await process.stderr.read()
+    response = await process.stdout.readline()
+    if response:
+        return _LineReply(response)
+    stderr = await process.stderr.read()
     await process.wait()
-    return b"", detail.decode(errors="replace")
+    return _LineReply(response=None, stderr=stderr.decode(errors="replace"))
 
 
 async def _start(
     argv: Sequence[str], stdin: int, env: Mapping[str, str] | None = None, limit: int = CHUNK_BYTES
 ) -> asyncio.subprocess.Process:
+    """Start a command in a process group of its own, with pipes for its output. `limit` is the longest line."""
     starting = asyncio.ensure_future(
         asyncio.create_subprocess_exec(
             *argv,
@@ -176,7 +192,7 @@ async def _start(
             await _kill(await starting)
         raise
     except (FileNotFoundError, PermissionError) as error:
-        raise CommandFailed(argv, 127, "", str(error)) from error
+        raise CommandFailed(argv, _COMMAND_NOT_FOUND, "", str(error)) from error
 
 
 async def _kill(process: asyncio.subprocess.Process) -> None:

@@ -9,6 +9,9 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
+_CANCELLATION_S = 5.0
+"""The most seconds to wait for work to end after it was cancelled."""
+
 
 async def within(seconds: float, work: Awaitable[T]) -> T:
     """Await `work` for at most `seconds`; then cancel it and raise TimeoutError (the builtin, on every Python).
@@ -20,28 +23,30 @@ async def within(seconds: float, work: Awaitable[T]) -> T:
         done, _ = await asyncio.wait({task}, timeout=seconds)
     except asyncio.CancelledError:
         task.cancel()
-        await asyncio.wait({task}, timeout=5.0)
+        await asyncio.wait({task}, timeout=_CANCELLATION_S)
         raise
     if not done:
         task.cancel()
-        await asyncio.wait({task}, timeout=5.0)
+        await asyncio.wait({task}, timeout=_CANCELLATION_S)
         raise TimeoutError
     return task.result()
 
 
 async def unless(event: asyncio.Event, work: Awaitable[object]) -> bool:
-    """Await `work`, but cancel it once `event` is set. Return whether it finished, after it has ended in either way."""
+    """Await `work`, but cancel it once `event` is set, and wait until it has ended. Return whether it finished."""
     task = asyncio.ensure_future(work)
-    happened = asyncio.ensure_future(event.wait())
+    event_is_set = asyncio.ensure_future(event.wait())
     try:
-        done, _ = await asyncio.wait({task, happened}, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait({task, event_is_set}, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        happened.cancel()
-        if task.cancel():
+        event_is_set.cancel()
+        was_running = task.cancel()
+        if was_running:
             await asyncio.wait({task})
-    if task in done:
-        task.result()
-    return task in done
+    if task not in done:
+        return False
+    task.result()  # raises the error of the work, if any
+    return True
 
 
 def backoff(first: float, most: float, factor: float = 2.0) -> Iterator[float]:

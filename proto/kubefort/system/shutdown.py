@@ -18,10 +18,14 @@ _TARGETS: dict[str, Literal["shutdown", "reboot"]] = {
 }
 
 
-async def under_way() -> Literal["", "shutdown", "reboot"]:
-    """Return what the host is doing, or "" if it keeps running. Needs no D-Bus daemon. Raises CommandFailed."""
+async def under_way() -> Literal["shutdown", "reboot"] | None:
+    """Return what the host is doing, or None if it keeps running. Needs no D-Bus daemon. Raises CommandFailed."""
     output = await run("systemctl", "list-jobs", "--no-legend", "--full", timeout=ANNOUNCE_S)
-    for words in map(str.split, output.stdout.splitlines()):
-        if words[2:3] == ["start"] and words[1] in _TARGETS:
-            return _TARGETS[words[1]]
-    return ""
+    for line in output.stdout.splitlines():
+        columns = line.split()
+        if len(columns) < 3:
+            continue
+        _job_id, unit, job_type = columns[:3]
+        if job_type == "start" and unit in _TARGETS:
+            return _TARGETS[unit]
+    return None

@@ -67,15 +67,16 @@ class SignedFile:
         """
         if not keys:
             return ""
-        for key in keys:
-            if any(_is_valid(public_key(key), decoding, self.content) for decoding in _decodings(self.signature)):
-                return fingerprint(key)
-        found = (
-            "was changed after it was signed, or was signed with another key"
-            if self.signature
-            else f"is not signed: {self.path.name}{SUFFIX} is missing or empty"
-        )
-        raise Refused(f"{self.path} {found} (expected a signature by {' or '.join(map(fingerprint, keys))})", hint)
+        for pem in keys:
+            key = public_key(pem)
+            if any(_is_valid(key, signature, self.content) for signature in _decodings(self.signature)):
+                return fingerprint(pem)
+        if self.signature:
+            problem = "was changed after it was signed, or was signed with another key"
+        else:
+            problem = f"is not signed: {self.path.name}{SUFFIX} is missing or empty"
+        expected_signers = " or ".join(map(fingerprint, keys))
+        raise Refused(f"{self.path} {problem} (expected a signature by {expected_signers})", hint)
 
 
 def public_key(pem: str) -> EllipticCurvePublicKey | RSAPublicKey:
@@ -106,12 +107,15 @@ def fingerprint(pem: str) -> str:
 
 
 def _decodings(signature: bytes) -> list[bytes]:
-    found = [signature]
+    """Return the signatures that the content of a .sig file may stand for: as it is, in base64, or in a Sigstore
+    bundle.
+    """
+    decodings = [signature]
     with contextlib.suppress(ValueError):
-        found.append(base64.b64decode(b"".join(signature.split()), validate=True))
+        decodings.append(base64.b64decode(b"".join(signature.split()), validate=True))
     with contextlib.suppress(ValueError, msgspec.MsgspecError, RecursionError):
-        found.append(msgspec.json.decode(signature, type=_SigstoreBundle).message_signature.signature)
-    return found
+        decodings.append(msgspec.json.decode(signature, type=_SigstoreBundle).message_signature.signature)
+    return decodings
 
 
 def _is_valid(key: EllipticCurvePublicKey | RSAPublicKey, signature: bytes, content: bytes) -> bool:

@@ -66,18 +66,18 @@ class Supervisor:
         self.failing: dict[str, str] = {}
         self.time_scale = time_scale
         self._changed = changed
-        self._errors: dict[str, int] = {}
+        self._consecutive_errors: dict[str, int] = {}
 
     async def run(self, watcher: Watcher, check: Callable[[], Awaitable[object]] | None = None) -> None:
         """Run one check at a time until cancelled. `check` wraps the watcher's own, for example in a thread."""
         await asyncio.sleep(watcher.delay_s * self.time_scale)
-        retries = backoff(FIRST_RETRY_S, MAX_RETRY_S)
+        retry_delays = backoff(FIRST_RETRY_S, MAX_RETRY_S)
         while True:
             watcher.due.clear()
             if not await self.attempt(watcher, check or watcher.check):
-                await asyncio.sleep(next(retries) * self.time_scale)
+                await asyncio.sleep(next(retry_delays) * self.time_scale)
                 continue
-            retries = backoff(FIRST_RETRY_S, MAX_RETRY_S)
+            retry_delays = backoff(FIRST_RETRY_S, MAX_RETRY_S)  # a success resets the backoff
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(watcher.interval_s * self.time_scale):
                     await watcher.due.wait()
@@ -86,49 +86,55 @@ class Supervisor:
     async def attempt(self, watcher: Watcher, check: Callable[[], Awaitable[object]]) -> bool:
         """Run one check, and return whether it has succeeded."""
         try:
-            await self._check(watcher, check)
+            await self._check_with_deadline(watcher, check)
         except Exception as error:  # noqa: BLE001 - whatever fails, the process goes on
-            errors = self._errors[watcher.name] = self._errors.get(watcher.name, 0) + 1
-            self._fail(watcher, error, keeps_failing=errors >= REPORT_AFTER)
+            errors = self._consecutive_errors.get(watcher.name, 0) + 1
+            self._consecutive_errors[watcher.name] = errors
+            self._record_failure(watcher, error, keeps_failing=errors >= REPORT_AFTER)
             return False
         self.clear(watcher.name)
         return True
 
     def clear(self, name: str) -> None:
         """Stop counting and reporting the past failures of a watcher."""
-        self._errors.pop(name, None)
+        self._consecutive_errors.pop(name, None)
         if self.failing.pop(name, None) is not None:
             _log.info("watcher recovered", watcher=name)
             self._changed()
 
-    async def _check(self, watcher: Watcher, check: Callable[[], Awaitable[object]]) -> None:
+    async def _check_with_deadline(self, watcher: Watcher, check: Callable[[], Awaitable[object]]) -> None:
+        """Run a check to its end, and raise its error. A missed deadline is reported at once, while it still runs."""
         task = asyncio.ensure_future(check())
         try:
             await asyncio.wait({task}, timeout=watcher.deadline_s)
             if not task.done():
-                late = TimedOut(f"the check has not finished within {watcher.deadline_s:g} s")
-                self._fail(watcher, late, keeps_failing=True)
+                timed_out = TimedOut(f"the check has not finished within {watcher.deadline_s:g} s")
+                self._record_failure(watcher, timed_out, keeps_failing=True)
                 if not watcher.repairs:
                     task.cancel()
-                await asyncio.wait({task})  # a second check would only hang in the same place
+                # Wait without a limit: a second check would only hang in the same place.
+                await asyncio.wait({task})
         finally:
-            if task.cancel():
+            # The check is still running here only if the supervisor itself is interrupted.
+            was_running = task.cancel()
+            if was_running:
                 await asyncio.wait({task}, timeout=2.0)
         if task.cancelled():
             raise KubefortError(self.failing.get(watcher.name, "the check was cancelled"))
-        task.result()
+        task.result()  # raises the error of the check, if any
 
-    def _fail(self, watcher: Watcher, error: Exception, *, keeps_failing: bool) -> None:
+    def _record_failure(self, watcher: Watcher, error: Exception, *, keeps_failing: bool) -> None:
+        """Log a failed check, and discard the watcher's results. If it `keeps_failing`, also add it to `failing`."""
         is_bug = not isinstance(error, KubefortError | OSError)
-        why = describe_bug(error) if is_bug else describe(error)
+        description = describe_bug(error) if is_bug else describe(error)
         if is_bug:
             _log.error("watcher failed", watcher=watcher.name, trace="".join(traceback.format_exception(error)))
         else:
-            _log.warning("watcher failed", watcher=watcher.name, error=why)
+            _log.warning("watcher failed", watcher=watcher.name, error=description)
         try:
             watcher.forget()
-        except Exception:  # noqa: BLE001 - see `attempt`
+        except Exception:  # noqa: BLE001 - a bug in `forget` must not end the process either
             _log.error("watcher failed", watcher=watcher.name, trace=traceback.format_exc())
         if keeps_failing:
-            self.failing[watcher.name] = why
+            self.failing[watcher.name] = description
             self._changed()

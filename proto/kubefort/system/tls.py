@@ -31,7 +31,8 @@ def served_certificate(address: str, port: int, client: Path | None = None, time
         if client:
             context.load_cert_chain(client, client.with_suffix(".key"))
         with socket.create_connection((address, port), timeout) as plain, context.wrap_socket(plain) as secure:
-            return ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True) or b"").encode()
+            der = secure.getpeercert(binary_form=True) or b""
+            return ssl.DER_cert_to_PEM_cert(der).encode()
     except TimeoutError:
         return None
     except OSError:

@@ -20,22 +20,26 @@ def open_regular(directory: Path, name: str) -> BinaryIO:
 
     Raises OSError if the path leaves `directory` or has a symbolic link, or if it names a FIFO, device or directory.
     """
-    *parents, last = parts = name.split("/")
-    if "\0" in f"{directory}{name}" or {"", ".", ".."} & set(parts):
+    parts = name.split("/")
+    has_invalid_part = any(part in ("", ".", "..") for part in parts)
+    if "\0" in f"{directory}{name}" or has_invalid_part:
         raise OSError(errno.EINVAL, "invalid path", str(directory / name))
-    current = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+    *subdirectories, file_name = parts
+    parent_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
     try:
-        for parent in parents:
-            previous, current = current, os.open(parent, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=current)
-            os.close(previous)
+        # Descend one directory at a time, because O_NOFOLLOW applies only to the last part of a path.
+        for subdirectory in subdirectories:
+            outer_fd = parent_fd
+            parent_fd = os.open(subdirectory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=outer_fd)
+            os.close(outer_fd)
         # Opening a device can have side effects, so check first. The second check catches a file that was swapped.
-        if stat.S_ISREG(os.lstat(last, dir_fd=current).st_mode):
-            opened = os.open(last, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, dir_fd=current)
-            if stat.S_ISREG(os.fstat(opened).st_mode):
-                return os.fdopen(opened, "rb")
-            os.close(opened)
+        if stat.S_ISREG(os.lstat(file_name, dir_fd=parent_fd).st_mode):
+            file_fd = os.open(file_name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, dir_fd=parent_fd)
+            if stat.S_ISREG(os.fstat(file_fd).st_mode):
+                return os.fdopen(file_fd, "rb")
+            os.close(file_fd)
     finally:
-        os.close(current)
+        os.close(parent_fd)
     raise OSError(errno.EINVAL, "not a regular file (symbolic links are not followed)", str(directory / name))
 
 
@@ -53,17 +57,29 @@ def verify(directory: Path, name: str, sha256: str, size: int, copy: Path | None
 
     The bytes that are hashed are also written durably to `copy`. The caller removes that file after an error.
     """
-    with open_regular(directory, name) as reader, files.open_large(copy) if copy else open(os.devnull, "wb") as writer:
-        digest = hashlib.sha256()
-        found = os.fstat(reader.fileno()).st_size
-        if found != size:
-            raise InvalidInput(f"{name}: {found} bytes, expected {size}")
-        while size and (chunk := reader.read(min(CHUNK, size))):
+    digest = hashlib.sha256()
+    with open_regular(directory, name) as reader, _open_copy(copy) as writer:
+        actual_size = os.fstat(reader.fileno()).st_size
+        if actual_size != size:
+            raise InvalidInput(f"{name}: {actual_size} bytes, expected {size}")
+        # The file may grow or shrink while it is read.
+        remaining = size
+        while remaining > 0:
+            chunk = reader.read(min(CHUNK, remaining))
+            if not chunk:
+                break
             digest.update(chunk)
             writer.write(chunk)
-            size -= len(chunk)
+            remaining -= len(chunk)
         if copy is not None:
             writer.flush()
             os.fsync(writer.fileno())
     if digest.hexdigest() != sha256:
         raise InvalidInput(f"{name}: checksum is {digest.hexdigest()}, expected {sha256}")
+
+
+def _open_copy(copy: Path | None) -> BinaryIO:
+    """Open the file `copy` for writing, or the null device if no copy is wanted."""
+    if copy is None:
+        return open(os.devnull, "wb")
+    return files.open_large(copy)

@@ -99,7 +99,7 @@ class ControlPlane:
         key = identity.new_key()
         request = identity.new_csr(key, name)
         addresses = (ADDRESS, "127.0.0.1")
-        certificate = ca.sign(request, name, ("system:masters",), ("client", "server"), ip_addresses=addresses)
+        certificate = ca.sign(request, name, ("system:masters",), usages=("client", "server"), ip_addresses=addresses)
         certificate_file = self._directory / f"{name}.crt"
         key_file = self._directory / f"{name}.key"
         certificate_file.write_text(certificate)

@@ -101,7 +101,9 @@ class EtcdOrigin(Resource):
         copied = self.restore.snapshot is None
         tool = host.path(self.tool)
         bump = BUMP + self.restore.behind
-        await restore(tool, source, fresh, self.name, self.peer_url, self.token, copied=copied, bump=bump)
+        await restore(
+            tool, source, fresh, name=self.name, peer_url=self.peer_url, token=self.token, copied=copied, bump=bump
+        )
         return fresh
 
     async def _source(self, host: Host, own: Path) -> Path:

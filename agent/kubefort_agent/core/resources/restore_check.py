@@ -69,7 +69,13 @@ class RestoreVerification(Resource):
         await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
         try:
             await etcdutl.restore(
-                tool, source, scratch, "check", "http://localhost:2380", "check", copied=not self.artifact
+                tool,
+                source,
+                scratch,
+                name="check",
+                peer_url="http://localhost:2380",
+                token="check",
+                copied=not self.artifact,
             )
             if not (await etcdutl.content(tool, scratch / "member/snap/db")).keys:
                 raise KubefortError("the etcd data contains no keys")

@@ -53,7 +53,7 @@ def adjacent(peer: str) -> Iterator[str]:
 def by_route(destination: str) -> str:
     """Return the kernel's source address for a BGP session with an address, or "" if there is no route."""
     # With a random port, a multipath route would give changing answers.
-    return own_addresses.source_towards(destination, BGP_PORT, LISTEN_PORT)
+    return own_addresses.source_towards(destination, BGP_PORT, LISTEN_PORT) or ""
 
 
 def _family(address: str) -> socket.AddressFamily:

@@ -267,9 +267,9 @@ class Fleet(FleetServiceServicer):
             request.csr,
             wanted.common_name,
             wanted.organizations,
-            wanted.usages,
-            wanted.dns_names,
-            wanted.ip_addresses,
+            usages=wanted.usages,
+            dns_names=wanted.dns_names,
+            ip_addresses=wanted.ip_addresses,
         )
         return wire.SignCertificateResponse(certificate=signed)
 

@@ -62,7 +62,7 @@ async def check(tool: Path, snapshot: Path) -> DatabaseSummary:
     directory = snapshot.with_name(f"{snapshot.name}.restored")
     await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
     try:
-        await restore(tool, snapshot, directory, "check", "http://localhost:2380", "check", bump=0)
+        await restore(tool, snapshot, directory, name="check", peer_url="http://localhost:2380", token="check", bump=0)
         found = await content(tool, directory / "member/snap/db")
     finally:
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)

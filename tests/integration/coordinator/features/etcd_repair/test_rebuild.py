@@ -127,9 +127,9 @@ class Hosts:
             identity.new_csr(key, "member"),
             "member",
             (),
-            ("server", "client"),
-            (),
-            (*addresses, "127.0.0.1"),
+            usages=("server", "client"),
+            dns_names=(),
+            ip_addresses=(*addresses, "127.0.0.1"),
         )
         for name, content in {"ca.crt": pki.cluster_ca("etcd").certificate, "tls.crt": signed, "tls.key": key}.items():
             (directory / name).write_text(content)

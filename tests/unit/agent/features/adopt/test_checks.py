@@ -258,7 +258,9 @@ async def test_served_names_must_be_kept(node: Kubeadm, monkeypatch: pytest.Monk
     request = csr_for(identity.new_key(), wanted)
 
     def issued(signer: CertificateAuthority, *names: str) -> str:
-        return signer.sign(request, "kube-apiserver", (), ("server",), ("cp1", *names), ("192.0.2.1",))
+        return signer.sign(
+            request, "kube-apiserver", (), usages=("server",), dns_names=("cp1", *names), ip_addresses=("192.0.2.1",)
+        )
 
     node.place("/etc/kubernetes/pki/ca.crt", ca.certificate)
     node.place("/etc/kubernetes/pki/apiserver.crt", issued(ca))

@@ -127,7 +127,9 @@ def test_only_the_public_key_is_taken_from_a_csr(ca: CertificateAuthority) -> No
 
     key = identity.new_key("RSA-2048")
     request = identity.new_csr(key, "system:admin")
-    signed = ca.sign(request, "node-1", ("o",), ("server",), ("node-1",), ("192.0.2.1", "2001:db8::1"))
+    signed = ca.sign(
+        request, "node-1", ("o",), usages=("server",), dns_names=("node-1",), ip_addresses=("192.0.2.1", "2001:db8::1")
+    )
     loaded = x509.load_pem_x509_certificate(signed.encode())
     assert loaded.subject.rfc4514_string() == "CN=node-1,O=o"
     names = loaded.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
