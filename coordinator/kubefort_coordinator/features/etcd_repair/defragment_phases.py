@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
-from kubefort.errors import Unavailable
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.model.settings.cluster import Cluster
 from kubefort.system.paths import ETCD_DATA
 
 from kubefort_coordinator.core.checks.etcd_members import list_members
@@ -22,7 +23,11 @@ TIMEOUT_S = 600.0
 """Timeout for compacting or defragmenting one member: enough for several GiB on a slow disk."""
 SLACK = 1.1
 SLACK_BYTES = 1 << 20
-"""A database within this factor plus these bytes of its data size is not worth blocking a member to defragment."""
+"""A database within this factor plus these bytes of its data size counts as defragmented."""
+
+DEFAULT_QUOTA_BYTES = 2 << 30
+MAX_REQUEST_BYTES = 1536 << 10
+"""etcd's default limit for one request. etcd raises the alarm as soon as a request would exceed the quota."""
 
 RESERVE_BYTES = 256 << 20
 """Bytes to keep free next to a copy of the database. etcd exits if it cannot allocate a log file of 64 MB."""
@@ -52,6 +57,7 @@ class CompactEtcd(Phase):
 class DefragmentEtcd(Phase):
     """Defragment one member at a time, the leader last, while the others keep quorum."""
 
+    defragmented: set[int] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = "defragment-etcd"
     title: ClassVar[str] = "Defragment the etcd members one at a time"
     deadline: ClassVar[float] = 3600.0
@@ -59,7 +65,8 @@ class DefragmentEtcd(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         async with coordinator.etcd() as etcd:
-            return await defragment_next(etcd, coordinator.records, free_bytes(coordinator)) or DONE
+            outcome = await defragment_next(etcd, coordinator.records, free_bytes(coordinator), self.defragmented)
+        return outcome or DONE
 
 
 def free_bytes(coordinator: Coordinator) -> dict[str, int]:
@@ -88,18 +95,29 @@ async def statuses(
 
 
 async def defragment_next(
-    etcd: EtcdClient, records: Records, free: Mapping[str, int], left_to_others: Collection[str] = ()
+    etcd: EtcdClient,
+    records: Records,
+    free: Mapping[str, int],
+    defragmented: set[int],
+    left_to_others: Collection[str] = (),
 ) -> Outcome | None:
     """Defragment one member, if the others keep quorum meanwhile. Return DONE once none that responds is left.
 
     Return None if only members in `left_to_others` are left. Raises KubefortError if a member lacks the space for the
-    copy that it makes, according to `free` (host → bytes).
+    copy that it makes, according to `free` (host → bytes). `defragmented` holds the IDs of the members that earlier
+    calls have defragmented, and this call adds to it.
     """
     members = await list_members(etcd, records)
     if not (found := await statuses(etcd, members)):
         return Wait("an etcd member to report its status", 1.0)
     data = min(status.db_in_use for _, status in found)  # equal on all members once they have compacted
-    due = [each for each in found if each[1].db_size > data * SLACK + SLACK_BYTES]
+    due = []
+    for member, status in found:
+        # After a compaction, `db_in_use` stays too high until etcd has committed more writes, which a full etcd never
+        # does. Only a defragmentation shows the true size, so each member gets one. A learner refuses the request.
+        needs_first_pass = member.id not in defragmented and member.name not in left_to_others and not member.is_learner
+        if needs_first_pass or status.db_size > data * SLACK + SLACK_BYTES:
+            due.append((member, status))
     if not due:
         return DONE
     if not (own := [each for each in due if each[0].name not in left_to_others]):
@@ -113,7 +131,12 @@ async def defragment_next(
     if blocker:
         return Wait(f"etcd to tolerate stopping a member ({blocker})", 1.0)
     await etcd.defragment(status.endpoint, TIMEOUT_S)
-    return Wait(f"{len(due) - 1} more etcd member(s) to be defragmented", 0.1) if len(due) > 1 else DONE
+    defragmented.add(member.id)
+    if len(due) > 1:
+        return Wait(f"{len(due) - 1} more etcd member(s) to be defragmented", 0.1)
+    if left_to_others:  # the true size of the data can show that their members are fragmented too
+        return Wait("the etcd members to report their sizes", 0.1)
+    return DONE
 
 
 def _member_health(
@@ -132,24 +155,53 @@ def _member_health(
 
 @dataclass(frozen=True)
 class ClearAlarm(Phase):
-    """Clear the NOSPACE alarm. It returns if the live data exceeds the quota, which the agents warn about."""
+    """Clear the NOSPACE alarm, or fail if the database is still full."""
 
     name: ClassVar[str] = "clear-alarm"
     title: ClassVar[str] = "Clear the etcd NOSPACE alarm"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         async with coordinator.etcd() as etcd:
-            if await clear_alarm(etcd):
+            if await clear_alarm(etcd, coordinator.records):
                 coordinator.events.record("", "EtcdSpaceFreed", SPACE_FREED)
         return DONE
 
 
-async def clear_alarm(etcd: EtcdClient) -> bool:
-    """Clear the NOSPACE alarm of every member, and return whether there was one."""
-    full = await etcd.full_members()
-    for id in full:
-        await etcd.clear_full(id)
-    return bool(full)
+async def clear_alarm(etcd: EtcdClient, records: Records) -> bool:
+    """Clear the NOSPACE alarm of every member, and return whether there was one.
+
+    Raises KubefortError if a member that responds is still full, because the next write would raise the alarm again.
+    """
+    alarmed_ids = await etcd.full_members()
+    if not alarmed_ids:
+        return False
+    await _require_below_quota(etcd, records)
+    for member_id in alarmed_ids:
+        await etcd.clear_full(member_id)
+    return True
+
+
+async def _require_below_quota(etcd: EtcdClient, records: Records) -> None:
+    quota = quota_bytes(records.require_cluster().cluster)
+    if quota is None:
+        return
+    members = await list_members(etcd, records)
+    for member, status in await statuses(etcd, members):
+        if status.db_size + MAX_REQUEST_BYTES >= quota:
+            raise KubefortError(
+                f"etcd is still full: the database on {member.name} uses {status.db_size >> 20} MiB "
+                f"of its {quota >> 20} MiB quota",
+                "delete the objects that you do not need, then run `kfctl etcd defrag`",
+            )
+
+
+def quota_bytes(cluster: Cluster) -> int | None:
+    """Return the configured quota of etcd's database. Return None if it is disabled, or is not a decimal number."""
+    settings = cluster.component("etcd")
+    value = settings.flag("quota-backend-bytes") or settings.extra_envs.get("ETCD_QUOTA_BACKEND_BYTES")
+    if not value or value == "0":
+        return DEFAULT_QUOTA_BYTES
+    return int(value) if value.isdecimal() else None
 
 
 async def no_space_message(etcd: EtcdClient) -> str:

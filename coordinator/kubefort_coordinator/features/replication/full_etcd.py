@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kubefort.errors import Unavailable
 from kubefort.model.hosts.coordinators import Coordinators
@@ -34,6 +34,9 @@ class FullEtcd:
     """Checks for the NOSPACE alarm while this coordinator cannot take part in an election."""
 
     _due: float | None = None
+    _revision: int | None = None
+    _defragmented: set[int] = field(default_factory=set)
+    """The IDs of the members that this coordinator has defragmented while etcd was at `_revision`."""
 
     def reset(self) -> None:
         """Note that etcd works."""
@@ -52,13 +55,20 @@ class FullEtcd:
         try:
             async with EtcdClient(*replica.access()) as etcd:
                 if await etcd.full_members():
-                    work = _free_space(etcd, Records(replica.store), config)
+                    self._note_revision(await etcd.revision())
+                    work = _free_space(etcd, Records(replica.store), config, self._defragmented)
                     if note := await within(steps.DefragmentEtcd.deadline, work):
                         await replica.in_thread(lambda: replica.leave_note(note))
         except TimeoutError as error:
             raise Unavailable("etcd is full, and defragmenting it timed out") from error
         finally:
             self._due = time.monotonic() + TURN_S * len(config.addresses)
+
+    def _note_revision(self, revision: int) -> None:
+        """Let members be defragmented again once keys have changed. Until then, that would block them for nothing."""
+        if revision != self._revision:
+            self._revision = revision
+            self._defragmented.clear()
 
 
 async def _is_down(address: str) -> bool:
@@ -71,7 +81,7 @@ async def _is_down(address: str) -> bool:
     return False
 
 
-async def _free_space(etcd: EtcdClient, records: Records, config: Coordinators) -> str:
+async def _free_space(etcd: EtcdClient, records: Records, config: Coordinators, defragmented: set[int]) -> str:
     """Compact and defragment etcd. If no member is left, clear the alarm and return the message for EtcdNoSpace."""
     hosts = {host.address: host.name for host in records.control_plane_hosts()}
     free = {}
@@ -81,11 +91,11 @@ async def _free_space(etcd: EtcdClient, records: Records, config: Coordinators) 
     message = await steps.no_space_message(etcd)
     LOG.warning("freeing space in etcd", reason=message)
     await etcd.compact(steps.TIMEOUT_S)
-    while isinstance(outcome := await steps.defragment_next(etcd, records, free, others), Wait):
+    while isinstance(outcome := await steps.defragment_next(etcd, records, free, defragmented, others), Wait):
         LOG.info("defragmenting etcd", waiting_for=outcome.what)
         await asyncio.sleep(outcome.retry_after)
     if outcome is None:
         LOG.warning("etcd stays full until the other coordinators have defragmented their members")
         return ""
-    await steps.clear_alarm(etcd)
+    await steps.clear_alarm(etcd, records)
     return message

@@ -61,7 +61,8 @@ class MemberStatus:
     """The status that one member reports.
 
     Attributes:
-        db_size: The database size in bytes. `db_in_use` excludes free pages.
+        db_size: The database size in bytes.
+        db_in_use: The size without free pages. Pages that a compaction has freed still count until later writes.
         leader: The leader's member ID, or 0 if there is no leader.
         errors: The member's errors, including the alarms of any member.
     """

@@ -20,7 +20,7 @@ from kubefort.model.hosts.spec import EtcdMembership, NodeSpec
 from kubefort.model.hosts.status import Condition, Facts, NodeStatus
 from kubefort.model.operations.etcd_operation import DefragmentEtcdArguments
 from kubefort.model.reports.crash_signatures import termination_log
-from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.pki import identity
 from kubefort.system import paths
 from kubefort.system.paths import ETCD_DATA
@@ -110,7 +110,8 @@ class Hosts:
         records.put_settings(CoordinatorSettings("127.0.0.1"))
         pki.ensure_fleet_ca()
         pki.ensure_cluster_keys("ECDSA-P256")
-        records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1", bootstrapped=True))
+        components = {"etcd": ComponentSettings(extra_args={"quota-backend-bytes": str(QUOTA)})}
+        records.put_cluster(ClusterRecord(Cluster("v1.36.2", components=components), "cp1", bootstrapped=True))
         network = f"127.{1 + os.getpid() % 250}.{os.getpid() // 250 % 250}"
         addresses = tuple(f"{network}.{number}" for number in (1, 2, 3))
         hosts = [
@@ -319,7 +320,7 @@ async def test_without_a_leader_each_coordinator_defragments_its_own_member_and_
 
         async def turn(address: str) -> bool:
             config: Any = SimpleNamespace(address=address, addresses=addresses)
-            await full_etcd._free_space(client, records, config)
+            await full_etcd._free_space(client, records, config, set())
             return bool(await client.full_members())
 
         with pytest.raises(KubefortError):
