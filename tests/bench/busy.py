@@ -252,10 +252,11 @@ class BusySimulation(explorer.Simulation):
         return self.cluster
 
     async def _request(
-        self, tls: None, url: str, method: str, path: str, body: bytes = b"", *options: Any
+        self, tls: None, url: str, method: str, path: str, body: bytes = b"", **options: Any
     ) -> http.Response:
         """Answer as `http.request` does. `options` are its remaining arguments."""
-        _content_type, _timeout, accept, _connections, _user, max_bytes = options
+        accept = options["accept"]
+        max_bytes = options["max_bytes"]
         if not path.startswith("/api") or not self._server(url).serves_api:
             return await super()._request(tls, url, method, path, body)
         code, answer = self.cluster.answer(method, path, body, accept)

@@ -427,7 +427,7 @@ class Simulation:
         return host
 
     async def _request(
-        self, tls: None, url: str, method: str, path: str, body: bytes = b"", *_: object
+        self, tls: None, url: str, method: str, path: str, body: bytes = b"", **_: object
     ) -> http.Response:
         await asyncio.sleep(0)
         host = self._server(url)

@@ -247,7 +247,7 @@ def _rules(data: bytes) -> None:
 
 
 def _read(use: Callable[[list[Object]], None], data: bytes) -> None:
-    use(client._document("server", http.Response(200, data))["items"])
+    use(client._read_document("server", http.Response(200, data))["items"])
 
 
 def cases(inputs: Inputs, directory: Path) -> Iterator[tuple[bytes, Callable[[bytes], object]]]:

@@ -275,12 +275,12 @@ class FakeKubernetes:
     async def metrics(self) -> str:
         return self.metrics_
 
-    async def evict(self, namespace: str, name: str) -> str:
+    async def evict(self, namespace: str, name: str) -> str | None:
         if name not in self.budgets:
             self.log.append(f"evict {name}")
             self.pods[:] = [pod for pod in self.pods if pod["metadata"]["name"] != name]
             self.on_evict()
-        return self.budgets.get(name, "")
+        return self.budgets.get(name)
 
     async def dry_run(self, wanted: dict[str, Any], user: str = "") -> ApiRefusal | None:
         if wanted["kind"] == "Pod":
@@ -356,8 +356,8 @@ class FakeKubernetes:
         }
         return node
 
-    async def objection(self, wanted: dict[str, Any], manager: str | None) -> str:
-        return ""
+    async def objection(self, wanted: dict[str, Any], manager: str | None) -> str | None:
+        return None
 
     async def create_if_missing(self, wanted: dict[str, Any]) -> bool:
         if NAMESPACE in (wanted["metadata"].get("name"), wanted["metadata"].get("namespace")):

@@ -61,7 +61,7 @@ VOLUMES_S = 10.0
 
 
 def _require_removable(host: str, member_id: int, health: Sequence[MemberHealth], *, force: bool) -> None:
-    if blocker := remove_blocker(health, member_id, force):
+    if blocker := remove_blocker(health, member_id, forced=force):
         loses_quorum = remove_blocker(health, member_id, forced=True)
         repair = "repair the other etcd members first; run `kfctl doctor`"
         raise Refused(blocker, repair if loses_quorum else FORCE.format(host))

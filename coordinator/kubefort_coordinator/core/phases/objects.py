@@ -33,8 +33,8 @@ def configuration(coordinator: Coordinator, settings: Cluster | None = None) -> 
         coordinator.publisher.artifacts(cluster.kubernetes_version),
         [node_of(cluster, host) for host in control_planes],
         coordinator.credentials.ca("kubernetes").certificate.encode(),
-        "systemd" if cgroup_version == 2 else "cgroupfs",
-        cgroup_version,
+        cgroup_driver="systemd" if cgroup_version == 2 else "cgroupfs",
+        cgroup_version=cgroup_version,
     )
 
 

@@ -157,6 +157,7 @@ class WaitForAddon(_AddonPhase):
         if record.unfetched:
             return Done(f"add-on {addon.name} is not installed")
         elapsed = self._elapsed(coordinator)
+        why: str | None
         for each in readiness.workloads_of(record, "error"):
             try:
                 problem = (await readiness.check(api, each)).problem

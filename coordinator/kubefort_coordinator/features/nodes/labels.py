@@ -50,7 +50,7 @@ class LabelNode(Phase):
             await bgp_peers.check_hosts(coordinator, settings, (host,), {host.name: self.change})
             host = coordinator.records.require_host(self.host)
         labels, taints = apply_label_change(host.labels, host.taints, self.change)
-        untainted = host.role == CONTROL_PLANE and is_untainted(host.untainted, self.change)
+        untainted = host.role == CONTROL_PLANE and is_untainted(self.change, was_untainted=host.untainted)
         coordinator.publisher.update_host(self.host, labels=labels, taints=taints, untainted=untainted)
         kubernetes = coordinator.kubernetes()
         if await kubernetes.get("Node", self.host) is None:

@@ -82,7 +82,7 @@ class TaintNode(AfterOff):
         operation.save(
             coordinator, self.host, fence=Fence(by, now, out_of_service.boot_id(node)), off_at=now, **changes
         )
-        await out_of_service.set_taint(kubernetes, node, True)
+        await out_of_service.set_taint(kubernetes, node, present=True)
         coordinator.events.record(self.host, "Fenced", f"{self.host} is off and was fenced by {by}", warning=True)
         if (taint := out_of_service.taint_of(node)) and not out_of_service.is_own(taint):
             return Done(f"{self.host} already had an out-of-service taint; remove it yourself when the host is back")

@@ -53,7 +53,7 @@ async def check(coordinator: Coordinator, name: str) -> None:
             return
     if operation_on(coordinator, name) or coordinator.records.require_host(name).power.fence != record.fence:
         return
-    await out_of_service.set_taint(kubernetes, node, False)
+    await out_of_service.set_taint(kubernetes, node, present=False)
     if (current := coordinator.records.require_host(name).power).fence == record.fence:
         coordinator.publisher.update_host(name, power=replace(current, fence=None))
         coordinator.timers.reset("returned", name)

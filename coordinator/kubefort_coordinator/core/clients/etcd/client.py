@@ -79,7 +79,7 @@ class MemberStatus:
     db_in_use: int = 0
 
 
-async def _nothing() -> None:
+async def _do_nothing() -> None:
     pass
 
 
@@ -98,14 +98,16 @@ class EtcdClient:
         certificate: bytes,
         key: bytes,
         timeout: float = 5.0,
-        before: Callable[[], Awaitable[None]] = _nothing,
+        *,
+        before: Callable[[], Awaitable[None]] = _do_nothing,
     ) -> None:
         self.endpoints = tuple(endpoints)
         self.timeout = timeout
         self._before = before
         self._credentials = grpc.ssl_channel_credentials(ca, key, certificate)
         self._channels: dict[str, grpc.aio.Channel] = {}
-        self._failed: set[str] = set()  # they are tried last, so that a member that hangs delays only one call
+        # These are tried last, so that a member that hangs delays only one call.
+        self._failed_endpoints: set[str] = set()
 
     async def __aenter__(self) -> EtcdClient:
         return self
@@ -123,43 +125,50 @@ class EtcdClient:
     async def members(self) -> tuple[EtcdClusterMember, ...]:
         """Return all members sorted by name, from a linearizable read."""
         request = rpc_pb2.MemberListRequest(linearizable=True)
-        response = await self._call_any(lambda channel: _cluster(channel).MemberList(request, timeout=self.timeout))
-        return tuple(sorted(map(_member, response.members), key=lambda m: (m.name, m.peer_urls)))
+        response = await self._call_any(
+            lambda channel: _cluster_stub(channel).MemberList(request, timeout=self.timeout)
+        )
+        members = [_member_from_message(message) for message in response.members]
+        return tuple(sorted(members, key=lambda member: (member.name, member.peer_urls)))
 
     async def add_learner(self, peer_urls: Sequence[str]) -> EtcdClusterMember:
         """Add a learner and return it. If a member with these peer URLs exists, return that member."""
-        known = await self._by_peer_urls(peer_urls)
-        if known:
-            return known
+        existing = await self._find_by_peer_urls(peer_urls)
+        if existing is not None:
+            return existing
         request = rpc_pb2.MemberAddRequest(peerURLs=peer_urls, isLearner=True)
         try:
-            response = await self._call_any(lambda channel: _cluster(channel).MemberAdd(request, timeout=self.timeout))
+            response = await self._call_any(
+                lambda channel: _cluster_stub(channel).MemberAdd(request, timeout=self.timeout)
+            )
         except KubefortError as error:
+            if _PEER_URL_EXISTS not in error.message:
+                raise
             # An earlier attempt may have succeeded although its response was lost.
-            known = await self._by_peer_urls(peer_urls) if _PEER_URL_EXISTS in error.message else None
-            if known:
-                return known
-            raise
-        return _member(response.member)
+            existing = await self._find_by_peer_urls(peer_urls)
+            if existing is None:
+                raise
+            return existing
+        return _member_from_message(response.member)
 
     async def promote(self, member_id: int) -> None:
         """Promote a learner to a voting member, unless it already is one. Raises NotInSync if it lags."""
         request = rpc_pb2.MemberPromoteRequest(ID=member_id)
         try:
-            await self._call_any(lambda channel: _cluster(channel).MemberPromote(request, timeout=self.timeout))
+            await self._call_any(lambda channel: _cluster_stub(channel).MemberPromote(request, timeout=self.timeout))
         except KubefortError as error:
             if _NOT_A_LEARNER not in error.message:
                 raise
             # etcd 3.4 returns the same error for a lagging learner and for a voting member.
-            if any(m.id == member_id and m.is_learner for m in await self.members()):
-                name = f"the etcd member {member_id:x}"
-                raise NotInSync(f"{name} is not yet in sync with the leader") from error
+            members = await self.members()
+            if any(member.id == member_id and member.is_learner for member in members):
+                raise NotInSync(f"the etcd member {member_id:x} is not yet in sync with the leader") from error
 
     async def remove(self, member_id: int) -> None:
         """Remove a member if it exists. Check `quorum.remove_blocker` first."""
         request = rpc_pb2.MemberRemoveRequest(ID=member_id)
         try:
-            await self._call_any(lambda channel: _cluster(channel).MemberRemove(request, timeout=self.timeout))
+            await self._call_any(lambda channel: _cluster_stub(channel).MemberRemove(request, timeout=self.timeout))
         except KubefortError as error:
             if _NOT_FOUND not in error.message:
                 raise
@@ -167,12 +176,12 @@ class EtcdClient:
     async def set_peer_url(self, member_id: int, url: str) -> None:
         """Change the URL at which the other members reach a member."""
         request = rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=[url])
-        await self._call_any(lambda channel: _cluster(channel).MemberUpdate(request, timeout=self.timeout))
+        await self._call_any(lambda channel: _cluster_stub(channel).MemberUpdate(request, timeout=self.timeout))
 
     async def status(self, endpoint: str) -> MemberStatus:
         """Return the status of the member at `endpoint`, which need not be one of the client's endpoints."""
         try:
-            stub = rpc_pb2_grpc.MaintenanceStub(self._channel(endpoint))
+            stub = _maintenance_stub(self._channel(endpoint))
             response = await stub.Status(rpc_pb2.StatusRequest(), timeout=self.timeout)
         except grpc.aio.AioRpcError as error:
             raise translated(endpoint, error) from error
@@ -192,62 +201,66 @@ class EtcdClient:
     async def full_members(self) -> tuple[int, ...]:
         """Return the IDs of the members with a NOSPACE alarm. etcd rejects writes while there are any."""
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET, alarm=rpc_pb2.NOSPACE)
-        response = await self._call_any(lambda channel: _maintenance(channel).Alarm(request, timeout=self.timeout))
+        response = await self._call_any(lambda channel: _maintenance_stub(channel).Alarm(request, timeout=self.timeout))
         return tuple(alarm.memberID for alarm in response.alarms if alarm.alarm == rpc_pb2.NOSPACE)
 
     async def clear_full(self, member_id: int) -> None:
         """Disarm a member's NOSPACE alarm."""
         action = rpc_pb2.AlarmRequest.DEACTIVATE
         request = rpc_pb2.AlarmRequest(action=action, memberID=member_id, alarm=rpc_pb2.NOSPACE)
-        await self._call_any(lambda channel: _maintenance(channel).Alarm(request, timeout=self.timeout))
+        await self._call_any(lambda channel: _maintenance_stub(channel).Alarm(request, timeout=self.timeout))
 
     async def revision(self) -> int:
         """Return the current revision, from a linearizable read."""
-        request = rpc_pb2.RangeRequest(key=b"\0", limit=1)
-        response = await self._call_any(
-            lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout)
-        )
+        response = await self._range(rpc_pb2.RangeRequest(key=b"\0", limit=1))
         return int(response.header.revision)
 
     async def compact(self, timeout: float) -> None:
         """Compact the key history up to the current revision, and wait until each member that responds has done it.
 
         A member has `timeout` seconds, but only for as long as it answers requests for its status.
+        Raises only if the request fails on every member.
         """
         request = rpc_pb2.CompactionRequest(revision=await self.revision(), physical=True)
-
-        async def compact_on(endpoint: str) -> KubefortError | None:
-            call = asyncio.ensure_future(rpc_pb2_grpc.KVStub(self._channel(endpoint)).Compact(request, timeout=timeout))
-            try:
-                while not (await asyncio.wait({call}, timeout=self.timeout))[0]:
-                    await self.status(endpoint)
-                await call
-            except Unavailable as error:
-                return error
-            except grpc.aio.AioRpcError as error:  # a member refuses a repeated request when its own work is done
-                return None if _COMPACTED in (error.details() or "") else translated(endpoint, error)
-            finally:
-                call.cancel()
-            return None
-
-        failures = [each for each in await asyncio.gather(*map(compact_on, self.endpoints)) if each]
+        errors = await asyncio.gather(*(self._compact_on(endpoint, request, timeout) for endpoint in self.endpoints))
+        failures = [error for error in errors if error is not None]
         if len(failures) == len(self.endpoints):
             raise failures[0]
+
+    async def _compact_on(
+        self, endpoint: str, request: rpc_pb2.CompactionRequest, timeout: float
+    ) -> KubefortError | None:
+        """Wait until one member has compacted its history. Return the error, or None on success."""
+        call = asyncio.ensure_future(_kv_stub(self._channel(endpoint)).Compact(request, timeout=timeout))
+        try:
+            while True:
+                finished, _ = await asyncio.wait({call}, timeout=self.timeout)
+                if finished:
+                    break
+                await self.status(endpoint)  # raises Unavailable if the member hangs
+            await call
+        except Unavailable as error:
+            return error
+        except grpc.aio.AioRpcError as error:
+            # All members get the same request. A member refuses a repeated one when its own work is done.
+            if _COMPACTED not in (error.details() or ""):
+                return translated(endpoint, error)
+        finally:
+            call.cancel()
+        return None
 
     async def defragment(self, endpoint: str, timeout: float) -> None:
         """Defragment one member's database. The member serves no requests meanwhile."""
         await self._before()
         try:
-            await _maintenance(self._channel(endpoint)).Defragment(rpc_pb2.DefragmentRequest(), timeout=timeout)
+            await _maintenance_stub(self._channel(endpoint)).Defragment(rpc_pb2.DefragmentRequest(), timeout=timeout)
         except grpc.aio.AioRpcError as error:
             raise translated(endpoint, error) from error
 
     async def count(self, prefix: str) -> int:
         """Return the number of keys with this prefix."""
         request = rpc_pb2.RangeRequest(key=prefix.encode(), range_end=_prefix_end(prefix), count_only=True)
-        response = await self._call_any(
-            lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout)
-        )
+        response = await self._range(request)
         return int(response.count)
 
     async def move_leader(self, endpoint: str, target_id: int) -> None:
@@ -255,7 +268,7 @@ class EtcdClient:
         request = rpc_pb2.MoveLeaderRequest(targetID=target_id)
         await self._before()
         try:
-            await _maintenance(self._channel(endpoint)).MoveLeader(request, timeout=self.timeout)
+            await _maintenance_stub(self._channel(endpoint)).MoveLeader(request, timeout=self.timeout)
         except grpc.aio.AioRpcError as error:
             if _NOT_LEADER not in (error.details() or ""):
                 raise translated(endpoint, error) from error
@@ -263,7 +276,7 @@ class EtcdClient:
     async def put(self, key: str, value: bytes) -> int:
         """Write a key and return the revision."""
         request = rpc_pb2.PutRequest(key=key.encode(), value=value)
-        response = await self._call_any(lambda channel: rpc_pb2_grpc.KVStub(channel).Put(request, timeout=self.timeout))
+        response = await self._call_any(lambda channel: _kv_stub(channel).Put(request, timeout=self.timeout))
         return int(response.header.revision)
 
     async def delete_prefix(self, prefix: str) -> None:
@@ -271,18 +284,16 @@ class EtcdClient:
         request = rpc_pb2.TxnRequest()
         keys = rpc_pb2.DeleteRangeRequest(key=prefix.encode(), range_end=_prefix_end(prefix))
         request.success.add(request_delete_range=keys)
-        await self._call_any(lambda channel: rpc_pb2_grpc.KVStub(channel).Txn(request, timeout=self.timeout))
+        await self._call_any(lambda channel: _kv_stub(channel).Txn(request, timeout=self.timeout))
 
     async def get(self, key: str) -> bytes | None:
         """Return a key's value, or None if the key does not exist."""
-        return found.value if (found := await self.entry(key)) is not None else None
+        entry = await self.entry(key)
+        return None if entry is None else entry.value
 
     async def entry(self, key: str) -> rpc_pb2.KeyValue | None:
         """Return a key's value and the revision of its last write, from a linearizable read, or None."""
-        request = rpc_pb2.RangeRequest(key=key.encode(), limit=1)
-        response = await self._call_any(
-            lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout)
-        )
+        response = await self._range(rpc_pb2.RangeRequest(key=key.encode(), limit=1))
         return response.kvs[0] if response.kvs else None
 
     async def snapshot(self, endpoint: str) -> AsyncIterator[bytes]:
@@ -294,9 +305,15 @@ class EtcdClient:
         except grpc.aio.AioRpcError as error:
             raise translated(endpoint, error) from error
 
-    async def _by_peer_urls(self, peer_urls: Sequence[str]) -> EtcdClusterMember | None:
-        wanted = set(peer_urls)
-        return next((m for m in await self.members() if wanted & set(m.peer_urls)), None)
+    async def _range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
+        return await self._call_any(lambda channel: _kv_stub(channel).Range(request, timeout=self.timeout))
+
+    async def _find_by_peer_urls(self, peer_urls: Sequence[str]) -> EtcdClusterMember | None:
+        """Return the member that has any of these peer URLs, or None."""
+        for member in await self.members():
+            if any(url in member.peer_urls for url in peer_urls):
+                return member
+        return None
 
     def _channel(self, endpoint: str) -> grpc.aio.Channel:
         if endpoint not in self._channels:
@@ -305,34 +322,46 @@ class EtcdClient:
         return self._channels[endpoint]
 
     async def _call_any(self, call: Callable[[Any], Awaitable[T]]) -> T:
+        """Await `call` with the channel of each endpoint in turn, until one is available. Return its response."""
         await self._before()
         failure: KubefortError = Unavailable("no etcd endpoint is known")
-        for endpoint in sorted(self.endpoints, key=lambda each: each in self._failed):
+        failed_ones_last = sorted(self.endpoints, key=lambda endpoint: endpoint in self._failed_endpoints)
+        for endpoint in failed_ones_last:
             try:
                 return await call(self._channel(endpoint))
             except grpc.aio.AioRpcError as error:
                 failure = translated(endpoint, error)
                 if not isinstance(failure, Unavailable):
                     raise failure from error
-                self._failed.add(endpoint)
+                self._failed_endpoints.add(endpoint)
         raise failure
 
 
 def _prefix_end(prefix: str) -> bytes:
-    return prefix.encode()[:-1] + bytes([prefix.encode()[-1] + 1])
+    """Return the first key after all keys with this prefix: the prefix with its last byte increased by one."""
+    encoded = prefix.encode()
+    return encoded[:-1] + bytes([encoded[-1] + 1])
 
 
-def _cluster(channel: Any) -> Any:
+def _kv_stub(channel: Any) -> Any:
+    return rpc_pb2_grpc.KVStub(channel)
+
+
+def _cluster_stub(channel: Any) -> Any:
     return rpc_pb2_grpc.ClusterStub(channel)
 
 
-def _maintenance(channel: Any) -> Any:
+def _maintenance_stub(channel: Any) -> Any:
     return rpc_pb2_grpc.MaintenanceStub(channel)
 
 
-def _member(message: rpc_pb2.Member) -> EtcdClusterMember:
+def _member_from_message(message: rpc_pb2.Member) -> EtcdClusterMember:
     return EtcdClusterMember(
-        message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), bool(message.isLearner)
+        id=message.ID,
+        name=message.name,
+        peer_urls=tuple(message.peerURLs),
+        client_urls=tuple(message.clientURLs),
+        is_learner=bool(message.isLearner),
     )
 
 

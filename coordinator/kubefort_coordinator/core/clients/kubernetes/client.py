@@ -29,13 +29,18 @@ T = TypeVar("T")
 FIELD_MANAGER = "kubefort"
 APPLY = "application/apply-patch+yaml"
 MERGE = "application/merge-patch+json"
-_METADATA = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1,application/json"
-_TABLE = "application/json;as=Table;g=meta.k8s.io;v=v1"
-_PAGE = 500
+_JSON = "application/json"
+_AS_METADATA = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json"
+_AS_METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json"
+_AS_TABLE = "application/json;as=Table;g=meta.k8s.io;v=v1"
+_DISCOVERIES_AT_ONCE = 8
+_SMALL_RESPONSE_BYTES = 64 * 1024
+_PAGE_SIZE = 500
 PAGE_BYTES = 8 * 1024 * 1024
-_BUSY = {429, 500, 502, 503, 504}
-_NO_VERDICT = ("ServerTimeout", "ServiceUnavailable", "Timeout", "Unauthorized")
-_BUDGET = "DisruptionBudget"
+_BUSY_CODES = {429, 500, 502, 503, 504}
+_NO_VERDICT_REASONS = ("ServerTimeout", "ServiceUnavailable", "Timeout", "Unauthorized")
+"""A Status with one of these reasons does not say whether admission would accept the request."""
+_BUDGET_CAUSE = "DisruptionBudget"
 _DRY_RUN_TIMEOUT_S = 15.0
 """Longer than the API server waits for a webhook by default, so that its error names one that hangs."""
 PLUGIN_NOT_READY = "NetworkPluginNotReady"
@@ -75,6 +80,13 @@ class ApiRefusal(NamedTuple):
     details: Object
 
 
+class NodeReadiness(NamedTuple):
+    """Whether a Node is Ready. `reason` says why not, and is empty if it is."""
+
+    is_ready: bool
+    reason: str
+
+
 class KubernetesClient:
     """A client for the first of `servers` ("https://host:6443") that responds.
 
@@ -82,6 +94,8 @@ class KubernetesClient:
     `timeout` is in seconds per request and server. The certificates and the key are PEM. Clients that share
     `connections` start with the server that last responded to any of them, so that a dead one delays only one request.
     `before` is awaited before each request other than a GET.
+
+    As in the API itself, an empty `namespace` means none or all namespaces, and an empty selector matches everything.
     """
 
     def __init__(
@@ -91,6 +105,7 @@ class KubernetesClient:
         certificate_pem: bytes,
         key_pem: bytes,
         timeout: float = 10.0,
+        *,
         connections: http.ConnectionPool | None = None,
         before: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
@@ -100,32 +115,29 @@ class KubernetesClient:
         self._connections = connections or http.ConnectionPool()
         self._before = before
         self._kinds = dict(KNOWN)
-        self._is_dry = False
+        self._is_dry_run = False
 
     def dry_running(self) -> KubernetesClient:
         """Return a client whose writes pass admission and validation, but change nothing (dryRun=All)."""
         client = copy.copy(self)
-        client._is_dry = True
+        client._is_dry_run = True
         client.timeout = max(self.timeout, _DRY_RUN_TIMEOUT_S)
         return client
 
     @property
     def server(self) -> str:
         """The server that responded last."""
-        return self.servers[self._order()[0]]
+        return self.servers[self._server_order()[0]]
 
-    async def request(
-        self, method: str, path: str, body: object = None, content_type: str = "application/json"
-    ) -> Object:
+    async def request(self, method: str, path: str, body: object = None, content_type: str = _JSON) -> Object:
         """Send a request to each server until one responds, and return the JSON response. `body` is encoded as JSON.
 
         If a response is lost, the request is sent again, so every request must be idempotent.
         """
-        if self._is_dry and method == "DELETE" and isinstance(body, dict):
+        if self._is_dry_run and method == "DELETE" and isinstance(body, dict):
             body = {**body, "dryRun": ["All"]}  # with options in the body, the server ignores the query
-        return await self._send(
-            _document, method, path, b"" if body is None else json.dumps(body).encode(), content_type
-        )
+        encoded = b"" if body is None else json.dumps(body).encode()
+        return await self._send(_read_document, method, path, encoded, content_type=content_type)
 
     async def _send(
         self,
@@ -133,18 +145,25 @@ class KubernetesClient:
         method: str,
         path: str,
         body: bytes = b"",
-        content_type: str = "application/json",
-        accept: str = "application/json",
-        user: str = "",
+        *,
+        content_type: str = _JSON,
+        accept: str = _JSON,
+        user: str | None = None,
         max_bytes: int | None = None,
     ) -> T:
-        """Return the result of `read` for the first response for which it does not raise Unavailable."""
-        if self._before and method != "GET":
+        """Send a request to each server in turn, and return `read(server, response)` for the first usable response.
+
+        If the request or `read` raises Unavailable, try the next server. See `http.request` for the options.
+        """
+        is_write = method != "GET"
+        if is_write and self._before:
             await self._before()
-        if self._is_dry and method != "GET":
-            path += "&dryRun=All" if "?" in path else "?dryRun=All"
+        if is_write and self._is_dry_run:
+            separator = "&" if "?" in path else "?"
+            path += f"{separator}dryRun=All"
+
         failure = Unavailable("no API server is known")
-        for index in self._order():
+        for index in self._server_order():
             server = self.servers[index]
             try:
                 response = await http.request(
@@ -153,23 +172,25 @@ class KubernetesClient:
                     method,
                     path,
                     body,
-                    content_type,
-                    self.timeout,
-                    accept,
-                    self._connections,
-                    user,
-                    max_bytes,
+                    content_type=content_type,
+                    timeout=self.timeout,
+                    accept=accept,
+                    connections=self._connections,
+                    user=user,
+                    max_bytes=max_bytes,
                 )
-                found = await large.decoded(response.body, partial(read, server, response))
+                result = await large.decoded(response.body, partial(read, server, response))
             except http.TooLarge:
-                raise
+                raise  # every server would send the same
             except Unavailable as error:
-                if self._is_dry and isinstance(error, WebhookFailed):
+                if self._is_dry_run and isinstance(error, WebhookFailed):
                     raise  # each server would wait for the webhook again, and a plan has little time
-                failure = failure if isinstance(failure, (Unexplained, TimedOut, WebhookFailed)) else error
+                # Callers handle these three specially, so the failure of a later server must not hide them.
+                if not isinstance(failure, (Unexplained, TimedOut, WebhookFailed)):
+                    failure = error
                 continue
             self._connections.responded[self.servers] = index
-            return found
+            return result
         raise failure
 
     def lines(self, server: str, path: str) -> AsyncGenerator[bytes, None]:
@@ -177,9 +198,9 @@ class KubernetesClient:
         return http.lines(self._context, server, path, self.timeout)
 
     async def ready(self) -> tuple[bool, str]:
-        """Return whether /readyz succeeds on any server and, if not, the reason. Never raises."""
+        """Return (True, "") if /readyz succeeds on any server, and otherwise (False, the reason). Never raises."""
         try:
-            await self._send(_readyz, "GET", "/readyz?verbose=1")
+            await self._send(_require_ready, "GET", "/readyz?verbose=1")
         except Unavailable as error:
             return False, error.message
         return True, ""
@@ -190,39 +211,42 @@ class KubernetesClient:
 
     async def api_versions(self) -> builtins.list[str]:
         """Return each served API as "GROUP/VERSION" and "GROUP/VERSION/KIND", like Helm's Capabilities.APIVersions."""
-        groups = (await self.request("GET", "/apis"))["groups"]
-        versions = ["v1", *(each["groupVersion"] for group in groups for each in group["versions"])]
-        limit = asyncio.Semaphore(8)
+        versions = ["v1"]
+        for group in (await self.request("GET", "/apis"))["groups"]:
+            versions.extend(version["groupVersion"] for version in group["versions"])
+        limit = asyncio.Semaphore(_DISCOVERIES_AT_ONCE)
 
         async def discover(version: str) -> None:
             async with limit:
                 with contextlib.suppress(KubefortError):  # an aggregated API may be down
                     await self._discover(version)
 
-        await asyncio.gather(*map(discover, versions))
-        return [*versions, *(f"{version}/{kind}" for version, kind in self._kinds)]
+        await asyncio.gather(*(discover(version) for version in versions))
+        kinds = [f"{version}/{kind}" for version, kind in self._kinds]
+        return versions + kinds
 
     async def metrics(self) -> str:
         """Return the server's metrics in the Prometheus text format (several megabytes)."""
-        return await self._send(_text, "GET", "/metrics")
+        return await self._send(_read_text, "GET", "/metrics")
 
     async def pod_log(self, namespace: str, name: str, container: str) -> str:
         """Return the end of the log of a container's latest run: at most 200 lines and 64 KiB."""
-        query = urlencode({"container": container, "tailLines": 200, "limitBytes": 65536})
-        return await self._send(_text, "GET", f"{object_path('v1', KNOWN[('v1', 'Pod')], namespace, name)}/log?{query}")
+        query = urlencode({"container": container, "tailLines": 200, "limitBytes": _SMALL_RESPONSE_BYTES})
+        return await self._send(_read_text, "GET", f"{_pod_path(namespace, name)}/log?{query}")
 
     async def ping_kubelet(self, node: str) -> None:
         """Send a request through the server to a node's kubelet. Raises ApiError only if the kubelet denies access."""
-        path = f"{object_path('v1', KNOWN[('v1', 'Node')], '', node)}/proxy/healthz/ping"
+        node_path = object_path("v1", KNOWN["v1", "Node"], name=node)
         try:
-            await self._send(_text, "GET", path, max_bytes=65536)
+            await self._send(_read_text, "GET", f"{node_path}/proxy/healthz/ping", max_bytes=_SMALL_RESPONSE_BYTES)
         except ApiError as error:
-            if error.code in (401, 403):  # any other refusal, as for a Node that is gone, says nothing about the way
+            # Any other refusal, as for a Node that is gone, does not say whether the server can reach the kubelet.
+            if error.code in (401, 403):
                 raise
 
     async def get(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> Object | None:
         """Return an object, or None if it does not exist."""
-        path = object_path(api_version, await self._kind(api_version, kind), namespace, name)
+        path = object_path(api_version, await self._resolve_kind(api_version, kind), namespace, name)
         try:
             return await self.request("GET", path)
         except ApiError as error:
@@ -234,7 +258,8 @@ class KubernetesClient:
         """Return only the metadata of an object, or None if it or its kind does not exist."""
         try:
             path = await self._served_path(api_version, kind, namespace, name)
-            return dict((await self._send(_document, "GET", path, accept=_METADATA.format("")))["metadata"])
+            document = await self._send(_read_document, "GET", path, accept=_AS_METADATA)
+            return dict(document["metadata"])
         except NotServed:
             return None
         except ApiError as error:
@@ -244,27 +269,28 @@ class KubernetesClient:
 
     async def list_metadata(self, kind: str, namespace: str, labels: str) -> builtins.list[Object]:
         """Return only the metadata of the few objects of a core kind that match a label selector."""
-        path = f"{object_path('v1', await self._kind('v1', kind), namespace)}?{urlencode({'labelSelector': labels})}"
-        page = await self._send(_document, "GET", path, accept=_METADATA.format("List"))
-        return [each["metadata"] for each in page.get("items") or ()]
+        path = object_path("v1", await self._resolve_kind("v1", kind), namespace)
+        query = urlencode({"labelSelector": labels})
+        page = await self._send(_read_document, "GET", f"{path}?{query}", accept=_AS_METADATA_LIST)
+        return [item["metadata"] for item in page.get("items") or ()]
 
     async def table(
         self, kind: str, columns: Sequence[str], namespace: str = "", labels: str = ""
     ) -> builtins.list[tuple[str, ...]]:
         """Return these columns of `kubectl get` for a core kind, from the server's cache. Each row is small."""
-        query = {"includeObject": "None", "resourceVersion": "0"} | ({"labelSelector": labels} if labels else {})
-        path = f"{object_path('v1', await self._kind('v1', kind), namespace)}?{urlencode(query)}"
-        table = await self._send(_document, "GET", path, accept=_TABLE)
+        query = {"includeObject": "None", "resourceVersion": "0"}
+        if labels:
+            query["labelSelector"] = labels
+        path = object_path("v1", await self._resolve_kind("v1", kind), namespace)
+        table = await self._send(_read_document, "GET", f"{path}?{urlencode(query)}", accept=_AS_TABLE)
         try:
-            names = [each["name"] for each in table["columnDefinitions"]]
-            positions = [names.index(column) for column in columns]
-            return [tuple([str(row["cells"][at]) for at in positions]) for row in table["rows"] or ()]
+            return _select_columns(table, columns)
         except (LookupError, TypeError, ValueError) as error:
             raise Unavailable(f"{self.server} returned no table with the columns {', '.join(columns)}") from error
 
     async def is_namespaced(self, api_version: str, kind: str) -> bool:
         """Return whether objects of a kind have a namespace. Raises NotServed if the kind does not exist."""
-        return (await self._kind(api_version, kind)).namespaced
+        return (await self._resolve_kind(api_version, kind)).namespaced
 
     async def list(
         self, kind: str, namespace: str = "", api_version: str = "v1", labels: str = "", fields: str = ""
@@ -273,49 +299,66 @@ class KubernetesClient:
 
         No object is left out, but pods and workloads are `large.reduced`.
         """
-        return [each async for page in self.pages(kind, namespace, api_version, labels, fields) for each in page]
+        objects: list[Object] = []
+        async for page in self.pages(kind, namespace, api_version, labels, fields):
+            objects.extend(page)
+        return objects
 
     async def pages(
         self, kind: str, namespace: str = "", api_version: str = "v1", labels: str = "", fields: str = ""
     ) -> AsyncIterator[Sequence[Object]]:
         """Yield the objects of `list` in pages of at most 500, so that the caller need not hold them all in memory."""
-        path = object_path(api_version, await self._kind(api_version, kind), namespace)
-        query = ({"labelSelector": labels} if labels else {}) | ({"fieldSelector": fields} if fields else {})
+        path = object_path(api_version, await self._resolve_kind(api_version, kind), namespace)
+        query: dict[str, str] = {}
+        if labels:
+            query["labelSelector"] = labels
+        if fields:
+            query["fieldSelector"] = fields
         async for page in self.chunks(path, query, reduce=kind in large.OUTLINED_KINDS):
             yield page.get("items") or []
 
     async def chunks(
-        self, path: str, query: Mapping[str, str], most: int = _PAGE, *, reduce: bool = False, cached: bool = False
+        self,
+        path: str,
+        query: Mapping[str, str],
+        page_size: int = _PAGE_SIZE,
+        *,
+        reduce: bool = False,
+        cached: bool = False,
     ) -> AsyncIterator[Object]:
-        """Yield the responses to a list request. Each has one object, or at most `most` objects and PAGE_BYTES."""
+        """Yield the pages of a list request. Each has one object, or at most `page_size` objects and PAGE_BYTES.
 
-        def read(server: str, response: http.Response) -> tuple[Object, int]:
-            page = _document(server, response)
-            if reduce:
-                page["items"] = [large.reduced(each) for each in page.get("items") or ()]
-            return page, len(response.body)
-
-        limit = most
+        A page that is too large or too slow is requested again with a tenth of the objects. After each small page, the
+        number doubles again. With `reduce`, the objects are `large.reduced`. With `cached`, the server may answer from
+        its cache instead of from etcd.
+        """
+        read_page = partial(_read_page, reduce=reduce)
+        limit = page_size
         position = {"resourceVersion": "0"} if cached else {}
         is_retry = False
         while True:
             target = f"{path}?{urlencode({'limit': limit, **query, **position})}"
+            max_bytes = PAGE_BYTES if limit > 1 else None
             try:
-                page, size = await self._send(read, "GET", target, max_bytes=PAGE_BYTES if limit > 1 else None)
-            except (http.TooLarge, TimedOut) as error:  # a server may encode a whole page before it sends any of it
-                if limit == 1 or (isinstance(error, TimedOut) and is_retry):
+                page, page_bytes = await self._send(read_page, "GET", target, max_bytes=max_bytes)
+            except (http.TooLarge, TimedOut) as error:
+                # A server may encode a whole page before it sends any of it, so a large page can also time out.
+                smaller_page_timed_out = is_retry and isinstance(error, TimedOut)
+                if limit == 1 or smaller_page_timed_out:
                     raise
                 limit = max(1, limit // 10)
                 is_retry = True
                 position.pop("resourceVersion", None)  # the cache ignores the limit
                 continue
             yield page
-            if not (following := page.get("metadata", {}).get("continue")):
+
+            continue_token = page.get("metadata", {}).get("continue")
+            if not continue_token:
                 return
-            position = {"continue": following}
+            position = {"continue": continue_token}
             is_retry = False
-            if size < PAGE_BYTES / 2:
-                limit = min(most, 2 * limit)
+            if page_bytes < PAGE_BYTES / 2:
+                limit = min(page_size, 2 * limit)
 
     async def apply(self, wanted: Object, manager: str = FIELD_MANAGER) -> Object:
         """Create or update an object of any kind with a forced server-side apply, as the field manager `manager`."""
@@ -327,7 +370,7 @@ class KubernetesClient:
 
     async def create_if_missing(self, wanted: Object) -> bool:
         """Create an object. If it already exists, leave it unchanged and return False."""
-        path = (await self._path_of(wanted)).rpartition("/")[0]
+        path = _collection_of(await self._path_of(wanted))
         try:
             await self.request("POST", f"{path}?{urlencode({'fieldManager': FIELD_MANAGER})}", wanted)
         except ApiError as error:
@@ -336,25 +379,27 @@ class KubernetesClient:
             raise _as_transient(error) from error
         return True
 
-    async def objection(self, wanted: Object, manager: str | None) -> str:
-        """Return why an object is invalid, or "". A dry run applies it as `manager`, or creates it if that is None.
+    async def objection(self, wanted: Object, manager: str | None) -> str | None:
+        """Return why the server considers an object invalid, or None if it does not. Nothing changes.
 
-        Other rejections, such as a missing namespace, are ignored: an object that is applied earlier can end them.
+        A dry run applies the object as the field manager `manager`, or creates it if that is None. Other rejections,
+        such as a missing namespace, are ignored: an object that is applied earlier can end them.
         """
         path = await self._path_of(wanted)
-        query = {"dryRun": "All", "fieldManager": manager or FIELD_MANAGER}
+        query = urlencode({"dryRun": "All", "fieldManager": manager or FIELD_MANAGER})
         try:
             if manager is None:
-                await self.request("POST", f"{path.rpartition('/')[0]}?{urlencode(query)}", wanted)
+                await self.request("POST", f"{_collection_of(path)}?{query}", wanted)
             else:
-                await self.request("PATCH", f"{path}?{urlencode(query)}&force=true", wanted, APPLY)
+                await self.request("PATCH", f"{path}?{query}&force=true", wanted, APPLY)
         except ApiError as error:
-            return error.message if error.reason == "Invalid" else ""
+            return error.message if error.reason == "Invalid" else None
         except Unexplained:
-            raise
-        except Unavailable:  # it may be a webhook that is installed later; if not, the next request fails too
-            return ""
-        return ""
+            raise  # the object itself may be the cause
+        except Unavailable:
+            # The cause may be a webhook that is installed later. If not, the next request fails too.
+            return None
+        return None
 
     async def patch(self, kind: str, name: str, patch: Object, namespace: str = "", api_version: str = "v1") -> Object:
         """Apply a JSON merge patch: null removes a field, and a list replaces a list."""
@@ -365,7 +410,7 @@ class KubernetesClient:
         self, kind: str, name: str, namespace: str = "", api_version: str = "v1", *, force: bool = False
     ) -> bool:
         """Delete an object and return whether it existed. With `force`, do not wait for the kubelet to confirm."""
-        path = object_path(api_version, await self._kind(api_version, kind), namespace, name)
+        path = object_path(api_version, await self._resolve_kind(api_version, kind), namespace, name)
         try:
             await self.request("DELETE", f"{path}?gracePeriodSeconds=0" if force else path)
         except ApiError as error:
@@ -379,26 +424,28 @@ class KubernetesClient:
     ) -> None:
         """Delete an object and its dependents, unless it is gone or another object has taken its name."""
         options: Object = {"propagationPolicy": "Background", "preconditions": {"uid": uid}}
-        options |= {"gracePeriodSeconds": 0} if force else {}
+        if force:
+            options["gracePeriodSeconds"] = 0
         try:
             await self.request("DELETE", await self._served_path(api_version, kind, namespace, name), options)
         except ApiError as error:
             if error.code not in (404, 409):
                 raise
 
-    async def evict(self, namespace: str, name: str) -> str:
-        """Request a pod's eviction. Return "" if it is terminating or gone, otherwise the API's reason for refusing."""
-        path = f"{object_path('v1', KNOWN[('v1', 'Pod')], namespace, name)}/eviction"
-        metadata = {"name": name, "namespace": namespace}
-        wanted = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}).encode()
-        refusal = await self._send(_refusal, "POST", path, wanted)
-        return refusal.message if refusal and refusal.reason != "NotFound" else ""
+    async def evict(self, namespace: str, name: str) -> str | None:
+        """Request a pod's eviction. Return why the API refuses, or None if the pod is now terminating or gone."""
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name, "namespace": namespace}}
+        path = f"{_pod_path(namespace, name)}/eviction"
+        refusal = await self._send(_read_refusal, "POST", path, json.dumps(eviction).encode())
+        if refusal is None or refusal.reason == "NotFound":
+            return None
+        return refusal.message
 
-    async def dry_run(self, wanted: Object, user: str = "") -> ApiRefusal | None:
-        """Return None if `user` (default: this client) could create a Pod or an Eviction. Nothing changes."""
-        pod = object_path("v1", KNOWN[("v1", "Pod")], wanted["metadata"]["namespace"], wanted["metadata"]["name"])
-        path = f"{pod}/eviction" if wanted["kind"] == "Eviction" else pod.rpartition("/")[0]
-        return await self._send(_refusal, "POST", f"{path}?dryRun=All", json.dumps(wanted).encode(), user=user)
+    async def dry_run(self, wanted: Object, user: str | None = None) -> ApiRefusal | None:
+        """Return why `user` (default: this client) cannot create a Pod or an Eviction, or None. Nothing changes."""
+        pod_path = _pod_path(wanted["metadata"]["namespace"], wanted["metadata"]["name"])
+        path = f"{pod_path}/eviction" if wanted["kind"] == "Eviction" else _collection_of(pod_path)
+        return await self._send(_read_refusal, "POST", f"{path}?dryRun=All", json.dumps(wanted).encode(), user=user)
 
     async def node_ready(self, name: str) -> tuple[bool, str]:
         """Return whether the node exists and is Ready and, if not, the reason."""
@@ -420,29 +467,32 @@ class KubernetesClient:
         """Delete a node and return whether it existed."""
         return await self.delete("Node", name)
 
-    def _order(self) -> Sequence[int]:
+    def _server_order(self) -> Sequence[int]:
+        """Return the indexes of all servers, beginning with the one that responded last."""
         count = len(self.servers)
-        last = self._connections.responded.get(self.servers, 0)
-        return [(last + step) % count for step in range(count)]
+        start = self._connections.responded.get(self.servers, 0)
+        return [(start + offset) % count for offset in range(count)]
 
     async def _path_of(self, wanted: Object) -> str:
         metadata = wanted["metadata"]
-        kind = await self._kind(wanted["apiVersion"], wanted["kind"])
-        namespace = metadata.get("namespace") or ("default" if kind.namespaced else "")
+        kind = await self._resolve_kind(wanted["apiVersion"], wanted["kind"])
+        namespace = metadata.get("namespace") or "default"  # the path of a cluster-scoped kind omits it
         return object_path(wanted["apiVersion"], kind, namespace, metadata["name"])
 
     async def _served_path(self, api_version: str, kind: str, namespace: str, name: str) -> str:
         """Return an object's path, in the group's preferred version if an upgrade has removed `api_version`."""
         try:
-            return object_path(api_version, await self._kind(api_version, kind), namespace, name)
+            return object_path(api_version, await self._resolve_kind(api_version, kind), namespace, name)
         except NotServed:
-            groups = {each["name"]: each for each in (await self.request("GET", "/apis"))["groups"]}
-            if (group := groups.get(api_version.rpartition("/")[0])) is None:
+            group_name = api_version.rpartition("/")[0]
+            discovery = await self.request("GET", "/apis")
+            groups = {group["name"]: group for group in discovery["groups"]}
+            if group_name not in groups:
                 raise
-        preferred = group["preferredVersion"]["groupVersion"]
-        return object_path(preferred, await self._kind(preferred, kind), namespace, name)
+        preferred = groups[group_name]["preferredVersion"]["groupVersion"]
+        return object_path(preferred, await self._resolve_kind(preferred, kind), namespace, name)
 
-    async def _kind(self, api_version: str, kind: str) -> Kind:
+    async def _resolve_kind(self, api_version: str, kind: str) -> Kind:
         if (api_version, kind) not in self._kinds:
             await self._discover(api_version)
         if (api_version, kind) not in self._kinds:
@@ -450,83 +500,144 @@ class KubernetesClient:
         return self._kinds[(api_version, kind)]
 
     async def _discover(self, api_version: str) -> None:
+        """Ask the server which kinds it serves in an API version, and remember them."""
         try:
-            resources = (await self.request("GET", group_path(quote(api_version, safe="/")))).get("resources") or []
+            discovery = await self.request("GET", group_path(quote(api_version, safe="/")))
         except ApiError as error:
-            if error.code != 404:
-                raise
-            resources = []
-        for resource in resources:
-            if "/" not in resource["name"]:
-                self._kinds[(api_version, resource["kind"])] = Kind(resource["name"], bool(resource["namespaced"]))
+            if error.code == 404:
+                return
+            raise
+        for resource in discovery.get("resources") or ():
+            is_subresource = "/" in resource["name"]
+            if not is_subresource:
+                self._kinds[api_version, resource["kind"]] = Kind(resource["name"], bool(resource["namespaced"]))
 
 
 def lacks_plugin(node: Object | None) -> bool:
     """Return whether a Node is not Ready because its container runtime has no network configuration."""
-    conditions = (node or {}).get("status", {}).get("conditions") or ()
-    ready: Object = next((condition for condition in conditions if condition.get("type") == "Ready"), {})
-    return ready.get("status") == "False" and PLUGIN_NOT_READY in ready.get("message", "")
+    condition = _ready_condition(node) if node else None
+    if condition is None:
+        return False
+    return condition.get("status") == "False" and PLUGIN_NOT_READY in condition.get("message", "")
 
 
-def readiness(node: Object) -> tuple[bool, str]:
+def readiness(node: Object) -> NodeReadiness:
     """Return whether a Node object is Ready and, if not, the reason."""
     name = node["metadata"]["name"]
-    conditions = node.get("status", {}).get("conditions") or []
-    ready = next((c for c in conditions if c.get("type") == "Ready"), None)
-    if ready is None:
-        return False, f"the kubelet of {name} has not reported yet"
-    if ready.get("status") == "True":
-        return True, ""
-    why = ready.get("message") or ready.get("reason") or "no reason given"
-    return False, f"the node {name} is not Ready: {one_line(why)}"
+    condition = _ready_condition(node)
+    if condition is None:
+        return NodeReadiness(is_ready=False, reason=f"the kubelet of {name} has not reported yet")
+    if condition.get("status") == "True":
+        return NodeReadiness(is_ready=True, reason="")
+    cause = condition.get("message") or condition.get("reason") or "no reason given"
+    return NodeReadiness(is_ready=False, reason=f"the node {name} is not Ready: {one_line(cause)}")
 
 
-def _readyz(server: str, response: http.Response) -> None:
+def _ready_condition(node: Object) -> Object | None:
+    conditions: list[Object] = node.get("status", {}).get("conditions") or []
+    for condition in conditions:
+        if condition.get("type") == "Ready":
+            return condition
+    return None
+
+
+def _pod_path(namespace: str, name: str) -> str:
+    return object_path("v1", KNOWN["v1", "Pod"], namespace, name)
+
+
+def _collection_of(path: str) -> str:
+    """Return the path of the collection that holds the object at `path`."""
+    return path.rpartition("/")[0]
+
+
+def _select_columns(table: Object, columns: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return the rows of a Table object, each with only the cells of the named columns."""
+    column_names = [definition["name"] for definition in table["columnDefinitions"]]
+    positions = [column_names.index(column) for column in columns]
+    rows = []
+    for row in table["rows"] or ():
+        cells = [str(row["cells"][position]) for position in positions]
+        rows.append(tuple(cells))
+    return rows
+
+
+def _require_ready(server: str, response: http.Response) -> None:
     if response.code != 200:
         raise Unavailable(f"{server} is not ready: {_failed_checks(response)}")
 
 
-def _refusal(server: str, response: http.Response) -> ApiRefusal | None:
-    """Return None for a success. A proxy, and an API server that sheds load, answer without a Status: those raise."""
-    status = None
-    with contextlib.suppress(ValueError):
-        status = parse(response.body) if response.code >= 400 else None
-    if not isinstance(status, dict) or status.get("kind") != "Status" or status.get("reason") in _NO_VERDICT:
-        _document(server, response)
+def _read_refusal(server: str, response: http.Response) -> ApiRefusal | None:
+    """Return why the API server rejected a request, or None if it succeeded.
+
+    An error that is no verdict on the request, such as one from a proxy or from a server that sheds load, is raised.
+    """
+    status = _error_status(response)
+    if status is None or status.get("reason") in _NO_VERDICT_REASONS:
+        _read_document(server, response)  # raises unless the request succeeded
         return None
     details = status.get("details") or {}
-    budgets = [each.get("message", "") for each in details.get("causes") or () if each.get("reason") == _BUDGET]
-    message = "; ".join(budgets) or status.get("message") or f"HTTP {response.code}"
+    causes = details.get("causes") or ()
+    budget_messages = [cause.get("message", "") for cause in causes if cause.get("reason") == _BUDGET_CAUSE]
+    message = "; ".join(budget_messages) or status.get("message") or f"HTTP {response.code}"
     return ApiRefusal(response.code, status.get("reason", ""), one_line(abridged(message, 600)), details)
 
 
-def _text(server: str, response: http.Response) -> str:
+def _error_status(response: http.Response) -> Object | None:
+    """Return the Status object of an error response. Return None for a success, or for any other body."""
+    if response.code < 400:
+        return None
+    try:
+        document = parse(response.body)
+    except ValueError:
+        return None
+    if isinstance(document, dict) and document.get("kind") == "Status":
+        return document
+    return None
+
+
+def _read_text(server: str, response: http.Response) -> str:
     if response.code != 200:
-        _document(server, response)
+        _read_document(server, response)  # raises the specific error, if the response is one
         raise Unavailable(f"{server} returned HTTP {response.code}")
     return response.body.decode(errors="replace")
 
 
-def _document(server: str, response: http.Response) -> Object:
+def _read_page(server: str, response: http.Response, *, reduce: bool) -> tuple[Object, int]:
+    """Return a page of a list, and the size of its response in bytes."""
+    page = _read_document(server, response)
+    if reduce:
+        page["items"] = [large.reduced(item) for item in page.get("items") or ()]
+    return page, len(response.body)
+
+
+def _read_document(server: str, response: http.Response) -> Object:
+    """Return the JSON object of a successful response. Raise ApiError or Unavailable for any other response."""
+    is_success = response.code < 400
     try:
         document = parse(response.body) if response.body else {}
     except ValueError:
-        document = {"message": response.body[:500].decode(errors="replace").strip()}
-        if response.code < 400:
+        if is_success:
             raise Unavailable(f"{server} returned a response that is not JSON") from None
-    if response.code < 400 and isinstance(document, dict):
-        return with_printable_status(document, response.body)
-    status = document if isinstance(document, dict) else {}
+        document = {"message": response.body[:500].decode(errors="replace").strip()}
+    if not isinstance(document, dict):
+        raise _error_for(server, response.code, status={})
+    if not is_success:
+        raise _error_for(server, response.code, status=document)
+    return with_printable_status(document, response.body)
+
+
+def _error_for(server: str, code: int, status: Object) -> KubefortError:
+    """Return the exception for an HTTP status code and the Status object that came with it."""
     message = one_line(abridged(str(status.get("message", "")), 4000), 8000)
     reason = printable(str(status.get("reason", "")))
-    if (response.code, reason) == (500, ""):
-        raise Unexplained(f"{server} returned an error (500): {message or 'no reason given'}")
-    if response.code == 500 and reason == "InternalError":
-        raise WebhookFailed(f"{server} returned an error (500): {message}")
-    if response.code in _BUSY:
-        kind = TimedOut if response.code in (429, 504) else Unavailable
-        raise kind(f"{server} is unavailable ({response.code}): {message or reason or 'no reason given'}")
-    raise ApiError(response.code, reason, message)
+    if code == 500 and not reason:
+        return Unexplained(f"{server} returned an error (500): {message or 'no reason given'}")
+    if code == 500 and reason == "InternalError":
+        return WebhookFailed(f"{server} returned an error (500): {message}")
+    if code in _BUSY_CODES:
+        error_type = TimedOut if code in (429, 504) else Unavailable
+        return error_type(f"{server} is unavailable ({code}): {message or reason or 'no reason given'}")
+    return ApiError(code, reason, message)
 
 
 def _as_transient(error: ApiError) -> KubefortError:
@@ -543,6 +654,8 @@ def _as_transient(error: ApiError) -> KubefortError:
 
 
 def _failed_checks(response: http.Response) -> str:
+    """Return the names of the failed checks in a /readyz response, or its code and text if it lists none."""
     lines = response.body.decode(errors="replace").splitlines()
-    failed = [line[3:].split(" ", 1)[0] for line in lines if line.startswith("[-]")]
-    return ", ".join(failed) or f"{response.code} {' '.join(lines)[:200]}"
+    # The line of a failed check looks like "[-]etcd failed: reason withheld".
+    names = [line.removeprefix("[-]").partition(" ")[0] for line in lines if line.startswith("[-]")]
+    return ", ".join(names) or f"{response.code} {' '.join(lines)[:200]}"

@@ -28,8 +28,10 @@ def uid_of(pod: Object) -> str:
 
 def controller_kind(pod: Object) -> str | None:
     """Return the kind of a pod's controller, or None if it has none."""
-    references = pod["metadata"].get("ownerReferences") or []
-    return next((str(reference["kind"]) for reference in references if reference.get("controller")), None)
+    for reference in pod["metadata"].get("ownerReferences") or ():
+        if reference.get("controller"):
+            return str(reference["kind"])
+    return None
 
 
 def is_static(pod: Object) -> bool:
@@ -52,12 +54,17 @@ def _is_stuck_terminating(pod: Object) -> bool:
 
 
 def is_finished(pod: Object) -> bool:
-    """Return whether a pod is finished. A stuck terminating pod is, unless a replacement needs its name or volume."""
+    """Return whether a drain need not wait for a pod.
+
+    That is so if it has ended. It is also so if it is stuck terminating, unless its replacement needs its name or its
+    volume: that is, for a ReplicaSet's pod without a PersistentVolumeClaim.
+    """
     if (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed"):
         return True
     if not _is_stuck_terminating(pod) or controller_kind(pod) != "ReplicaSet":
         return False
-    return not any("persistentVolumeClaim" in volume for volume in pod.get("spec", {}).get("volumes") or ())
+    volumes = pod.get("spec", {}).get("volumes") or ()
+    return not any("persistentVolumeClaim" in volume for volume in volumes)
 
 
 def evictable(pods: Iterable[Object]) -> list[Object]:
@@ -71,21 +78,24 @@ async def pods_of(kubernetes: KubernetesClient, node: str) -> list[Object]:
 
 
 async def remove(kubernetes: KubernetesClient, pods: Iterable[str], *, delete: bool = False) -> dict[str, str]:
-    """Evict pods, given as namespace/name. With `delete`, ignore their budgets. Return why each that stays does.
+    """Evict pods, given as namespace/name. With `delete`, delete them instead, which ignores their disruption budgets.
 
-    The server has just listed the pods. A request without an answer is therefore refused too: a webhook may hang.
+    Return pod → reason, for the pods that stay. A request without an answer counts as refused too: the server has just
+    listed the pods, so the likely cause is a webhook that hangs.
     """
 
-    async def request(pod: str) -> str:
+    async def remove_pod(pod: str) -> str | None:
         namespace, _, name = pod.partition("/")
         try:
-            if not delete:
-                return await kubernetes.evict(namespace, name)
-            await kubernetes.delete("Pod", name, namespace)
+            if delete:
+                await kubernetes.delete("Pod", name, namespace)
+                return None
+            return await kubernetes.evict(namespace, name)
         except KubefortError as error:
             return error.message
-        return ""
 
-    answers = await fan_out(in_turns(pods, str), request, timeout=None, at_once=AT_ONCE)
+    answers = await fan_out(in_turns(pods, str), remove_pod, timeout=None, at_once=AT_ONCE)
     refusals = {pod: refusal for pod, refusal in answers.results.items() if refusal}
-    return refusals | {pod: str(error) for pod, error in answers.failures.items()}
+    for pod, failure in answers.failures.items():
+        refusals[pod] = str(failure)
+    return refusals

@@ -17,7 +17,7 @@ import ssl
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from kubefort.errors import TimedOut, Unavailable, describe
 from kubefort.system import syscalls, tls
@@ -27,6 +27,7 @@ from kubefort_coordinator.core.util import background
 
 # httpx imports its own command line tool if click and rich are installed. That would cost 5 MB of memory.
 sys.modules.setdefault("httpx._main", None)  # type: ignore[arg-type]
+
 import httpx  # noqa: E402
 
 logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request at level INFO.
@@ -45,7 +46,12 @@ _KEEPALIVE = (
 # No compression: a small compressed body could expand far beyond MAX_RESPONSE_BYTES.
 _HEADERS = {"Accept": "application/json", "Accept-Encoding": "identity", "User-Agent": "kubefort-coordinator"}
 
-_Peer = tuple[ssl.SSLContext, str]
+
+class _PoolKey(NamedTuple):
+    """What two requests must have in common to share a connection."""
+
+    context: ssl.SSLContext
+    server: str
 
 
 class TooLarge(Unavailable):
@@ -90,26 +96,30 @@ class ConnectionPool:
     def __init__(self) -> None:
         self.responded: dict[tuple[str, ...], int] = {}
         # One httpx client for each connection: its own pool closes an idle connection only at the next request.
-        self._idle: dict[_Peer, dict[httpx.AsyncClient, asyncio.TimerHandle]] = {}
+        self._idle: dict[_PoolKey, dict[httpx.AsyncClient, asyncio.TimerHandle]] = {}
 
-    def take(self, peer: _Peer) -> httpx.AsyncClient | None:
+    def take(self, key: _PoolKey) -> httpx.AsyncClient | None:
         """Remove and return the connection that was used last, if any."""
-        client = next(reversed(self._idle.get(peer, {})), None)
+        client = next(reversed(self._idle.get(key, {})), None)
         if client is not None:
-            self._remove(peer, client)
+            self._remove(key, client)
         return client
 
-    def keep(self, peer: _Peer, client: httpx.AsyncClient) -> None:
+    def keep(self, key: _PoolKey, client: httpx.AsyncClient) -> None:
+        """Store a connection for reuse, and close it if it is not taken within IDLE_S seconds."""
+
         def expire() -> None:
-            self._remove(peer, client)
+            self._remove(key, client)
             background.start(client.aclose())
 
-        self._idle.setdefault(peer, {})[client] = asyncio.get_running_loop().call_later(IDLE_S, expire)
+        expiry_timer = asyncio.get_running_loop().call_later(IDLE_S, expire)
+        self._idle.setdefault(key, {})[client] = expiry_timer
 
-    def _remove(self, peer: _Peer, client: httpx.AsyncClient) -> None:
-        self._idle[peer].pop(client).cancel()
-        if not self._idle[peer]:
-            del self._idle[peer]
+    def _remove(self, key: _PoolKey, client: httpx.AsyncClient) -> None:
+        expiry_timer = self._idle[key].pop(client)
+        expiry_timer.cancel()
+        if not self._idle[key]:
+            del self._idle[key]
 
 
 async def request(
@@ -118,45 +128,56 @@ async def request(
     method: str,
     path: str,
     body: bytes = b"",
+    *,
     content_type: str = "application/json",
     timeout: float = 10.0,
     accept: str = "application/json",
     connections: ConnectionPool | None = None,
-    user: str = "",
+    user: str | None = None,
     max_bytes: int | None = None,
 ) -> Response:
     """Send one request to `server` ("https://host:port") and read the whole response, whatever its status code.
 
     `path` is percent-encoded and includes the query. `timeout` is the deadline in seconds for the whole exchange.
+    `user` is a user to impersonate. Raises TooLarge for a response above `max_bytes` (default: MAX_RESPONSE_BYTES).
     Raises Unavailable if no complete response arrives; the server may have applied the request anyway.
     """
     pool = connections or ConnectionPool()
-    peer = (context, server)
-    headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
-    headers |= {"Impersonate-User": user} if user else {}
+    key = _PoolKey(context, server)
+    headers = {"Accept": accept}
+    if body:
+        headers["Content-Type"] = content_type
+    if user:
+        headers["Impersonate-User"] = user
 
     async def send(client: httpx.AsyncClient) -> Response:
-        async with _open(client, server, method, path, body, headers) as response:
-            chunks: list[bytes] = []
-            async for chunk in response.aiter_raw():
-                if response.num_bytes_downloaded > (limit := max_bytes or MAX_RESPONSE_BYTES):
-                    raise TooLarge(f"the response from {server} exceeds the limit of {limit} bytes")
-                chunks.append(chunk)
-        pool.keep(peer, client)
-        return Response(response.status_code, b"".join(chunks))
+        async with _open_response(client, server, method, path, body=body, headers=headers) as response:
+            content = await _read_body(response, server, max_bytes or MAX_RESPONSE_BYTES)
+        pool.keep(key, client)
+        return Response(response.status_code, content)
 
-    async def exchange() -> Response:
-        if (kept := pool.take(peer)) is not None:
+    async def send_on_idle_or_new_connection() -> Response:
+        idle_client = pool.take(key)
+        if idle_client is not None:
             with contextlib.suppress(httpx.HTTPError, OSError):  # the server may have restarted since
-                return await send(kept)
-        return await send(_client(context))
+                return await send(idle_client)
+        return await send(_new_client(context))
 
     try:
-        return await within(timeout, exchange())
+        return await within(timeout, send_on_idle_or_new_connection())
     except TimeoutError as error:
         raise TimedOut(f"request to {server} timed out after {timeout:g} s") from error
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:  # httpx does not wrap every ssl.SSLError.
-        raise Unavailable(f"request to {server} failed: {_describe(error)}") from error
+        raise Unavailable(f"request to {server} failed: {_describe_cause(error)}") from error
+
+
+async def _read_body(response: httpx.Response, server: str, max_bytes: int) -> bytes:
+    chunks: list[bytes] = []
+    async for chunk in response.aiter_raw():
+        if response.num_bytes_downloaded > max_bytes:
+            raise TooLarge(f"the response from {server} exceeds the limit of {max_bytes} bytes")
+        chunks.append(chunk)
+    return b"".join(chunks)
 
 
 async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float) -> AsyncGenerator[bytes, None]:
@@ -165,7 +186,10 @@ async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float)
     `timeout` applies only to connecting; the caller limits the duration.
     """
     try:
-        async with _client(context, timeout) as client, _open(client, server, "GET", path, b"", {}) as response:
+        async with (
+            _new_client(context, timeout) as client,
+            _open_response(client, server, "GET", path, body=b"", headers={}) as response,
+        ):
             if response.status_code != 200:
                 raise Unavailable(f"{server} returned HTTP {response.status_code}")
             connection = response.extensions["network_stream"].get_extra_info("socket")
@@ -173,26 +197,27 @@ async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float)
                 connection.setsockopt(*option)
             line = bytearray()
             async for chunk in response.aiter_raw():
-                *ends, rest = chunk.split(b"\n")
-                for end in ends:
-                    yield bytes(line + end)
+                # A line can span chunks. Each piece but the last ends one; the last piece begins the next.
+                pieces = chunk.split(b"\n")
+                for line_end in pieces[:-1]:
+                    yield bytes(line + line_end)
                     line.clear()
-                line += rest
+                line += pieces[-1]
                 if len(line) > MAX_LINE_BYTES:
                     raise TooLarge(f"a line from {server} exceeds the limit of {MAX_LINE_BYTES} bytes")
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
-        raise Unavailable(f"request to {server} failed: {_describe(error)}") from error
+        raise Unavailable(f"request to {server} failed: {_describe_cause(error)}") from error
 
 
-def _client(context: ssl.SSLContext, connect_timeout: float | None = None) -> httpx.AsyncClient:
+def _new_client(context: ssl.SSLContext, connect_timeout: float | None = None) -> httpx.AsyncClient:
     timeout = httpx.Timeout(connect_timeout, read=None)
     limits = httpx.Limits(keepalive_expiry=None)
     return httpx.AsyncClient(verify=context, trust_env=False, timeout=timeout, limits=limits, headers=_HEADERS)
 
 
 @contextlib.asynccontextmanager
-async def _open(
-    client: httpx.AsyncClient, server: str, method: str, path: str, body: bytes, headers: dict[str, str]
+async def _open_response(
+    client: httpx.AsyncClient, server: str, method: str, path: str, *, body: bytes, headers: dict[str, str]
 ) -> AsyncIterator[httpx.Response]:
     """Send a request and yield its response. Close the client unless the block ends normally."""
     async with contextlib.AsyncExitStack() as cleanup:
@@ -207,10 +232,10 @@ async def _open(
         extensions = {"target": path.encode(), "trace": trace}
         async with client.stream(method, server, content=body, headers=headers, extensions=extensions) as response:
             yield response
-        cleanup.pop_all()
+        cleanup.pop_all()  # the block has ended normally, so the connection stays open
 
 
-def _describe(error: BaseException) -> str:
+def _describe_cause(error: BaseException) -> str:
     """Describe the TLS or socket error behind an httpx error, whose own message is often generic or empty."""
     cause: BaseException | None = error
     while cause:

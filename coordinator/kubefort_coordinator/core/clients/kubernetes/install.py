@@ -12,11 +12,13 @@ from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import PLACEMENT, is_default_corefile
 from kubefort_coordinator.core.clients.kubernetes.objects.kube_proxy import without_converted_nodes
 
+_DEFAULT_FILE_MODE = 0o644
+
 
 async def install(api: KubernetesClient, objects: Iterable[Object]) -> None:
     """Apply the objects in order; safe to repeat. Raises the client's error at the first object that fails.
 
-    An edited Corefile is kept, and so is what `with_owners_fields` names. An unedited one follows the version.
+    An edited Corefile is kept, and so is what `with_owners_fields` keeps. An unedited one follows the version.
     An object that is up to date is not sent, because admission can refuse even a write that changes nothing.
     """
     for wanted in objects:
@@ -27,9 +29,9 @@ async def install(api: KubernetesClient, objects: Iterable[Object]) -> None:
         elif live is None:
             await api.apply(wanted)
         else:
-            kept = with_owners_fields(wanted, live)
-            if not managed_fields.is_applied(kept, live):
-                await api.apply(kept)
+            merged = with_owners_fields(wanted, live)
+            if not managed_fields.is_applied(merged, live):
+                await api.apply(merged)
 
 
 async def _install_corefile(api: KubernetesClient, wanted: Object, live: Object | None) -> None:
@@ -49,23 +51,23 @@ def with_owners_fields(wanted: Object, live: Object) -> Object:
     """
     if wanted["kind"] not in ("DaemonSet", "Deployment", "Service"):
         return wanted
-    kept = managed_fields.with_edits(wanted, live)
+    merged = managed_fields.with_edits(wanted, live)
     live_spec = live.get("spec", {})
     if "clusterIP" in live_spec:  # immutable
-        kept["spec"]["clusterIP"] = live_spec["clusterIP"]
+        merged["spec"]["clusterIP"] = live_spec["clusterIP"]
     if "replicas" in live_spec:
-        kept["spec"]["replicas"] = live_spec["replicas"]
+        merged["spec"]["replicas"] = live_spec["replicas"]
     live_pod = live_spec.get("template", {}).get("spec")
     if not live_pod:
-        return kept
-    pod = kept["spec"]["template"]["spec"]
+        return merged
+    pod = merged["spec"]["template"]["spec"]
     _keep_resources(pod, live_pod)
     _keep_placement(pod, live_pod)
     if wanted["kind"] == "Deployment":
         _keep_volumes(pod, live_pod)
     else:
         pod["affinity"] = without_converted_nodes(pod.get("affinity") or {})
-    return kept
+    return merged
 
 
 def _keep_resources(pod: Object, live_pod: Object) -> None:
@@ -96,5 +98,8 @@ def _keep_volumes(pod: Object, live_pod: Object) -> None:
 
 def _without_default_mode(volume: Object) -> Object:
     """Omit the mode that the API server adds. Applying it would take ownership of the field, which is a write."""
-    source = dict(volume.get("configMap", {}))
-    return {**volume, "configMap": source} if source.pop("defaultMode", None) == 0o644 else volume
+    config_map = dict(volume.get("configMap", {}))
+    if config_map.get("defaultMode") != _DEFAULT_FILE_MODE:
+        return volume
+    del config_map["defaultMode"]
+    return {**volume, "configMap": config_map}

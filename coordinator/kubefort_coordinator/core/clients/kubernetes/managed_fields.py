@@ -29,13 +29,14 @@ def with_edits(wanted: Object, live: Object) -> Object:
     A field that the owner has only added needs nothing: a server-side apply leaves it alone.
     """
     kept = copy.deepcopy(wanted)
-    for entry in _entries(live):
+    for entry in _managed_fields_of(live):
         if entry.get("manager") not in _INSTALLERS:
             _keep_fields(kept, live, entry.get("fieldsV1") or {})
     return kept
 
 
 def _keep_fields(wanted: Object, live: Object, edited: Object) -> None:
+    """Copy into `wanted` the `live` values of the fields that `edited`, a tree from managedFields, names."""
     for name in wanted:
         if name == "image" or name.startswith("kubefort.io/"):
             continue
@@ -51,8 +52,9 @@ def _keep_fields(wanted: Object, live: Object, edited: Object) -> None:
 
 
 def _keep_items(wanted: list[Object], live: list[Object], edited: Object, *, by_field: bool) -> None:
+    """Copy into the list `wanted` the `live` items that `edited` names; with `by_field`, only their edited fields."""
     for key, fields in edited.items():
-        live_item = _item(live, key)
+        live_item = _find_item(live, key)
         if live_item is None:
             continue
         for position, item in enumerate(wanted):
@@ -73,7 +75,7 @@ def is_applied(wanted: Object, live: Object) -> bool:
     """Return whether an apply of `wanted` would neither set nor remove a field of `live`. False if that is unknown."""
     if not _contains(live, wanted):
         return False
-    entries = _entries(live)
+    entries = _managed_fields_of(live)
     if not entries:  # an object that is only a name, such as a ServiceAccount, has no field to manage
         return wanted.keys() == {"apiVersion", "kind", "metadata"}
     for entry in entries:
@@ -83,16 +85,22 @@ def is_applied(wanted: Object, live: Object) -> bool:
     return True
 
 
-def _contains(live: Any, wanted: Any, name: str = "") -> bool:
-    """Return whether `live` has the values of `wanted`. It may have more, unless an apply replaces the value whole."""
+def _contains(live: Any, wanted: Any, field_name: str | None = None) -> bool:
+    """Return whether `live` has the values of `wanted`. It may have more, unless an apply replaces the value whole.
+
+    `field_name` is the key under which the two values are stored, if they are in a map.
+    """
     if live is None:
         return wanted in (None, "", [], {})  # the API server omits empty values
-    if isinstance(wanted, dict) and isinstance(live, dict) and name not in ("selector", "nodeSelector"):
+    is_replaced_whole = field_name in ("selector", "nodeSelector")
+    if isinstance(wanted, dict) and isinstance(live, dict) and not is_replaced_whole:
         return all(_contains(live.get(key), value, key) for key, value in wanted.items())
     if isinstance(wanted, list) and isinstance(live, list):
-        if name in _ITEM_LISTS:
+        if field_name in _ITEM_LISTS:
             return all(_has_item(live, item) for item in wanted)
-        return len(live) == len(wanted) and all(map(_contains, live, wanted))
+        if len(live) != len(wanted):
+            return False
+        return all(_contains(live_item, wanted_item) for live_item, wanted_item in zip(live, wanted, strict=True))
     return bool(live == wanted)
 
 
@@ -105,13 +113,13 @@ def _has_fields(wanted: Any, fields: Object) -> bool:
     for key, children in fields.items():
         if key == ".":
             continue
-        value = wanted.get(key.removeprefix("f:")) if isinstance(wanted, dict) else _item(wanted, key)
+        value = wanted.get(key.removeprefix("f:")) if isinstance(wanted, dict) else _find_item(wanted, key)
         if value is None or not _has_fields(value, children):
             return False
     return True
 
 
-def _item(items: list[Object], key: str) -> Object | None:
+def _find_item(items: list[Object], key: str) -> Object | None:
     """Return the item that a key such as 'k:{"name":"coredns"}' names."""
     if not key.startswith("k:"):
         return None
@@ -122,5 +130,5 @@ def _item(items: list[Object], key: str) -> Object | None:
     return None
 
 
-def _entries(live: Object) -> list[Object]:
+def _managed_fields_of(live: Object) -> list[Object]:
     return list(live.get("metadata", {}).get("managedFields") or ())

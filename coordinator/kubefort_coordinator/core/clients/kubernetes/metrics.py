@@ -42,11 +42,15 @@ class DeprecatedApi:
 
 def requests(text: str) -> Requests:
     """Sum apiserver_request_total, without what fails by design: health checks, evictions and dry runs."""
-    answered = failed = 0
+    answered = 0
+    failed = 0
     for labels, value in _samples(text, "apiserver_request_total"):
-        if labels.get("resource") and labels.get("subresource") != "eviction" and not labels.get("dry_run"):
-            answered += int(value)
-            failed += int(value) if labels.get("code", "").startswith("5") else 0
+        is_health_check = not labels.get("resource")
+        if is_health_check or labels.get("subresource") == "eviction" or labels.get("dry_run"):
+            continue
+        answered += int(value)
+        if labels.get("code", "").startswith("5"):
+            failed += int(value)
     return Requests(answered, failed)
 
 
@@ -60,6 +64,7 @@ def deprecated(text: str) -> set[DeprecatedApi]:
 
 
 def _samples(text: str, name: str) -> Iterator[tuple[dict[str, str], float]]:
+    """Yield the labels and the value of each line of the metric `name`, such as `name{code="200"} 7`."""
     for line in text.splitlines():
         if line.startswith(f"{name}{{"):
             labels, _, value = line.rpartition("} ")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from kubefort.model.document import Object
 from kubefort.model.hosts.spec import Node
 from kubefort.model.hosts.status import CONTAINERD_SOCKET, NodeStatus
@@ -17,59 +19,84 @@ _ROLE_TAINT = Taint(ROLE_KEY, "NoSchedule")
 
 def label_change_patch(current: Object, change: NodeChange) -> Object:
     """Return the merge patch that applies an operator's change to the node `current`. See `node_patch`."""
-    present = current["metadata"].get("labels") or {}
-    labels = {key: value for key, value in change.labels.items() if present.get(key) != value}
-    taints = list((current.get("spec") or {}).get("taints") or [])
-    fenced = [taint for taint in taints if out_of_service.is_own(taint)]
-    remaining = [
-        taint for taint in taints if taint in fenced or not _named(taint["key"], taint["effect"], change.untaint)
-    ]
-    merged = merge_taints(merge_taints(remaining, [_object(taint) for taint in change.taints]), fenced)
-    return _patch(current, {"labels": labels} if labels else {}, {"taints": merged} if merged != taints else {})
+    present_labels = current["metadata"].get("labels") or {}
+    changed_labels = _changed_entries(present_labels, change.labels)
+    metadata = {"labels": changed_labels} if changed_labels else {}
+
+    present_taints = _taints_of(current)
+    # An operator can neither remove nor replace the taint of a fence.
+    fence_taints = [taint for taint in present_taints if out_of_service.is_own(taint)]
+    taints = []
+    for taint in present_taints:
+        if taint in fence_taints or not _is_named_in(taint["key"], taint["effect"], change.untaint):
+            taints.append(taint)
+    taints = merge_taints(taints, [_as_object(taint) for taint in change.taints])
+    taints = merge_taints(taints, fence_taints)
+    spec = {"taints": taints} if taints != present_taints else {}
+    return _merge_patch(current, metadata, spec)
 
 
 def apply_label_change(
     labels: dict[str, str], taints: tuple[Taint, ...], change: NodeChange
 ) -> tuple[dict[str, str], tuple[Taint, ...]]:
     """Return the labels and taints that result from a change."""
-    changed = {key: value for key, value in (labels | change.labels).items() if value is not None}
-    kept = {(t.key, t.effect): t for t in taints if not _named(t.key, t.effect, change.untaint)}
-    return changed, tuple((kept | {(t.key, t.effect): t for t in change.taints}).values())
+    merged_labels = labels | change.labels
+    new_labels = {key: value for key, value in merged_labels.items() if value is not None}  # None removes a label
+    new_taints: dict[tuple[str, str], Taint] = {}
+    for taint in taints:
+        if not _is_named_in(taint.key, taint.effect, change.untaint):
+            new_taints[taint.key, taint.effect] = taint
+    for taint in change.taints:
+        new_taints[taint.key, taint.effect] = taint
+    return new_labels, tuple(new_taints.values())
 
 
-def _named(key: str, effect: str, names: tuple[str, ...]) -> bool:
+def _is_named_in(key: str, effect: str, names: tuple[str, ...]) -> bool:
+    """Return whether `names` has a taint, as KEY or as KEY:EFFECT."""
     return key in names or f"{key}:{effect}" in names
 
 
-def _object(taint: Taint) -> Object:
-    return {"key": taint.key, "effect": taint.effect} | ({"value": taint.value} if taint.value else {})
+def _as_object(taint: Taint) -> Object:
+    taint_object: Object = {"key": taint.key, "effect": taint.effect}
+    if taint.value:
+        taint_object["value"] = taint.value
+    return taint_object
 
 
-def workloads_change(cluster: Cluster, own: tuple[Taint, ...]) -> NodeChange:
-    """Return the change that makes a control-plane node follow `controlPlaneWorkloads`. Its `own` taints stay."""
-    if cluster.control_plane_workloads:
-        keys = (ROLE_KEY, FORMER_ROLE_KEY)  # an adopted node can still have the former taint
-        kept = tuple(each for each in own if each.key in keys)
-        return NodeChange({NO_BALANCERS: None}, kept, tuple(f"{key}:NoSchedule" for key in keys))
-    return NodeChange({ROLE_KEY: "", NO_BALANCERS: ""}, (_ROLE_TAINT,))
+def _taints_of(node: Object) -> list[Object]:
+    return list((node.get("spec") or {}).get("taints") or ())
 
 
-def is_untainted(before: bool, change: NodeChange) -> bool:
+def workloads_change(cluster: Cluster, host_taints: tuple[Taint, ...]) -> NodeChange:
+    """Return the change that makes a control-plane node follow `controlPlaneWorkloads`.
+
+    `host_taints` are the taints that an operator has set on this host. They stay.
+    """
+    if not cluster.control_plane_workloads:
+        return NodeChange(labels={ROLE_KEY: "", NO_BALANCERS: ""}, taints=(_ROLE_TAINT,))
+    role_keys = (ROLE_KEY, FORMER_ROLE_KEY)  # an adopted node can still have the former taint
+    kept_taints = tuple(taint for taint in host_taints if taint.key in role_keys)
+    removed_taints = tuple(f"{key}:NoSchedule" for key in role_keys)
+    return NodeChange(labels={NO_BALANCERS: None}, taints=kept_taints, untaint=removed_taints)
+
+
+def is_untainted(change: NodeChange, *, was_untainted: bool) -> bool:
     """Return whether an operator has removed the control-plane taint, and not set it again, after this change."""
-    removes = _named(ROLE_KEY, "NoSchedule", change.untaint)
-    return (before or removes) and not any(is_role_taint(_object(taint)) for taint in change.taints)
+    sets_taint = any(is_role_taint(_as_object(taint)) for taint in change.taints)
+    if sets_taint:
+        return False
+    return was_untainted or _is_named_in(ROLE_KEY, "NoSchedule", change.untaint)
 
 
 def is_role_taint(taint: Object) -> bool:
     """Return whether this is the taint that keeps ordinary pods off a control-plane node."""
-    return (taint["key"], taint["effect"]) == (_ROLE_TAINT.key, _ROLE_TAINT.effect)
+    return bool(taint["key"] == _ROLE_TAINT.key and taint["effect"] == _ROLE_TAINT.effect)
 
 
 def lost_role_taint(node: Object) -> bool:
     """Return whether this is a control-plane node without its taint."""
     labels = node["metadata"].get("labels") or {}
-    taints = (node.get("spec") or {}).get("taints") or ()
-    return ROLE_KEY in labels and not any(map(is_role_taint, taints))
+    return ROLE_KEY in labels and not any(is_role_taint(taint) for taint in _taints_of(node))
 
 
 def node_patch(
@@ -84,59 +111,84 @@ def node_patch(
     What an operator removed stays removed: a node gets the control-plane taint and NO_BALANCERS only together with its
     role label, and its own taints only while `registering`, which means that it joins or was restored from a snapshot.
     """
-    table = rules(parse(cluster.kubernetes_version))
-    is_control_plane = node.role == CONTROL_PLANE
-    present = current["metadata"].get("labels") or {}
-    is_new = is_control_plane and registering and ROLE_KEY not in present
-    reserve = is_new and not cluster.control_plane_workloads
-    labels = {key: "" for key in (ROLE_KEY, NO_BALANCERS) if is_control_plane and (reserve or key == ROLE_KEY)}
+    present_labels = current["metadata"].get("labels") or {}
+    is_new_control_plane = node.role == CONTROL_PLANE and registering and ROLE_KEY not in present_labels
+    keep_workloads_off = is_new_control_plane and not cluster.control_plane_workloads
+
+    labels: dict[str, str] = {}
+    if node.role == CONTROL_PLANE:
+        labels[ROLE_KEY] = ""
+    if keep_workloads_off:
+        labels[NO_BALANCERS] = ""
+    labels.update(node.labels)
+    metadata = _metadata_changes(current, labels, _wanted_annotations(cluster, status))
+
+    taints = _taints_of(current)
+    if registering:
+        host_taints = [_as_object(taint) for taint in node.taints]
+        if keep_workloads_off:
+            taints = merge_taints(taints, [_as_object(_ROLE_TAINT)])
+        elif node.role == CONTROL_PLANE and cluster.control_plane_workloads:
+            taints = [taint for taint in taints if not is_role_taint(taint) or taint in host_taints]
+        taints = merge_taints(taints, host_taints)
+    return _merge_patch(current, metadata, _spec_changes(current, taints, node.pod_cidrs))
+
+
+def _wanted_annotations(cluster: Cluster, status: NodeStatus | None) -> dict[str, str]:
+    if not rules(parse(cluster.kubernetes_version)).cri_socket_annotation:
+        return {}
     socket = status.facts.cri_socket if status else CONTAINERD_SOCKET
-    annotations = {CRI_SOCKET: f"unix://{socket}"} if table.cri_socket_annotation else {}
-    metadata: Object = {}
-    for key, wanted in (("labels", labels | node.labels), ("annotations", annotations)):
-        changes = _missing(current["metadata"].get(key) or {}, wanted)
-        if changes:
-            metadata[key] = changes
-    spec = current.get("spec") or {}
-    taints = list(spec.get("taints") or [])
-    own = [_object(taint) for taint in node.taints]
-    roles = [taint for taint in taints if is_control_plane and is_role_taint(taint) and taint not in own]
-    if registering and cluster.control_plane_workloads:
-        taints = [taint for taint in taints if taint not in roles]
-    elif reserve:
-        taints = merge_taints(taints, [_object(_ROLE_TAINT)])
-    return _patch(current, metadata, _spec(spec, merge_taints(taints, own if registering else []), node.pod_cidrs))
+    return {CRI_SOCKET: f"unix://{socket}"}
 
 
-def _patch(current: Object, metadata: Object, spec: Object) -> Object:
+def _merge_patch(current: Object, metadata: Object, spec: Object) -> Object:
+    """Return a patch with these changes that fails if the node is no longer `current`, or {} if there are none."""
     if not metadata and not spec:
         return {}
     version = current["metadata"].get("resourceVersion")
     if version:
         metadata = metadata | {"resourceVersion": version}
-    return ({"metadata": metadata} if metadata else {}) | ({"spec": spec} if spec else {})
+    patch: Object = {}
+    if metadata:
+        patch["metadata"] = metadata
+    if spec:
+        patch["spec"] = spec
+    return patch
 
 
-def _missing(present: Object, wanted: dict[str, str]) -> Object:
+def _changed_entries(present: Object, wanted: Mapping[str, str | None]) -> Object:
     return {key: value for key, value in wanted.items() if present.get(key) != value}
 
 
-def _spec(present: Object, taints: list[Object], pod_cidrs: tuple[str, ...]) -> Object:
-    spec: Object = {}
-    if taints != (present.get("taints") or []):
-        spec["taints"] = taints
+def _metadata_changes(current: Object, labels: dict[str, str], annotations: dict[str, str]) -> Object:
+    changes: Object = {}
+    if changed_labels := _changed_entries(current["metadata"].get("labels") or {}, labels):
+        changes["labels"] = changed_labels
+    if changed_annotations := _changed_entries(current["metadata"].get("annotations") or {}, annotations):
+        changes["annotations"] = changed_annotations
+    return changes
+
+
+def _spec_changes(current: Object, taints: list[Object], pod_cidrs: tuple[str, ...]) -> Object:
+    changes: Object = {}
+    if taints != _taints_of(current):
+        changes["taints"] = taints
     # podCIDR is immutable once set.
-    if pod_cidrs and not present.get("podCIDR"):
-        spec |= {"podCIDR": pod_cidrs[0], "podCIDRs": list(pod_cidrs)}
-    return spec
+    if pod_cidrs and not (current.get("spec") or {}).get("podCIDR"):
+        changes["podCIDR"] = pod_cidrs[0]
+        changes["podCIDRs"] = list(pod_cidrs)
+    return changes
 
 
 def merge_taints(present: list[Object], wanted: list[Object]) -> list[Object]:
     """Return `present`, with the taints in `wanted` added or updated. Key and effect identify a taint."""
-    by_identity = {(t["key"], t["effect"]): t for t in wanted}
-    kept: list[Object] = []
+    to_add = {(taint["key"], taint["effect"]): taint for taint in wanted}
+    merged: list[Object] = []
     for taint in present:
-        replacement = by_identity.pop((taint["key"], taint["effect"]), None)
-        differs = replacement is not None and replacement.get("value", "") != taint.get("value", "")
-        kept.append(replacement if replacement is not None and differs else taint)
-    return [*kept, *by_identity.values()]
+        replacement = to_add.pop((taint["key"], taint["effect"]), None)
+        if replacement is not None and replacement.get("value", "") != taint.get("value", ""):
+            merged.append(replacement)
+        else:
+            merged.append(taint)
+    merged.extend(to_add.values())
+    return merged

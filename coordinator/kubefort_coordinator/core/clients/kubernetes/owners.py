@@ -16,8 +16,13 @@ from kubefort_coordinator.core.clients.kubernetes.workloads import counts
 
 MAX_NAME = 253
 _APPS = "apps/v1"
-_SCALED = {("v1", "ReplicationController"), *((_APPS, each) for each in ("ReplicaSet", "Deployment", "StatefulSet"))}
-_JOB_ENDS = ("Complete", "Failed", "SuccessCriteriaMet", "FailureTarget")
+_KINDS_WITH_REPLICAS = {
+    ("v1", "ReplicationController"),
+    (_APPS, "ReplicaSet"),
+    (_APPS, "Deployment"),
+    (_APPS, "StatefulSet"),
+}
+_JOB_END_CONDITIONS = ("Complete", "Failed", "SuccessCriteriaMet", "FailureTarget")
 
 
 class PodOwner(NamedTuple):
@@ -37,16 +42,20 @@ class PodOwner(NamedTuple):
 
     @property
     def is_daemon_set(self) -> bool:
-        return self[1:3] == (_APPS, "DaemonSet")
+        return self.api_version == _APPS and self.kind == "DaemonSet"
 
     @property
     def has_replicas(self) -> bool:
         """Return whether it is a built-in kind with `spec.replicas`."""
-        return self[1:3] in _SCALED
+        return (self.api_version, self.kind) in _KINDS_WITH_REPLICAS
 
     def matches(self, patterns: Iterable[str]) -> bool:
         """Return whether a shell pattern of the form NAMESPACE or NAMESPACE/NAME names it."""
-        return any(fnmatchcase(self.full_name, pattern + "/*" * ("/" not in pattern)) for pattern in patterns)
+        for pattern in patterns:
+            full_pattern = pattern if "/" in pattern else f"{pattern}/*"
+            if fnmatchcase(self.full_name, full_pattern):
+                return True
+        return False
 
 
 COREDNS = PodOwner("kube-system", _APPS, "Deployment", "coredns")
@@ -55,18 +64,25 @@ OWN = (COREDNS, PodOwner("kube-system", _APPS, "DaemonSet", "kube-proxy"))
 
 
 def owner_of(pod: Object) -> PodOwner:
-    """Return a pod's controller."""
+    """Return a pod's controller, or the pod itself if it is static or has no controller."""
     metadata = pod["metadata"]
-    found = next((each for each in metadata.get("ownerReferences") or () if each.get("controller")), {"kind": "Node"})
-    if found["kind"] == "Node":
+    references = metadata.get("ownerReferences") or ()
+    controller = next((reference for reference in references if reference.get("controller")), None)
+    if controller is None or controller["kind"] == "Node":  # the Node owns the mirror of a static pod
         return PodOwner(metadata["namespace"], "v1", "Pod", metadata["name"])
-    return PodOwner(metadata["namespace"], *(found.get(key, "")[:MAX_NAME] for key in ("apiVersion", "kind", "name")))
+    return PodOwner(
+        namespace=metadata["namespace"],
+        api_version=controller.get("apiVersion", "")[:MAX_NAME],
+        kind=controller["kind"][:MAX_NAME],
+        name=controller.get("name", "")[:MAX_NAME],
+    )
 
 
 def workload_of(pod: Object) -> PodOwner:
     """Return the object that its user knows: the Deployment of a ReplicaSet, and otherwise the pod's controller."""
     owner = owner_of(pod)
-    suffix = f"-{(pod['metadata'].get('labels') or {}).get('pod-template-hash')}"
+    labels = pod["metadata"].get("labels") or {}
+    suffix = f"-{labels.get('pod-template-hash')}"  # a Deployment names its ReplicaSets NAME-HASH
     if owner.kind == "ReplicaSet" and owner.name.endswith(suffix):
         return owner._replace(kind="Deployment", name=owner.name.removesuffix(suffix))
     return owner
@@ -83,42 +99,62 @@ async def read_owner(api: KubernetesClient, owner: PodOwner) -> Object | None:
     if owner.kind == "Pod":
         return None
     try:
-        found = await api.get(owner.kind, owner.name, owner.namespace, owner.api_version)
+        controller = await api.get(owner.kind, owner.name, owner.namespace, owner.api_version)
     except (ApiError, NotServed):  # a pod can name any owner
         return None
-    return None if found is None or "deletionTimestamp" in found.get("metadata", {}) else found
-
-
-def wanted_pods(owner: PodOwner, found: Object) -> int | None:
-    """Return how many ready pods an object wants now, or None if its kind does not say."""
-    if owner.has_replicas or owner.is_daemon_set:
-        return counts(found)[1]
-    if owner[1:3] != ("batch/v1", "Job"):
+    if controller is None or "deletionTimestamp" in controller.get("metadata", {}):
         return None
-    spec = found.get("spec") or {}
-    status = found.get("status") or {}
-    conditions = (each["type"] for each in status.get("conditions") or () if each.get("status") == "True")
-    if spec.get("suspend") or any(condition in _JOB_ENDS for condition in conditions):
+    return controller
+
+
+def wanted_pods(owner: PodOwner, controller: Object) -> int | None:
+    """Return how many ready pods `controller`, the object of `owner`, wants now. None if its kind does not say."""
+    if owner.has_replicas or owner.is_daemon_set:
+        return counts(controller).wanted
+    if owner.api_version == "batch/v1" and owner.kind == "Job":
+        return _wanted_job_pods(controller)
+    return None
+
+
+def _wanted_job_pods(job: Object) -> int:
+    spec = job.get("spec") or {}
+    status = job.get("status") or {}
+    if spec.get("suspend"):
         return 0
+    for condition in status.get("conditions") or ():
+        if condition.get("status") == "True" and condition["type"] in _JOB_END_CONDITIONS:
+            return 0
     parallelism = spec.get("parallelism", 1)
     succeeded = status.get("succeeded", 0)
-    return int(min(parallelism, spec.get("completions", succeeded or parallelism) - succeeded))
+    if "completions" in spec:
+        return int(min(parallelism, spec["completions"] - succeeded))
+    # A Job without `completions` starts no more pods once any pod has succeeded.
+    return 0 if succeeded else int(parallelism)
 
 
-def changed_pods(owner: PodOwner, found: Object) -> int:
-    """Return how many pods a StatefulSet or a DaemonSet has replaced in a rolling update that has not finished."""
-    if owner[1:3] not in ((_APPS, "StatefulSet"), (_APPS, "DaemonSet")):  # the items of a list do not name their kind
+def changed_pods(owner: PodOwner, controller: Object) -> int:
+    """Return how many pods a StatefulSet or a DaemonSet has replaced in an unfinished rolling update, or else 0."""
+    # The kind comes from `owner`, because the items of a list do not name theirs.
+    if owner.api_version != _APPS or owner.kind not in ("StatefulSet", "DaemonSet"):
         return 0
-    status = found.get("status") or {}
-    strategy = found["spec"].get("updateStrategy") or {}
-    if strategy.get("type") != "RollingUpdate" or (strategy.get("rollingUpdate") or {}).get("partition"):
+    status = controller.get("status") or {}
+    strategy = controller["spec"].get("updateStrategy") or {}
+    if strategy.get("type") != "RollingUpdate":
         return 0
-    if "desiredNumberScheduled" in status:
-        return int(status.get("updatedNumberScheduled", 0) % max(1, status["desiredNumberScheduled"]))
-    return int(status.get("updatedReplicas", 0)) if status.get("currentRevision") != status.get("updateRevision") else 0
+    partition = (strategy.get("rollingUpdate") or {}).get("partition")
+    if partition:  # the update stops there on purpose
+        return 0
+
+    is_daemon_set = "desiredNumberScheduled" in status
+    if is_daemon_set:
+        updated = status.get("updatedNumberScheduled", 0)
+        desired = max(1, status["desiredNumberScheduled"])
+        return int(updated % desired)  # 0 once all pods are updated
+    is_finished = status.get("currentRevision") == status.get("updateRevision")
+    return 0 if is_finished else int(status.get("updatedReplicas", 0))
 
 
-def spec_hash(owner: PodOwner, found: Object) -> str:
+def spec_hash(owner: PodOwner, controller: Object) -> str:
     """Return a hash that changes if a user changes the object, other than by scaling a built-in kind."""
-    spec = {**found["spec"], "replicas": 0} if owner.has_replicas else found.get("spec")
+    spec = {**controller["spec"], "replicas": 0} if owner.has_replicas else controller.get("spec")
     return hashlib.sha256(json.dumps(spec, sort_keys=True).encode()).hexdigest()[:12]

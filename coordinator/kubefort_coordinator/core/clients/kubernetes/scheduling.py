@@ -9,21 +9,30 @@ from kubefort.model.document import Object
 
 def tolerates(pod: Object, taint: Object) -> bool:
     """Return whether the spec of a pod tolerates a taint."""
-    return any(
-        each.get("key") in (None, "", taint["key"])
-        and each.get("effect") in (None, "", taint["effect"])
-        and (each.get("operator") == "Exists" or each.get("value", "") == taint.get("value", ""))
-        for each in pod.get("tolerations") or ()
-    )
+    return any(_covers(toleration, taint) for toleration in pod.get("tolerations") or ())
+
+
+def _covers(toleration: Object, taint: Object) -> bool:
+    # An empty key or effect matches every key or effect.
+    if toleration.get("key") not in (None, "", taint["key"]):
+        return False
+    if toleration.get("effect") not in (None, "", taint["effect"]):
+        return False
+    if toleration.get("operator") == "Exists":
+        return True
+    return bool(toleration.get("value", "") == taint.get("value", ""))
 
 
 def selects(selector: Object, labels: Mapping[str, str], node_name: str = "") -> bool:
     """Return whether a label selector, or a term of a node selector, matches."""
-    if not (selector.get("matchLabels") or {}).items() <= labels.items():
+    required_labels = selector.get("matchLabels") or {}
+    has_required_labels = required_labels.items() <= labels.items()
+    if not has_required_labels:
+        return False
+    if not all(_meets(requirement, labels) for requirement in selector.get("matchExpressions") or ()):
         return False
     fields = {"metadata.name": node_name}
-    labels_match = all(_meets(requirement, labels) for requirement in selector.get("matchExpressions") or ())
-    return labels_match and all(_meets(requirement, fields) for requirement in selector.get("matchFields") or ())
+    return all(_meets(requirement, fields) for requirement in selector.get("matchFields") or ())
 
 
 def _meets(requirement: Object, labels: Mapping[str, str]) -> bool:
@@ -60,9 +69,10 @@ def matches_any(terms: Iterable[Object], labels: Mapping[str, str], node_name: s
 def admits(pod: Object, labels: Mapping[str, str], taints: Iterable[Object], node_name: str = "") -> bool:
     """Return whether the spec of a pod allows a node with these labels and taints. Resources are not considered."""
     affinity = (pod.get("affinity") or {}).get("nodeAffinity") or {}
-    terms = (affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or {}).get("nodeSelectorTerms") or [{}]
-    return (
-        selects({"matchLabels": pod.get("nodeSelector")}, labels)
-        and matches_any(terms, labels, node_name)
-        and all(taint["effect"] == "PreferNoSchedule" or tolerates(pod, taint) for taint in taints)
-    )
+    required = affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or {}
+    terms = required.get("nodeSelectorTerms")
+    if not selects({"matchLabels": pod.get("nodeSelector")}, labels):
+        return False
+    if terms and not matches_any(terms, labels, node_name):
+        return False
+    return all(taint["effect"] == "PreferNoSchedule" or tolerates(pod, taint) for taint in taints)

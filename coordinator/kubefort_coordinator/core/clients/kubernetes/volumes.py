@@ -14,11 +14,13 @@ from kubefort_coordinator.core.clients.kubernetes.scheduling import selects
 
 async def attached(kubernetes: KubernetesClient) -> dict[str, set[str]]:
     """Return the names of the PersistentVolumes that are attached to each node."""
-    found: dict[str, set[str]] = {}
+    volumes_by_node: dict[str, set[str]] = {}
     async for page in kubernetes.pages("VolumeAttachment", api_version="storage.k8s.io/v1"):
-        for spec in (each["spec"] for each in page if "persistentVolumeName" in each["spec"]["source"]):
-            found.setdefault(spec["nodeName"], set()).add(spec["source"]["persistentVolumeName"])
-    return found
+        for attachment in page:
+            spec = attachment["spec"]
+            if "persistentVolumeName" in spec["source"]:
+                volumes_by_node.setdefault(spec["nodeName"], set()).add(spec["source"]["persistentVolumeName"])
+    return volumes_by_node
 
 
 async def in_use(kubernetes: KubernetesClient, node: Object, staying: Sequence[Object]) -> list[str]:
@@ -27,28 +29,38 @@ async def in_use(kubernetes: KubernetesClient, node: Object, staying: Sequence[O
     The names are kubelet's: "kubernetes.io/csi/DRIVER^HANDLE", or "kubernetes.io/TYPE/..." for iSCSI and Fibre
     Channel, which have no VolumeAttachment. If a pod stays that uses such a type, no volume of that type counts.
     """
-    found = set((node.get("status") or {}).get("volumesInUse") or ())
-    if not found:
+    mounted = set((node.get("status") or {}).get("volumesInUse") or ())
+    if not mounted:
         return []
-    sources = [volume for pod in staying for volume in pod["spec"].get("volumes") or ()]
-    for name in await bound_to(kubernetes, staying):
-        spec = (await kubernetes.get("PersistentVolume", name) or {}).get("spec") or {}
-        sources.append(spec)
+
+    # A pod's volume and the spec of a PersistentVolume both have their type as a key, such as "iscsi".
+    staying_keys: set[str] = set()
+    for pod in staying:
+        for volume in pod["spec"].get("volumes") or ():
+            staying_keys.update(volume.keys())
+    for volume_name in await bound_to(kubernetes, staying):
+        persistent_volume = await kubernetes.get("PersistentVolume", volume_name) or {}
+        spec = persistent_volume.get("spec") or {}
+        staying_keys.update(spec.keys())
         if csi := spec.get("csi"):
-            found.discard(f"kubernetes.io/csi/{csi['driver']}^{csi['volumeHandle']}")
-    types = tuple({f"kubernetes.io/{key}/" for source in sources for key in source if key != "csi"})
-    return sorted(printable(each, 200) for each in found if not each.startswith(types))
+            mounted.discard(f"kubernetes.io/csi/{csi['driver']}^{csi['volumeHandle']}")
+
+    ignored_prefixes = tuple(f"kubernetes.io/{key}/" for key in staying_keys if key != "csi")
+    return sorted(printable(name, 200) for name in mounted if not name.startswith(ignored_prefixes))
 
 
 async def bound_to(kubernetes: KubernetesClient, pods: Iterable[Object]) -> set[str]:
     """Return the names of the PersistentVolumes that these pods claim."""
-    found = set()
-    claims = {(pod["metadata"]["namespace"], name) for pod in pods for name in _all_claim_names(pod)}
+    claims: set[tuple[str, str]] = set()
+    for pod in pods:
+        for name in _all_claim_names(pod):
+            claims.add((pod["metadata"]["namespace"], name))
+    volume_names = set()
     for namespace, name in claims:
         claim = await kubernetes.get("PersistentVolumeClaim", name, namespace)
         if claim and claim["spec"].get("volumeName"):
-            found.add(claim["spec"]["volumeName"])
-    return found
+            volume_names.add(claim["spec"]["volumeName"])
+    return volume_names
 
 
 def claim_names(pod: Object) -> Iterator[str]:
@@ -59,7 +71,10 @@ def claim_names(pod: Object) -> Iterator[str]:
 
 
 def _all_claim_names(pod: Object) -> Iterator[str]:
-    yield from filter(None, claim_names(pod))
+    """Yield the names of a pod's PersistentVolumeClaims, including those of its ephemeral volumes."""
+    for name in claim_names(pod):
+        if name:
+            yield name
     for volume in pod["spec"].get("volumes") or ():
         if "ephemeral" in volume:
             yield f"{pod['metadata']['name']}-{volume['name']}"
@@ -71,33 +86,49 @@ async def only_on(kubernetes: KubernetesClient, name: str) -> list[str]:
     Either only this node satisfies its node affinity, or it is a hostPath that a pod on this node claims.
     """
     node = await kubernetes.get("Node", name)
-    labels = _labels(node) if node else {"kubernetes.io/hostname": name}
-    found = list[Object]()
-    host_paths = list[Object]()
+    labels = _labels_of(node) if node else {"kubernetes.io/hostname": name}
+    pinned: list[Object] = []
+    host_paths: list[Object] = []
     async for page in kubernetes.pages("PersistentVolume"):
-        found += (each for each in page if _allows(each, labels))
-        host_paths += (each for each in page if "hostPath" in each["spec"])
-    if found:
-        async for page in kubernetes.pages("Node"):
-            others = [_labels(each) for each in page if each["metadata"]["name"] != name]
-            found = [volume for volume in found if not any(_allows(volume, each) for each in others)]
-    if host_paths := [path for path in host_paths if path not in found]:
-        claimed = await bound_to(kubernetes, await pods_of(kubernetes, name))
-        found += (path for path in host_paths if path["metadata"]["name"] in claimed)
-    return [_describe(each) for each in sorted(found, key=lambda each: "claimRef" not in each["spec"])]
+        for volume in page:
+            if _is_pinned_to(volume, labels):
+                pinned.append(volume)
+            if "hostPath" in volume["spec"]:
+                host_paths.append(volume)
+
+    local_volumes = await _unusable_on_other_nodes(kubernetes, pinned, name)
+    host_paths = [volume for volume in host_paths if volume not in local_volumes]
+    if host_paths:
+        claimed_names = await bound_to(kubernetes, await pods_of(kubernetes, name))
+        local_volumes += [volume for volume in host_paths if volume["metadata"]["name"] in claimed_names]
+
+    claimed_first = sorted(local_volumes, key=lambda volume: "claimRef" not in volume["spec"])
+    return [_describe_volume(volume) for volume in claimed_first]
 
 
-def _labels(node: Object) -> dict[str, str]:
+async def _unusable_on_other_nodes(kubernetes: KubernetesClient, volumes: list[Object], node_name: str) -> list[Object]:
+    """Return the volumes whose node affinity no node other than `node_name` satisfies."""
+    if not volumes:
+        return []
+    async for page in kubernetes.pages("Node"):
+        for node in page:
+            if node["metadata"]["name"] != node_name:
+                labels = _labels_of(node)
+                volumes = [volume for volume in volumes if not _is_pinned_to(volume, labels)]
+    return volumes
+
+
+def _labels_of(node: Object) -> dict[str, str]:
     return dict(node["metadata"].get("labels") or {})
 
 
-def _allows(volume: Object, labels: dict[str, str]) -> bool:
+def _is_pinned_to(volume: Object, labels: dict[str, str]) -> bool:
     """Return whether a volume has a node affinity, and a node with these labels satisfies it."""
     required = (volume["spec"].get("nodeAffinity") or {}).get("required") or {}
     return any(selects(term, labels) for term in required.get("nodeSelectorTerms") or ())
 
 
-def _describe(volume: Object) -> str:
+def _describe_volume(volume: Object) -> str:
     claim = volume["spec"].get("claimRef")
     use = f"claim {claim.get('namespace')}/{claim.get('name')}" if claim else "no claim"
     return printable(f"PersistentVolume {volume['metadata']['name']} ({use})")

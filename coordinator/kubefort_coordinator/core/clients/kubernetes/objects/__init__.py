@@ -27,6 +27,7 @@ def cluster_objects(
     artifacts: Sequence[Artifact],
     control_planes: Sequence[Node],
     ca_pem: bytes,
+    *,
     cgroup_driver: str = "systemd",
     cgroup_version: int = 2,
 ) -> list[Object]:
@@ -37,11 +38,11 @@ def cluster_objects(
     Raises InvalidInput if the cluster has no endpoint, or the bundle lacks an image.
     """
     _require_endpoint(cluster)
-    table = rules(parse(cluster.kubernetes_version))
+    version_rules = rules(parse(cluster.kubernetes_version))
     return [
         *rbac(),
-        *kubeadm_config(cluster, table, artifacts),
-        *kubelet_config(cluster, table, cgroup_driver, cgroup_version),
+        *kubeadm_config(cluster, version_rules, artifacts),
+        *kubelet_config(cluster, version_rules, cgroup_driver, cgroup_version),
         *cluster_info(cluster, ca_pem, control_planes),
     ]
 
@@ -49,12 +50,14 @@ def cluster_objects(
 def addon_objects(cluster: Cluster, artifacts: Sequence[Artifact]) -> list[Object]:
     """Return the objects of the enabled add-ons in `install` order. Raises InvalidInput like `cluster_objects`."""
     _require_endpoint(cluster)
-    table = rules(parse(cluster.kubernetes_version))
+    version_rules = rules(parse(cluster.kubernetes_version))
     cluster = in_version(cluster)
-    return [
-        *(kube_proxy(cluster, artifacts) if proxy_mode(cluster) != "none" else ()),
-        *(coredns(cluster, table, artifacts) if cluster.dns != "none" else ()),
-    ]
+    objects: list[Object] = []
+    if proxy_mode(cluster) != "none":
+        objects += kube_proxy(cluster, artifacts)
+    if cluster.dns != "none":
+        objects += coredns(cluster, version_rules, artifacts)
+    return objects
 
 
 def _require_endpoint(cluster: Cluster) -> None:

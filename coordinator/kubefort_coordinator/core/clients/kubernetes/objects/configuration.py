@@ -18,7 +18,7 @@ from kubefort.kubeadm.names import COORDINATORS_KEY
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.document import Object
 from kubefort.model.hosts.spec import Artifact, Node
-from kubefort.model.settings.cluster import Cluster, arguments
+from kubefort.model.settings.cluster import Cluster, Volume, arguments
 from kubefort.model.versions import VersionRules
 from kubefort.system.paths import ETCD_DATA, PKI
 
@@ -36,11 +36,6 @@ from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
 )
 
 _V1BETA4 = "kubeadm.k8s.io/v1beta4"
-_COMPONENTS = {
-    "apiServer": "kube-apiserver",
-    "controllerManager": "kube-controller-manager",
-    "scheduler": "kube-scheduler",
-}
 
 
 def kubeadm_config(cluster: Cluster, rules: VersionRules, artifacts: Sequence[Artifact]) -> list[Object]:
@@ -65,58 +60,102 @@ def cluster_configuration(cluster: Cluster, rules: VersionRules, artifacts: Sequ
         "clusterName": cluster.name,
         "controlPlaneEndpoint": cluster.endpoint,
         "dns": {},
-        "etcd": {"local": {"dataDir": str(ETCD_DATA), **_settings(cluster, "etcd", rules, volumes=False)}},
+        "etcd": _etcd_section(cluster, rules),
         "imageRepository": image(artifacts, "kube-apiserver").rpartition("/")[0],
         "kubernetesVersion": cluster.kubernetes_version,
         "networking": networking,
-        **{key: _settings(cluster, component, rules) for key, component in _COMPONENTS.items()},
+        "apiServer": _api_server_section(cluster, rules),
+        "controllerManager": _component_section(cluster, "kube-controller-manager", rules),
+        "scheduler": _component_section(cluster, "kube-scheduler", rules),
     }
-    if cluster.etcd_cert_sans:
-        document["etcd"]["local"] |= {key: list(cluster.etcd_cert_sans) for key in ("serverCertSANs", "peerCertSANs")}
-    if cluster.external_etcd:
-        client = {"certFile": f"{PKI}/apiserver-etcd-client.crt", "keyFile": f"{PKI}/apiserver-etcd-client.key"}
-        external = {"endpoints": list(cluster.external_etcd), "caFile": f"{PKI}/etcd/ca.crt", **client}
-        document["etcd"] = {"external": external}
-    api_server = document["apiServer"]
-    if cluster.cert_sans:
-        api_server["certSANs"] = list(cluster.cert_sans)
     if rules.config_api == _V1BETA4:
         document["encryptionAlgorithm"] = cluster.key_algorithm
         document["caCertificateValidityPeriod"] = "87600h0m0s"
         document["certificateValidityPeriod"] = "8760h0m0s"
         document["proxy"] = {"disabled": True} if proxy_mode(cluster) == "none" else {}
         document["dns"] = {"disabled": True} if cluster.dns == "none" else {}
-    else:
-        api_server["timeoutForControlPlane"] = "4m0s"
+    return document
+
+
+def _etcd_section(cluster: Cluster, rules: VersionRules) -> Object:
+    if cluster.external_etcd:
+        external = {
+            "endpoints": list(cluster.external_etcd),
+            "caFile": f"{PKI}/etcd/ca.crt",
+            "certFile": f"{PKI}/apiserver-etcd-client.crt",
+            "keyFile": f"{PKI}/apiserver-etcd-client.key",
+        }
+        return {"external": external}
+    local = {"dataDir": str(ETCD_DATA), **_component_section(cluster, "etcd", rules)}
+    local.pop("extraVolumes", None)  # kubeadm has no such field for etcd
+    if cluster.etcd_cert_sans:
+        local["serverCertSANs"] = list(cluster.etcd_cert_sans)
+        local["peerCertSANs"] = list(cluster.etcd_cert_sans)
+    return {"local": local}
+
+
+def _api_server_section(cluster: Cluster, rules: VersionRules) -> Object:
+    section = _component_section(cluster, "kube-apiserver", rules)
+    if cluster.cert_sans:
+        section["certSANs"] = list(cluster.cert_sans)
+    if rules.config_api != _V1BETA4:
+        section["timeoutForControlPlane"] = "4m0s"
     if rules.minor < 30:
-        api_server["extraArgs"] = {"authorization-mode": "Node,RBAC"} | api_server.get("extraArgs", {})
-    return document
+        section["extraArgs"] = {"authorization-mode": "Node,RBAC"} | section.get("extraArgs", {})
+    return section
 
 
-def _settings(cluster: Cluster, component: str, rules: VersionRules, volumes: bool = True) -> Object:
-    """Include the hardening: an API server that kubeadm sets up without the encryption key could read no Secret."""
-    settings = cluster.component(component)
-    names = {v.name for v in settings.extra_volumes}
-    targets = {Path(v.mount_path) for v in settings.extra_volumes}
-    added = [
-        v for v in hardening.volumes(component, cluster) if v.name not in names and Path(v.mount_path) not in targets
-    ]
-    document: Object = {}
-    masks = mask_flags(cluster) if component == "kube-controller-manager" else {}
-    given = arguments({**hardening.flags(component, cluster), **masks, **settings.extra_args})
-    if flags := [(name, value) for name, value in given if HOST_ADDRESS not in value]:  # kubeadm has no equivalent
-        document["extraArgs"] = (
-            [{"name": name, "value": value} for name, value in flags] if rules.config_api == _V1BETA4 else dict(flags)
-        )
-    if volumes and (added or settings.extra_volumes):
-        document["extraVolumes"] = [
-            {"name": v.name, "hostPath": v.host_path, "mountPath": v.mount_path, "readOnly": v.read_only}
-            | ({"pathType": v.path_type} if v.path_type else {})
-            for v in (*added, *settings.extra_volumes)
-        ]
-    if settings.extra_envs and rules.config_api == _V1BETA4:
-        document["extraEnvs"] = [{"name": name, "value": value} for name, value in settings.extra_envs.items()]
-    return document
+def _component_section(cluster: Cluster, component: str, rules: VersionRules) -> Object:
+    """Return the extraArgs, extraVolumes and extraEnvs of a component, as far as it has any.
+
+    They include the hardening: an API server that kubeadm sets up without the encryption key could read no Secret.
+    """
+    section: Object = {}
+    flags = _extra_flags(cluster, component)
+    if flags and rules.config_api == _V1BETA4:
+        section["extraArgs"] = [{"name": name, "value": value} for name, value in flags]
+    elif flags:
+        section["extraArgs"] = dict(flags)
+    volumes = _extra_volumes(cluster, component)
+    if volumes:
+        section["extraVolumes"] = [_host_path_mount(volume) for volume in volumes]
+    environment = cluster.component(component).extra_envs
+    if environment and rules.config_api == _V1BETA4:
+        section["extraEnvs"] = [{"name": name, "value": value} for name, value in environment.items()]
+    return section
+
+
+def _extra_flags(cluster: Cluster, component: str) -> list[tuple[str, str]]:
+    """Return the name and the value of each flag that a component has in addition to kubeadm's."""
+    mask_sizes = mask_flags(cluster) if component == "kube-controller-manager" else {}
+    flags = {**hardening.flags(component, cluster), **mask_sizes, **cluster.component(component).extra_args}
+    # kubeadm has no placeholder for the address of the host.
+    return [(name, value) for name, value in arguments(flags) if HOST_ADDRESS not in value]
+
+
+def _extra_volumes(cluster: Cluster, component: str) -> list[Volume]:
+    """Return the volumes of the hardening, then the configured ones, which replace those of the same name or path."""
+    configured = cluster.component(component).extra_volumes
+    names = {volume.name for volume in configured}
+    mount_paths = {Path(volume.mount_path) for volume in configured}
+    volumes = []
+    for volume in hardening.volumes(component, cluster):
+        if volume.name not in names and Path(volume.mount_path) not in mount_paths:
+            volumes.append(volume)
+    volumes.extend(configured)
+    return volumes
+
+
+def _host_path_mount(volume: Volume) -> Object:
+    mount: Object = {
+        "name": volume.name,
+        "hostPath": volume.host_path,
+        "mountPath": volume.mount_path,
+        "readOnly": volume.read_only,
+    }
+    if volume.path_type:
+        mount["pathType"] = volume.path_type
+    return mount
 
 
 def kubelet_config(cluster: Cluster, rules: VersionRules, cgroup_driver: str, cgroup_version: int) -> list[Object]:
@@ -161,9 +200,5 @@ def cluster_info(cluster: Cluster, ca_pem: bytes, control_planes: Sequence[Node]
     info = config_map("cluster-info", PUBLIC, {"kubeconfig": to_yaml(kubeconfig)})
     if len(control_planes) > 1:
         info["metadata"]["annotations"] = {COORDINATORS_KEY: ",".join(plane.address for plane in control_planes)}
-    return [
-        info,
-        *readable_config_map(
-            "kubeadm:bootstrap-signer-clusterinfo", "cluster-info", [user("system:anonymous")], PUBLIC
-        ),
-    ]
+    readers = [user("system:anonymous")]
+    return [info, *readable_config_map("kubeadm:bootstrap-signer-clusterinfo", "cluster-info", readers, PUBLIC)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from kubefort.kubeadm.kubelet import dns_servers
 from kubefort.kubeadm.names import ZONE
@@ -37,38 +38,52 @@ _LEAVE_UNREACHABLE = {
     "tolerationSeconds": 30,
 }
 _LABELS = {"k8s-app": "kube-dns"}
-_HEALTH = 8080
-_READY = 8181
+_HEALTH_PORT = 8080
+_READY_PORT = 8181
 _CACHE_DISABLE_SINCE = (1, 9, 4)
 """The first CoreDNS whose cache plugin accepts `disable` (coredns#5540). Older ones exit when they read it."""
 
 
+class _DnsPort(NamedTuple):
+    name: str
+    number: int
+    protocol: str
+
+
+_SERVICE_PORTS = (_DnsPort("dns", 53, "UDP"), _DnsPort("dns-tcp", 53, "TCP"), _DnsPort("metrics", 9153, "TCP"))
+
+
 def coredns(cluster: Cluster, rules: VersionRules, artifacts: Sequence[Artifact]) -> list[Object]:
     """Return the RBAC objects, the Corefile, the Deployment, and the Service at the tenth service address."""
-    reference = image(artifacts, _NAME)
+    image_reference = image(artifacts, _NAME)
     return [
         service_account(_NAME),
         role("system:coredns", _rbac_rules()),
         binding("system:coredns", "system:coredns", [account(_NAME)]),
-        config_map(_NAME, SYSTEM, {"Corefile": corefile(cluster.domain, rules, reference)}),
+        config_map(_NAME, SYSTEM, {"Corefile": corefile(cluster.domain, rules, image_reference)}),
         _service(dns_servers(cluster)[0]),
-        _deployment(reference, rules),
+        _deployment(image_reference, rules),
     ]
 
 
-def corefile(domain: str, rules: VersionRules, reference: str) -> str:
-    """Return kubeadm's Corefile, without the options that the CoreDNS in the image `reference` does not support."""
-    supported = (image_version(reference) or _CACHE_DISABLE_SINCE) >= _CACHE_DISABLE_SINCE
-    return _corefile(domain, cache_cluster_names=rules.minor < 32 or not supported)
+def corefile(domain: str, rules: VersionRules, image_reference: str) -> str:
+    """Return kubeadm's Corefile, without the options that the CoreDNS in this image does not support."""
+    version = image_version(image_reference)
+    can_disable_cache = not version or version >= _CACHE_DISABLE_SINCE
+    kubeadm_disables_cache = rules.minor >= 32
+    return _corefile(domain, cache_cluster_names=not (kubeadm_disables_cache and can_disable_cache))
 
 
 def is_default_corefile(text: str) -> bool:
     """Return whether `text` is an unedited Corefile of any version, as Kubefort or kubeadm writes it."""
-    found = re.search(r"^ +kubernetes (\S+) ", text, re.MULTILINE)
-    return found is not None and any(text == _corefile(found[1], cached) for cached in (True, False))
+    match = re.search(r"^ +kubernetes (\S+) ", text, re.MULTILINE)
+    if match is None:
+        return False
+    domain = match[1]
+    return text in (_corefile(domain, cache_cluster_names=True), _corefile(domain, cache_cluster_names=False))
 
 
-def _corefile(domain: str, cache_cluster_names: bool) -> str:
+def _corefile(domain: str, *, cache_cluster_names: bool) -> str:
     cache = "    cache 30\n"
     if not cache_cluster_names:
         cache = f"    cache 30 {{\n       disable success {domain}\n       disable denial {domain}\n    }}\n"
@@ -104,7 +119,10 @@ def _rbac_rules() -> list[Object]:
 
 
 def _service(address: str) -> Object:
-    ports = [("dns", 53, "UDP"), ("dns-tcp", 53, "TCP"), ("metrics", 9153, "TCP")]
+    ports = [
+        {"name": port.name, "port": port.number, "protocol": port.protocol, "targetPort": port.number}
+        for port in _SERVICE_PORTS
+    ]
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -120,13 +138,13 @@ def _service(address: str) -> Object:
         },
         "spec": {
             "clusterIP": address,
-            "ports": [{"name": n, "port": p, "protocol": t, "targetPort": p} for n, p, t in ports],
+            "ports": ports,
             "selector": _LABELS,
         },
     }
 
 
-def _deployment(reference: str, rules: VersionRules) -> Object:
+def _deployment(image_reference: str, rules: VersionRules) -> Object:
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -135,15 +153,15 @@ def _deployment(reference: str, rules: VersionRules) -> Object:
             "replicas": 2,
             "selector": {"matchLabels": _LABELS},
             "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 1}},
-            "template": {"metadata": {"labels": _LABELS}, "spec": _pod(reference, rules)},
+            "template": {"metadata": {"labels": _LABELS}, "spec": _pod(image_reference, rules)},
         },
     }
 
 
-def _pod(reference: str, rules: VersionRules) -> Object:
+def _pod(image_reference: str, rules: VersionRules) -> Object:
     return {
         "affinity": _anti_affinity(HOSTNAME, ZONE),
-        "containers": [_container(reference, rules)],
+        "containers": [_container(image_reference, rules)],
         "dnsPolicy": "Default",
         "nodeSelector": {"kubernetes.io/os": "linux"},
         "priorityClassName": "system-cluster-critical",
@@ -161,14 +179,17 @@ def _pod(reference: str, rules: VersionRules) -> Object:
 
 def _anti_affinity(*topology_keys: str) -> Object:
     selector = {"matchExpressions": [{"key": "k8s-app", "operator": "In", "values": ["kube-dns"]}]}
-    terms = [{"weight": 100, "podAffinityTerm": {"labelSelector": selector, "topologyKey": k}} for k in topology_keys]
+    terms = [
+        {"weight": 100, "podAffinityTerm": {"labelSelector": selector, "topologyKey": key}} for key in topology_keys
+    ]
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
 
 
 def missing_placement(pod: Object) -> Object:
     """Return the fields to change in the spec of a pod that kubeadm has defined. What its owner has set stays."""
     changes: Object = {}
-    if pod.get("affinity") in (None, _anti_affinity(HOSTNAME)) and not pod.get("topologySpreadConstraints"):
+    has_kubeadms_affinity = pod.get("affinity") in (None, _anti_affinity(HOSTNAME))
+    if has_kubeadms_affinity and not pod.get("topologySpreadConstraints"):
         changes["affinity"] = _anti_affinity(HOSTNAME, ZONE)
     if not tolerates(pod, _LEAVE_UNREACHABLE):
         changes["tolerations"] = [*(pod.get("tolerations") or ()), _LEAVE_UNREACHABLE]
@@ -189,26 +210,29 @@ def disruption_budget() -> Object:
     }
 
 
-def _container(reference: str, rules: VersionRules) -> Object:
-    ports = [("dns", 53, "UDP"), ("dns-tcp", 53, "TCP"), ("metrics", 9153, "TCP")]
+def _container(image_reference: str, rules: VersionRules) -> Object:
+    ports = list(_SERVICE_PORTS)
+    liveness_port: int | str = _HEALTH_PORT
+    readiness_port: int | str = _READY_PORT
     if rules.named_probe_ports:
-        ports += [("liveness-probe", _HEALTH, "TCP"), ("readiness-probe", _READY, "TCP")]
-    health: object = "liveness-probe" if rules.named_probe_ports else _HEALTH
-    ready: object = "readiness-probe" if rules.named_probe_ports else _READY
+        liveness_port = "liveness-probe"
+        readiness_port = "readiness-probe"
+        ports.append(_DnsPort(liveness_port, _HEALTH_PORT, "TCP"))
+        ports.append(_DnsPort(readiness_port, _READY_PORT, "TCP"))
     return {
         "name": _NAME,
-        "image": reference,
+        "image": image_reference,
         "imagePullPolicy": "IfNotPresent",
         "args": ["-conf", "/etc/coredns/Corefile"],
-        "ports": [{"name": n, "containerPort": p, "protocol": t} for n, p, t in ports],
+        "ports": [{"name": port.name, "containerPort": port.number, "protocol": port.protocol} for port in ports],
         "livenessProbe": {
             "failureThreshold": 5,
-            "httpGet": {"path": "/health", "port": health, "scheme": "HTTP"},
+            "httpGet": {"path": "/health", "port": liveness_port, "scheme": "HTTP"},
             "initialDelaySeconds": 60,
             "successThreshold": 1,
             "timeoutSeconds": 5,
         },
-        "readinessProbe": {"httpGet": {"path": "/ready", "port": ready, "scheme": "HTTP"}, "periodSeconds": 2},
+        "readinessProbe": {"httpGet": {"path": "/ready", "port": readiness_port, "scheme": "HTTP"}, "periodSeconds": 2},
         "resources": {"limits": {"memory": "170Mi"}, "requests": {"cpu": "100m", "memory": "70Mi"}},
         "securityContext": {
             "allowPrivilegeEscalation": False,

@@ -68,23 +68,31 @@ def _kubeconfig(cluster: Cluster) -> Object:
 
 
 def without_converted_nodes(affinity: Object) -> Object:
-    """Return the affinity, narrowed to the nodes whose host does not run kube-proxy in another run mode."""
+    """Return a copy of the DaemonSet's affinity that excludes the nodes whose host runs kube-proxy itself.
+
+    Such a host was converted to another run mode, and its node has the label OWN_PROXY.
+    """
     requirement = {"key": OWN_PROXY, "operator": "DoesNotExist"}
     narrowed = copy.deepcopy(affinity)
-    required = narrowed.setdefault("nodeAffinity", {}).setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
-    for term in required.setdefault("nodeSelectorTerms", [{"matchExpressions": [requirement]}]):
+    node_affinity = narrowed.setdefault("nodeAffinity", {})
+    required = node_affinity.setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
+    terms = required.setdefault("nodeSelectorTerms", [{"matchExpressions": [requirement]}])
+    # A node needs to match only one term, so each term gets the requirement.
+    for term in terms:
+        if not term:  # an empty term matches no node, and must stay so
+            continue
         expressions = term.get("matchExpressions") or []
-        if term and requirement not in expressions:  # an empty term matches no node, and must stay so
+        if requirement not in expressions:
             term["matchExpressions"] = [*expressions, requirement]
     return narrowed
 
 
-def _daemon_set(cluster: Cluster, reference: str) -> Object:
+def _daemon_set(cluster: Cluster, image_reference: str) -> Object:
     """Return the DaemonSet. New settings or a new API server address recreate its pods, which read them at startup."""
     labels = {"k8s-app": _NAME}
     container: Object = {
         "name": _NAME,
-        "image": reference,
+        "image": image_reference,
         "imagePullPolicy": "IfNotPresent",
         "command": [
             "/usr/local/bin/kube-proxy",
@@ -120,9 +128,10 @@ def _daemon_set(cluster: Cluster, reference: str) -> Object:
         "annotations": {"kubefort.io/api-server": node_api(cluster, cluster.endpoint)},
     }
     if cluster.kube_proxy:
-        read = {**cluster.kube_proxy, **({"strictARP": True} if needs_strict_arp(cluster) else {})}
-        digest = hashlib.sha256(encode(read)).hexdigest()[:16]
-        metadata["annotations"][READ_AT_START] = digest
+        settings = dict(cluster.kube_proxy)
+        if needs_strict_arp(cluster):
+            settings["strictARP"] = True
+        metadata["annotations"][READ_AT_START] = hashlib.sha256(encode(settings)).hexdigest()[:16]
     return {
         "apiVersion": "apps/v1",
         "kind": "DaemonSet",

@@ -44,8 +44,11 @@ def service_account(name: str) -> Object:
 
 
 def rule(resources: Sequence[str], verbs: Sequence[str], names: Sequence[str] = (), group: str = "") -> Object:
-    made: Object = {"apiGroups": [group], "resources": list(resources), "verbs": list(verbs)}
-    return made | ({"resourceNames": list(names)} if names else {})
+    """Return an RBAC rule. Without `names` it covers all objects. The API group "" is the core group."""
+    policy_rule: Object = {"apiGroups": [group], "resources": list(resources), "verbs": list(verbs)}
+    if names:
+        policy_rule["resourceNames"] = list(names)
+    return policy_rule
 
 
 def role(name: str, rules: Sequence[Object], namespace: str = "") -> Object:

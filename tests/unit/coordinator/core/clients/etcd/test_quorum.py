@@ -43,7 +43,7 @@ def test_quorum(voters: int, needed: int) -> None:
 )
 def test_add_blocker(pattern: str, expected: str) -> None:
     blocker = add_blocker(members(pattern))
-    assert blocker.startswith(expected) if expected else blocker == ""
+    assert (blocker or "").startswith(expected) if expected else blocker is None
 
 
 @pytest.mark.parametrize(
@@ -71,8 +71,8 @@ def test_add_blocker(pattern: str, expected: str) -> None:
     ],
 )
 def test_remove_blocker(pattern: str, member_id: int, forced: bool, expected: str) -> None:
-    blocker = remove_blocker(members(pattern), member_id, forced)
-    assert blocker.startswith(expected) if expected else blocker == ""
+    blocker = remove_blocker(members(pattern), member_id, forced=forced)
+    assert (blocker or "").startswith(expected) if expected else blocker is None
 
 
 def test_removal_is_not_forced_by_default() -> None:
@@ -98,4 +98,4 @@ def test_removal_is_not_forced_by_default() -> None:
 )
 def test_stop_blocker(pattern: str, member_id: int, expected: str) -> None:
     blocker = stop_blocker(members(pattern), member_id)
-    assert blocker.startswith(expected) if expected else blocker == ""
+    assert (blocker or "").startswith(expected) if expected else blocker is None

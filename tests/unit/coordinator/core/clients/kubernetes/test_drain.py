@@ -87,7 +87,7 @@ class Server:
         self.asked: list[tuple[str, str, dict[str, Any]]] = []
 
     async def request(
-        self, _: object, server: str, method: str, path: str, body: bytes = b"", *__: Any
+        self, _: object, server: str, method: str, path: str, body: bytes = b"", **__: Any
     ) -> http.Response:
         self.asked.append((f"{method} {path}", server, json.loads(body)))
         answer = self.answers.pop(0)
@@ -123,15 +123,15 @@ TWO_BUDGETS = {"kind": "Status", "message": "This pod has more than one PodDisru
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [
-        ((201, {"kind": "Status", "status": "Success"}), ""),
-        ((404, {"kind": "Status", "reason": "NotFound", "message": "gone"}), ""),
+        ((201, {"kind": "Status", "status": "Success"}), None),
+        ((404, {"kind": "Status", "reason": "NotFound", "message": "gone"}), None),
         ((429, BUDGET), "The disruption budget web needs 2 healthy pods"),
         ((403, ENDING), ENDING["message"]),
         ((500, TWO_BUDGETS), "This pod has more than one PodDisruptionBudget, which ..."),
     ],
 )
 async def test_eviction_succeeds_or_returns_the_reason(
-    monkeypatch: pytest.MonkeyPatch, answer: tuple[int, dict[str, Any]], expected: str
+    monkeypatch: pytest.MonkeyPatch, answer: tuple[int, dict[str, Any]], expected: str | None
 ) -> None:
     kubernetes, server = client(monkeypatch, answer)
     assert await kubernetes.evict("shop", "web") == expected
@@ -142,10 +142,10 @@ async def test_eviction_succeeds_or_returns_the_reason(
 
 async def test_eviction_fails_over_to_the_next_server(monkeypatch: pytest.MonkeyPatch) -> None:
     kubernetes, server = client(monkeypatch, Unavailable("off"), (201, {}))
-    assert await kubernetes.evict("shop", "web") == ""
+    assert await kubernetes.evict("shop", "web") is None
     assert [where for _, where, _ in server.asked] == ["https://one:6443", "https://two:6443"]
     kubernetes, _ = client(monkeypatch, (502, "proxy error"), (201, {}))
-    assert await kubernetes.evict("shop", "web") == ""
+    assert await kubernetes.evict("shop", "web") is None
     kubernetes, _ = client(monkeypatch, (503, {"message": "starting"}), Unavailable("off"))
     with pytest.raises(Unavailable, match="off"):
         await kubernetes.evict("shop", "web")

@@ -27,11 +27,11 @@ def pod(name: str) -> dict[str, Any]:
 async def test_a_drain_sees_every_large_pod(monkeypatch: pytest.MonkeyPatch, slow: bool) -> None:
     names, limits = [*map(str, range(500))], []
 
-    async def request(_: object, server: str, method: str, path: str, *more: Any) -> http.Response:
+    async def request(_: object, server: str, method: str, path: str, body: bytes, **options: Any) -> http.Response:
         query = dict(parse_qsl(path.partition("?")[2]))
         start, limit = int(query.get("continue", 0)), int(query["limit"])
         limits.append(limit)
-        if limit * len(BULK) > more[-1]:
+        if limit * len(BULK) > options["max_bytes"]:
             raise TimedOut("slow") if slow and limit > 100 else http.TooLarge("large")
         metadata = {"continue": str(start + limit)} if start + limit < len(names) else {}
         page = {"items": [*map(pod, names[start : start + limit])], "metadata": metadata}
