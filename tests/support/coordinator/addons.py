@@ -79,7 +79,7 @@ class Site:
         """Like `start`, for a whole cluster.yaml."""
         content, current = json.dumps(file).encode(), self.coordinator.records.require_cluster().cluster
         read = addon_files.read(loader.parse(content, "cluster.yaml", current)[0], self.directory)
-        stored = {name: self.coordinator.pki.store_file(each, dry_run) for name, each in read.items()}
+        stored = {name: self.coordinator.pki.store_file(each, dry_run=dry_run) for name, each in read.items()}
         request = (PLANNERS["apply"], ApplyArguments("cluster.yaml", content, stored, **{"yes": True, **flags}))
         await drift.refresh(self.coordinator)
         if dry_run:

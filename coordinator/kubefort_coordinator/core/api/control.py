@@ -285,7 +285,7 @@ class Control(ControlServiceServicer):
     async def StoreFile(self, request: wire.StoreFileRequest, context: Any) -> wire.StoreFileResponse:
         if len(request.content) > MAX_BYTES:
             raise InvalidInput(f"the file has {len(request.content)} bytes, expected at most {MAX_BYTES}")
-        return wire.StoreFileResponse(source=self._coordinator.pki.store_file(request.content, request.dry_run))
+        return wire.StoreFileResponse(source=self._coordinator.pki.store_file(request.content, dry_run=request.dry_run))
 
     async def ListBundles(self, request: wire.ListBundlesRequest, context: Any) -> wire.ListBundlesResponse:
         return wire.ListBundlesResponse(

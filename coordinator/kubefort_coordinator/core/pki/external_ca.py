@@ -22,6 +22,8 @@ from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import CSRRecord
 
 HINT = "run `kfctl certs csr --output-dir DIR`, have the CSRs signed, then run `kfctl certs import FILE...`"
+_RENEW_BELOW = 1 / 3
+"""The part of a certificate's lifetime that remains when its renewal is due."""
 
 
 def read(given: ProvidedCA) -> CertificateAuthority:
@@ -30,7 +32,7 @@ def read(given: ProvidedCA) -> CertificateAuthority:
     try:
         chain = x509.load_pem_x509_certificates(Path(given.cert_file).read_bytes())
         key = Path(given.key_file).read_text() if given.key_file else ""
-        private = serialization.load_pem_private_key(key.encode(), None) if given.key_file else None
+        private_key = serialization.load_pem_private_key(key.encode(), None) if given.key_file else None
     except OSError as error:
         raise InvalidInput(f"{error.filename}: {error.strerror}", "specify a file on the coordinator host") from error
     except (ValueError, TypeError) as error:
@@ -38,13 +40,20 @@ def read(given: ProvidedCA) -> CertificateAuthority:
     constraints = _extension(chain[0], x509.BasicConstraints)
     if constraints is None or not constraints.ca:
         raise InvalidInput(f"{given.cert_file} is not a CA certificate: it lacks CA:TRUE", hint)
-    if not all(map(_signed_by, chain, (*chain[1:], chain[-1]))):
+    if not _is_complete_chain(chain):
         raise InvalidInput(f"{given.cert_file} must list the signing CA first, then its chain up to the root", hint)
-    if private is not None and private.public_key() != chain[0].public_key():
+    if private_key is not None and private_key.public_key() != chain[0].public_key():
         raise InvalidInput(f"{given.key_file} does not match the certificate in {given.cert_file}", hint)
-    if private is not None and len(chain) > 1:
+    if private_key is not None and len(chain) > 1:
         raise InvalidInput(f"{given.cert_file} is a chain, which Kubernetes cannot sign with: omit keyFile", hint)
     return CertificateAuthority("".join(map(pem, chain)), key)
+
+
+def _is_complete_chain(chain: list[x509.Certificate]) -> bool:
+    """Return whether each certificate is signed by the next one, and the last one by itself."""
+    root = chain[-1]
+    signers = [*chain[1:], root]
+    return all(_signed_by(certificate, signer) for certificate, signer in zip(chain, signers, strict=True))
 
 
 def pem(certificate: x509.Certificate) -> str:
@@ -52,54 +61,68 @@ def pem(certificate: x509.Certificate) -> str:
 
 
 def request_certificate(records: Records, host: str, wanted: Certificate, request: str) -> str:
-    """Record a CSR, and return its certificate once that has been imported. Until then, raise Unavailable.
+    """Record the CSR `request`, and return its certificate once that has been imported. Until then, raise Unavailable.
 
+    `host` is "" for the coordinator itself, as in CSRRecord.
     Raises Refused if the CSR does not match `wanted`. The external signer may rely on this check.
     """
-    name = ".".join(filter(None, (host, wanted.name.replace("/", "-"))))
+    name = wanted.name.replace("/", "-")
+    if host:
+        name = f"{host}.{name}"
     if not csr_matches(request, wanted):
         raise Refused(f"the CSR for {name} requests names or key usages that this certificate may not have")
-    known = records.csr(name)
-    if known is None or load_csr(known.request.csr).public_key() != load_csr(request).public_key():
-        known = CSRRecord(host, SigningRequest(name, wanted.ca, request))
-        records.put_csr(known)
-    if not known.certificate:
+    record = records.csr(name)
+    if record is None or not _have_same_key(record.request.csr, request):
+        record = CSRRecord(host, SigningRequest(name, wanted.ca, request))
+        records.put_csr(record)
+    if not record.certificate:
         raise Unavailable(f"the external CA must sign the CSR for {name} (`kfctl certs csr`)", HINT)
-    return known.certificate
+    return record.certificate
+
+
+def _have_same_key(old_csr: str, new_csr: str) -> bool:
+    return load_csr(old_csr).public_key() == load_csr(new_csr).public_key()
 
 
 def pending_csrs(records: Records) -> tuple[SigningRequest, ...]:
-    """Return the CSRs to sign now.
-
-    A host sends a new CSR in the last third of a certificate's lifetime. The coordinator reuses its stored CSR.
-    """
-    return tuple(
-        csr.request
-        for csr in records.csrs()
-        if not csr.certificate
-        or (not csr.host and identity.Identity("", csr.certificate, "").lifetime_remaining < 1 / 3)
-    )
+    """Return the CSRs to sign now."""
+    return tuple(record.request for record in records.csrs() if _needs_signing(record))
 
 
-def validation_error(found: x509.Certificate, request: str, ca: str, now: float) -> str:
-    """Return why a certificate does not satisfy the CSR for its key, or "" if it does."""
+def _needs_signing(record: CSRRecord) -> bool:
+    if not record.certificate:
+        return True
+    # A host sends a new CSR when its renewal is due. The coordinator reuses its stored CSR.
+    if record.host:
+        return False
+    return identity.Identity(key="", certificate=record.certificate, ca="").lifetime_remaining < _RENEW_BELOW
+
+
+def validation_error(certificate: x509.Certificate, request: str, ca: str, now: float) -> str | None:
+    """Return why a certificate does not satisfy `request`, the CSR for its key, or None if it does."""
     csr = load_csr(request)
     signer = identity.load_certificate(ca)
-    start = found.not_valid_before_utc
-    end = found.not_valid_after_utc
-    if not _signed_by(found, signer):
+    start = certificate.not_valid_before_utc
+    end = certificate.not_valid_after_utc
+    if not _signed_by(certificate, signer):
         return f"is not signed by {signer.subject.rfc4514_string()}"
-    if identity.subject_names(found) != identity.subject_names(csr):
-        return f"has the subject {found.subject.rfc4514_string()} (expected {csr.subject.rfc4514_string()})"
-    names, usages = (
-        [set(_extension(each, kind) or ()) for each in (found, csr)]
-        for kind in (x509.SubjectAlternativeName, x509.ExtendedKeyUsage)
-    )
-    if names[0] != names[1] or not usages[0] >= usages[1]:
+    if identity.subject_names(certificate) != identity.subject_names(csr):
+        return f"has the subject {certificate.subject.rfc4514_string()} (expected {csr.subject.rfc4514_string()})"
+    has_same_names = _alternative_names(certificate) == _alternative_names(csr)
+    has_all_usages = _key_usages(certificate).issuperset(_key_usages(csr))
+    if not has_same_names or not has_all_usages:
         return "lacks the subjectAltName or extendedKeyUsage of its CSR (with openssl, use -copy_extensions copy)"
     if not start.timestamp() <= now < end.timestamp():
         return f"is expired or not yet valid (valid from {start:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC)"
-    return ""
+    return None
+
+
+def _alternative_names(holder: x509.Certificate | x509.CertificateSigningRequest) -> set[x509.GeneralName]:
+    return set(_extension(holder, x509.SubjectAlternativeName) or ())
+
+
+def _key_usages(holder: x509.Certificate | x509.CertificateSigningRequest) -> set[x509.ObjectIdentifier]:
+    return set(_extension(holder, x509.ExtendedKeyUsage) or ())
 
 
 def _signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> bool:
@@ -111,4 +134,5 @@ def _signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> bool:
 
 
 def _extension(holder: Any, kind: type[x509.ExtensionType]) -> Any:
+    """Return the value of an extension of a certificate or a CSR, or None if it has no such extension."""
     return next((extension.value for extension in holder.extensions if isinstance(extension.value, kind)), None)

@@ -11,7 +11,7 @@ import secrets
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 from cryptography.hazmat.primitives import serialization
@@ -33,11 +33,13 @@ SERVICE_KEY = "service-key-"
 """Followed by a version: the secret that authenticates the advertisements of Service addresses."""
 
 _MAX_PREVIEWED_BYTES = 16 << 20
-_FLEET = "pki/fleet-ca"
-_CLUSTER: dict[CAName, str] = {"kubernetes": "ca", "etcd": "etcd/ca", "front-proxy": "front-proxy-ca"}
-_ALL_HOSTS = ("pki/ca.crt",)
-_CONTROL_PLANE = (
-    *_ALL_HOSTS,
+_ENCRYPTION_KEY_NAME = re.compile(r"key(?P<version>[0-9]{1,6})(-[0-9a-f]+)?")
+_ENCRYPTION_SECRET = re.compile(r"[A-Za-z0-9+/]{43}=")
+_FLEET_CA_STEM = "pki/fleet-ca"
+_CA_STEMS: dict[CAName, str] = {"kubernetes": "ca", "etcd": "etcd/ca", "front-proxy": "front-proxy-ca"}
+_SECRETS_FOR_ALL_HOSTS = ("pki/ca.crt",)
+_SECRETS_FOR_CONTROL_PLANES = (
+    *_SECRETS_FOR_ALL_HOSTS,
     "pki/ca.key",
     SIGNING,
     "pki/etcd/ca.crt",
@@ -50,11 +52,18 @@ _CONTROL_PLANE = (
 )
 
 
+class _EncryptionKey(NamedTuple):
+    """A key with which the API server encrypts Secrets. `secret` is 32 bytes in base64."""
+
+    name: str
+    secret: str
+
+
 def may_fetch(role: Role, secret: str) -> bool:
     """Return whether a host with this role may fetch the named secret."""
     if role == CONTROL_PLANE:
-        return secret in _CONTROL_PLANE or re.fullmatch(r"(vip|store)-key-[0-9]+", secret) is not None
-    return secret in _ALL_HOSTS
+        return secret in _SECRETS_FOR_CONTROL_PLANES or re.fullmatch(r"(vip|store)-key-[0-9]+", secret) is not None
+    return secret in _SECRETS_FOR_ALL_HOSTS
 
 
 class Pki:
@@ -66,48 +75,66 @@ class Pki:
 
     def __init__(self, directory: Path, fleet: Callable[[], FleetCARecord] = FleetCARecord) -> None:
         self._directory = directory
-        self._fleet = fleet
+        self._fleet_record = fleet
         self._fleet_cas: dict[int, CertificateAuthority] = {}
         self._previewed: dict[str, bytes] = {}  # the latest files of dry runs, by reference
 
     def ensure_fleet_ca(self) -> CertificateAuthority:
         """Return `fleet_ca`. Create the first version if it is missing."""
-        if self._fleet().version == 1:
-            self._make_ca(_FLEET, fleet_ca.FIRST_NAME, from_epoch=True)
+        if self._fleet_record().version == 1:
+            self._make_ca(_FLEET_CA_STEM, fleet_ca.FIRST_NAME, from_epoch=True)
         return self.fleet_ca
 
     def ensure_next_fleet_ca(self) -> None:
         """Create the next version of the fleet CA if it is missing. Nothing uses it until a rotation is recorded."""
-        version = self._fleet().version + 1
-        self._make_ca(_versioned(_FLEET, version), fleet_ca.common_name(version, self.fleet_id), from_epoch=True)
+        version = self._fleet_record().version + 1
+        self._make_ca(
+            _versioned(_FLEET_CA_STEM, version), fleet_ca.common_name(version, self.fleet_id), from_epoch=True
+        )
 
     def ensure_cluster_keys(
         self, algorithm: KeyAlgorithm, given: Mapping[CAName, CertificateAuthority] | None = None
     ) -> None:
-        """Create the cluster's missing CAs and secrets. Call this only before any host has received them."""
-        for name, stem in _CLUSTER.items():
-            key_file = self._directory / _path_of(f"pki/{stem}.key", 1)
+        """Create the cluster's missing CAs and secrets. Call this only before any host has received them.
+
+        `given` are the CAs that the operator provides. One without a key is an external CA.
+        """
+        for name in _CA_STEMS:
             if given and name in given:
-                self.import_secret(f"pki/{stem}.key", given[name].key)
-                self.import_secret(f"pki/{stem}.crt", given[name].certificate)
-                if not given[name].key and name != "front-proxy":
-                    self.client_key(name, algorithm)  # its first use could not wait for a thread
-            elif key_file.exists() and not key_file.read_bytes():  # an earlier attempt used an external CA
-                files.remove(key_file.with_suffix(".crt"))
-                files.remove(key_file)
+                self._import_ca(name, given[name], algorithm)
+            else:
+                self._remove_external_ca(name)
         for key in SECRETS:
             self.ensure_key(key, 1, algorithm)
+
+    def _import_ca(self, name: CAName, ca: CertificateAuthority, algorithm: KeyAlgorithm) -> None:
+        self.import_secret(f"pki/{_CA_STEMS[name]}.key", ca.key)
+        self.import_secret(f"pki/{_CA_STEMS[name]}.crt", ca.certificate)
+        is_external = not ca.key
+        # The coordinator is a client of the API server and of etcd. Create its key for each now, because that is slow,
+        # and the code that first uses the key cannot wait for a thread.
+        if is_external and name != "front-proxy":
+            self.client_key(name, algorithm)
+
+    def _remove_external_ca(self, name: CAName) -> None:
+        """Delete the files of a CA if an earlier attempt stored an external one there, whose key file is empty."""
+        key_file = self._directory / _path_of(f"pki/{_CA_STEMS[name]}.key", 1)
+        if key_file.exists() and not key_file.read_bytes():
+            files.remove(key_file.with_suffix(".crt"))
+            files.remove(key_file)
 
     def import_secret(self, name: str, content: str | bytes, version: int = 1) -> None:
         """Store a secret that was created elsewhere. A different one in its place is renamed to NAME.replaced."""
         path = self._directory / _path_of(name, version)
-        if path.exists() and path.read_bytes() != (content.encode() if isinstance(content, str) else content):
+        encoded = content.encode() if isinstance(content, str) else content
+        if path.exists() and path.read_bytes() != encoded:
             files.set_aside(path, f"{path.name}.replaced")
-        self._make(_path_of(name, version), lambda: content)
+        self._create_if_missing(_path_of(name, version), lambda: content)
 
     def has_key(self, key: Key, version: int) -> bool:
         """Return whether a version of a cluster key is on disk."""
-        names = (name for name in SECRETS[key] if name not in (SIGNING, "pki/sa.pub"))
+        derived = (SIGNING, "pki/sa.pub")  # these have no file; see `secret`
+        names = [name for name in SECRETS[key] if name not in derived]
         return all((self._directory / _path_of(name, version)).exists() for name in names)
 
     def client_key(self, name: CAName, algorithm: KeyAlgorithm) -> str:
@@ -121,17 +148,21 @@ class Pki:
         if key == "service-account":
             self._make_key(_path_of("pki/sa.key", version), algorithm)
         elif key == "encryption":
-            self._make(_path_of("encryption-config", version), lambda: _encryption_config([_encryption_key(version)]))
+            self._create_if_missing(
+                _path_of("encryption-config", version), lambda: _encryption_config([_new_encryption_key(version)])
+            )
         else:
-            stem = _path_of(f"pki/{_CLUSTER[key]}", version)
+            stem = _path_of(f"pki/{_CA_STEMS[key]}", version)
             self._make_ca(stem, CA_COMMON_NAMES[key], algorithm)
 
-    def _trusted(self) -> list[CertificateAuthority]:
+    def _trusted_fleet_cas(self) -> list[CertificateAuthority]:
         """Return the fleet CA that signs the server certificate, followed by its successor during a rotation."""
-        record = self._fleet()
+        record = self._fleet_record()
         versions = (record.version, record.version + 1) if record.step == "use" else (record.version,)
-        for version in set(versions) - self._fleet_cas.keys():
-            self._fleet_cas[version] = dataclasses.replace(self._ca(_versioned(_FLEET, version)), from_epoch=True)
+        for version in versions:
+            if version not in self._fleet_cas:
+                ca = self._load_ca(_versioned(_FLEET_CA_STEM, version))
+                self._fleet_cas[version] = dataclasses.replace(ca, from_epoch=True)
         return [self._fleet_cas[version] for version in versions]
 
     @property
@@ -141,17 +172,17 @@ class Pki:
         They are valid from 1970. A start time would protect nothing, because access depends on the recorded key, but
         one from a clock that was ahead would lock the owner out after the correction.
         """
-        return self._trusted()[-1]
+        return self._trusted_fleet_cas()[-1]
 
     @property
     def fleet_bundle(self) -> str:
         """The CA certificates (PEM) that the coordinator and its clients trust. The first one signs the server's."""
-        return "".join(each.certificate for each in self._trusted())
+        return "".join(ca.certificate for ca in self._trusted_fleet_cas())
 
     @property
     def ca_cert_hash(self) -> str:
         """The hash with which a joining host verifies the server certificate."""
-        return identity.certificate_hash(self._trusted()[0].certificate)
+        return identity.certificate_hash(self._trusted_fleet_cas()[0].certificate)
 
     @property
     def fleet_id(self) -> str:
@@ -160,43 +191,46 @@ class Pki:
 
     def all_ca_cert_hashes(self) -> list[str]:
         """Return the `ca_cert_hash` of every version of the fleet CA on disk, oldest first. Needs no store."""
-        paths = sorted(self._directory.glob(f"{_FLEET}*.crt"), key=lambda path: (len(path.name), path.name))
+        # Shorter names come first, so that version 10 follows version 9.
+        paths = sorted(self._directory.glob(f"{_FLEET_CA_STEM}*.crt"), key=lambda path: (len(path.name), path.name))
         return [identity.certificate_hash(path.read_text()) for path in paths]
 
     def cluster_ca(self, name: CAName, versions: Sequence[int] = (1,)) -> CertificateAuthority:
         """Return a cluster CA with the key of the first of `versions` and the certificates of all of them."""
-        stem = f"pki/{_CLUSTER[name]}"
+        stem = f"pki/{_CA_STEMS[name]}"
         return CertificateAuthority(
             self.secret(f"{stem}.crt", versions).decode(), self.secret(f"{stem}.key", versions).decode()
         )
 
     def retire_cluster(self) -> None:
         """Move the cluster's CAs, secrets and snapshots to retired-N after its last host is gone. Deletes nothing."""
-        number = next(n for n in range(1, 10_000) if not (self._directory / f"retired-{n}").exists())
-        key = self._directory / "pki/snapshots.key"
-        if key.exists() and any(self._directory.glob("snapshots/*.tar")):  # joining other coordinators replaces the key
-            files.make_directory(self._directory / f"retired-{number}", 0o700)
-            files.write(self._directory / f"retired-{number}" / key.name, key.read_bytes(), 0o600)
-        for path in (self._directory / "pki/cluster", self._directory / "secrets", self._directory / "snapshots"):
+        number = 1
+        while (self._directory / f"retired-{number}").exists():
+            number += 1
+        retired = self._directory / f"retired-{number}"
+
+        # Keep a copy of the snapshot key with the snapshots, because joining other coordinators replaces the key.
+        snapshot_key = self._directory / "pki/snapshots.key"
+        if snapshot_key.exists() and any(self._directory.glob("snapshots/*.tar")):
+            files.make_directory(retired, 0o700)
+            files.write(retired / snapshot_key.name, snapshot_key.read_bytes(), 0o600)
+
+        for name in ("pki/cluster", "secrets", "snapshots"):
+            path = self._directory / name
             if path.is_dir():
-                target = self._directory / f"retired-{number}" / path.name
-                files.make_directory(target.parent, 0o700)
-                os.replace(path, target)
-                files.sync_directory(target.parent)
+                files.make_directory(retired, 0o700)
+                os.replace(path, retired / path.name)
+                files.sync_directory(retired)
                 files.sync_directory(path.parent)
 
-    def server(self, address: str, key: str = "") -> tuple[str, str]:
+    def server(self, address: str, key: str | None = None) -> tuple[str, str]:
         """Return a server's key and certificate chain (PEM). Without `key`, the one that is stored on disk is used.
 
         The certificate is valid for as long as its CA, whose key is in the same directory, whatever the clock shows.
         """
-        ca = self._trusted()[0]
-        name = f"{_versioned('pki/server', self._fleet().version)}.key"
-        if not key:
-            if (path := self._directory / name).exists() and files.is_torn(path.read_bytes()):
-                files.remove(path)  # clients trust the CA, so any key will do
-            self._make(name, identity.new_key)
-            key = self._read(name).decode()
+        ca = self._trusted_fleet_cas()[0]
+        if key is None:
+            key = self._ensure_server_key()
         dns = [identity.SERVER_NAME, "localhost", socket.gethostname().lower()]
         addresses = ["127.0.0.1", "::1"]
         try:
@@ -214,10 +248,25 @@ class Pki:
         )
         return key, leaf + ca.certificate
 
+    def _ensure_server_key(self) -> str:
+        """Return the stored key of the server. Create it if it is missing or damaged."""
+        name = f"{_versioned('pki/server', self._fleet_record().version)}.key"
+        path = self._directory / name
+        if path.exists() and files.is_torn(path.read_bytes()):
+            files.remove(path)  # clients trust the CA, so any key will do
+        self._create_if_missing(name, identity.new_key)
+        return self._read(name).decode()
+
     def secret(self, name: str, versions: Sequence[int] = (1,)) -> bytes:
-        """Return a cluster secret (see `may_fetch` for the names). The first of `versions` is the active one."""
+        """Return a cluster secret (see `may_fetch` for the names). The first of `versions` is the active one.
+
+        During a rotation, certificates, public keys and the encryption configuration combine all of `versions`,
+        so that
+        a host accepts each. SIGNING, the certificate that goes with the CA's key, and all other secrets have only
+        the first.
+        """
         if name == "pki/sa.pub":
-            return b"".join(_public(self._read(_path_of("pki/sa.key", version))) for version in versions)
+            return b"".join(_public_key_pem(self._read(_path_of("pki/sa.key", version))) for version in versions)
         if name == SIGNING:
             return self.secret("pki/ca.crt", versions[:1])
         if name == "encryption-config" and max(versions) > 1:
@@ -228,24 +277,29 @@ class Pki:
 
     def encryption_key_names(self, versions: Sequence[int]) -> set[str]:
         """Return PROVIDER:NAME of each key with which an API server that uses `versions` decrypts Secrets."""
-        return {f"secretbox:{name}" for name, _ in self._readable_keys(versions)}
+        return {f"secretbox:{key.name}" for key in self._readable_keys(versions)}
 
-    def _readable_keys(self, versions: Sequence[int]) -> list[tuple[str, str]]:
+    def _readable_keys(self, versions: Sequence[int]) -> list[_EncryptionKey]:
         """Return the encryption keys of `versions`, then all earlier ones, which Secrets in a snapshot may need."""
         paths = [_path_of("encryption-config", version) for version in versions]
-        earlier = (_path_of("encryption-config", version) for version in range(min(versions) - 1, 0, -1))
-        paths += [path for path in earlier if (self._directory / path).exists()]
-        return [key for path in paths for key in _encryption_keys(yaml.safe_load(self._read(path)))]
+        for earlier_version in reversed(range(1, min(versions))):
+            path = _path_of("encryption-config", earlier_version)
+            if (self._directory / path).exists():
+                paths.append(path)
+        keys = []
+        for path in paths:
+            keys += _parse_encryption_keys(yaml.safe_load(self._read(path)))
+        return keys
 
     def ensure_vip_key(self, id: int) -> str:
         """Create the VRRP authentication key `id` if it is missing, and return the name of its secret."""
         name = f"vip-key-{id}"
-        self._make(f"secrets/{name}", lambda: secrets.token_bytes(32))
+        self._create_if_missing(f"secrets/{name}", lambda: secrets.token_bytes(32))
         return name
 
     def ensure_service_key(self, version: int) -> None:
         """Create a version of the key for Service addresses if it is missing."""
-        self._make(f"secrets/{SERVICE_KEY}{version}", lambda: secrets.token_bytes(32))
+        self._create_if_missing(f"secrets/{SERVICE_KEY}{version}", lambda: secrets.token_bytes(32))
 
     def prune_service_keys(self, version: int) -> None:
         """Delete every key for Service addresses except `version`."""
@@ -258,13 +312,16 @@ class Pki:
 
         Root can read the fleet CA key there anyway. Return the hash of the client certificate.
         """
-        self._make(f"secrets/store-key-{epoch}", lambda: secrets.token_bytes(32))
-        key = identity.new_key()
-        request = identity.new_csr(key, operator)
-        certificate = self.fleet_ca.sign(request, operator, (identity.OPERATORS,), lifetime=CA_LIFETIME)
+        self._create_if_missing(f"secrets/store-key-{epoch}", lambda: secrets.token_bytes(32))
+        new_identity = self._issue_operator(operator, identity.new_key())
         if not (self._directory / LOCAL_OPERATOR / "tls.crt").exists():
-            self.save_local_operator(identity.Identity(key, certificate, self.fleet_bundle))
+            self.save_local_operator(new_identity)
         return identity.certificate_hash(identity.Identity.load(self._directory / LOCAL_OPERATOR).certificate)
+
+    def _issue_operator(self, name: str, key: str) -> identity.Identity:
+        request = identity.new_csr(key, name)
+        certificate = self.fleet_ca.sign(request, name, (identity.OPERATORS,), lifetime=CA_LIFETIME)
+        return identity.Identity(key, certificate, self.fleet_bundle)
 
     def _local_operator(self) -> identity.Identity | None:
         directory = self._directory / LOCAL_OPERATOR
@@ -272,18 +329,16 @@ class Pki:
 
     def next_local_operator(self) -> identity.Identity | None:
         """Return root's identity (see `ensure_ha_keys`) for the next fleet CA, or None if root has none."""
-        if (current := self._local_operator()) is None:
+        current = self._local_operator()
+        if current is None:
             return None
-        name = f"{_versioned('pki/operator', self._fleet().version + 1)}.key"
-        self._make(name, identity.new_key)
-        key = self._read(name).decode()
-        operator = current.common_name
-        request = identity.new_csr(key, operator)
-        certificate = self.fleet_ca.sign(request, operator, (identity.OPERATORS,), lifetime=CA_LIFETIME)
-        return identity.Identity(key, certificate, self.fleet_bundle)
+        key_name = f"{_versioned('pki/operator', self._fleet_record().version + 1)}.key"
+        self._create_if_missing(key_name, identity.new_key)
+        key = self._read(key_name).decode()
+        return self._issue_operator(current.common_name, key)
 
-    def save_local_operator(self, who: identity.Identity) -> None:
-        who.save(self._directory / LOCAL_OPERATOR)
+    def save_local_operator(self, operator: identity.Identity) -> None:
+        operator.save(self._directory / LOCAL_OPERATOR)
 
     def update_local_operator_ca(self) -> None:
         if (current := self._local_operator()) is not None:
@@ -295,25 +350,29 @@ class Pki:
             if path.name != f"vip-key-{id}":
                 files.remove(path)
 
-    def store_file(self, content: bytes, dry_run: bool = False) -> str:
+    def store_file(self, content: bytes, *, dry_run: bool = False) -> str:
         """Store a file from the operator, and return its reference (see kubefort.model.settings.host_files).
 
         The reference is random, so that someone who sees the cluster settings cannot test guesses of a password.
-        Content that is already stored keeps its reference.
+        Content that is already stored keeps its reference. With `dry_run`, the file is only kept in memory.
         """
         for path in sorted((self._directory / "secrets").glob(f"{host_files.SECRET_PREFIX}*")):
             if path.stat().st_size == len(content) and path.read_bytes() == content:
                 return host_files.STORED + path.name.removeprefix(host_files.SECRET_PREFIX)
         source = host_files.STORED + secrets.token_hex(16)
-        if not dry_run:
-            self._make(f"secrets/{host_files.secret_name(source)}", lambda: content)
+        if dry_run:
+            self._keep_for_preview(source, content)
+        else:
+            self._create_if_missing(f"secrets/{host_files.secret_name(source)}", lambda: content)
             self._previewed.clear()
-            return source
-        self._previewed.pop(source, None)
-        self._previewed[source] = content
-        while sum(map(len, self._previewed.values())) > _MAX_PREVIEWED_BYTES:
-            del self._previewed[next(iter(self._previewed))]
         return source
+
+    def _keep_for_preview(self, source: str, content: bytes) -> None:
+        """Keep the file of a dry run in memory, and drop the oldest ones beyond _MAX_PREVIEWED_BYTES."""
+        self._previewed[source] = content
+        while sum(len(file) for file in self._previewed.values()) > _MAX_PREVIEWED_BYTES:
+            oldest = next(iter(self._previewed))
+            del self._previewed[oldest]
 
     def stored_file(self, source: str) -> bytes:
         """Return a file from the operator. The files of a dry run are only in memory."""
@@ -330,7 +389,7 @@ class Pki:
 
     def ensure_snapshot_key(self) -> None:
         """Create the snapshot encryption key if it is missing. See `snapshots.ensure_key`."""
-        self._make("pki/snapshots.key", encryption.new_key)
+        self._create_if_missing("pki/snapshots.key", encryption.new_key)
 
     def rotate_snapshot_key(self) -> None:
         """Create the key for future snapshots. The earlier keys stay, and decrypt the earlier snapshots."""
@@ -341,7 +400,7 @@ class Pki:
         """An age identity file with one key on each line. The first key encrypts; all keys decrypt."""
         return self._read("pki/snapshots.key").decode()
 
-    def _make(self, name: str, content: Callable[[], bytes | str]) -> None:
+    def _create_if_missing(self, name: str, content: Callable[[], bytes | str]) -> None:
         path = self._directory / name
         if not path.exists():
             files.make_directory(path.parent, 0o700)
@@ -349,7 +408,7 @@ class Pki:
 
     def _make_key(self, name: str, algorithm: KeyAlgorithm) -> None:
         """Create a private key if it is missing. An RSA key can take seconds."""
-        self._make(name, lambda: off_loop.result((name, algorithm), lambda: identity.new_key(algorithm)))
+        self._create_if_missing(name, lambda: off_loop.result((name, algorithm), lambda: identity.new_key(algorithm)))
 
     def _read(self, name: str) -> bytes:
         path = self._directory / name
@@ -368,18 +427,20 @@ class Pki:
         """Create a CA if it is missing. A key left by a crash is reused; a certificate without its key is an error."""
         if not (self._directory / f"{stem}.crt").exists():
             self._make_key(f"{stem}.key", algorithm)
-            made = CertificateAuthority.from_key(self._read(f"{stem}.key").decode(), common_name, from_epoch=from_epoch)
-            self._make(f"{stem}.crt", lambda: made.certificate)
-        return self._ca(stem)
+            ca = CertificateAuthority.from_key(self._read(f"{stem}.key").decode(), common_name, from_epoch=from_epoch)
+            self._create_if_missing(f"{stem}.crt", lambda: ca.certificate)
+        return self._load_ca(stem)
 
-    def _ca(self, stem: str) -> CertificateAuthority:
+    def _load_ca(self, stem: str) -> CertificateAuthority:
         return CertificateAuthority(self._read(f"{stem}.crt").decode(), self._read(f"{stem}.key").decode())
 
 
 def _path_of(name: str, version: int) -> str:
     """Return the relative path of a version of a secret. Version 1 has no directory of its own."""
-    directory, rest = ("pki/cluster", name[4:]) if name.startswith("pki/") else ("secrets", name)
-    return f"{directory}/{rest}" if version == 1 else f"{directory}/version-{version}/{rest}"
+    directory = "pki/cluster" if name.startswith("pki/") else "secrets"
+    if version != 1:
+        directory += f"/version-{version}"
+    return f"{directory}/{name.removeprefix('pki/')}"
 
 
 def _versioned(stem: str, version: int) -> str:
@@ -387,31 +448,41 @@ def _versioned(stem: str, version: int) -> str:
     return stem if version == 1 else f"{stem}.v{version}"
 
 
-def _public(key: bytes) -> bytes:
+def _public_key_pem(key: bytes) -> bytes:
     public = serialization.load_pem_private_key(key, None).public_key()
     return public.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
-def _encryption_key(version: int) -> tuple[str, str]:
-    """Return a name and a secret. A restored coordinator may repeat a version, so part of the name is random."""
-    return f"key{version}-{secrets.token_hex(4)}", base64.b64encode(secrets.token_bytes(32)).decode()
+def _new_encryption_key(version: int) -> _EncryptionKey:
+    # A restored coordinator may repeat a version, so part of the name is random.
+    name = f"key{version}-{secrets.token_hex(4)}"
+    return _EncryptionKey(name, base64.b64encode(secrets.token_bytes(32)).decode())
 
 
 def split_encryption_config(config: bytes) -> dict[int, str]:
-    """Return version → the configuration with only that key. Raises InvalidInput unless Kubefort wrote `config`."""
+    """Return version → the configuration with only that key, for each key that has the form of `_new_encryption_key`.
+
+    Raises InvalidInput if `config` has no list of secretbox keys.
+    """
+    configs: dict[int, str] = {}
     try:
-        keys = _encryption_keys(yaml.safe_load(config))
-        found = [re.fullmatch(r"key([0-9]{1,6})(-[0-9a-f]+)? [A-Za-z0-9+/]{43}=", " ".join(key)) for key in keys]
-        return {int(match[1]): _encryption_config([key]) for key, match in zip(keys, found, strict=True) if match}
+        for key in _parse_encryption_keys(yaml.safe_load(config)):
+            name_match = _ENCRYPTION_KEY_NAME.fullmatch(key.name)
+            secret_match = _ENCRYPTION_SECRET.fullmatch(key.secret)
+            if name_match and secret_match:
+                configs[int(name_match["version"])] = _encryption_config([key])
     except (yaml.YAMLError, LookupError, TypeError, RecursionError) as error:
         raise InvalidInput("the encryption configuration has no list of secretbox keys") from error
+    return configs
 
 
-def _encryption_keys(config: Any) -> list[tuple[str, str]]:
-    return [(key["name"], key["secret"]) for key in config["resources"][0]["providers"][0]["secretbox"]["keys"]]
+def _parse_encryption_keys(config: Any) -> list[_EncryptionKey]:
+    """Return the keys of a parsed EncryptionConfiguration that `_encryption_config` has written."""
+    secretbox = config["resources"][0]["providers"][0]["secretbox"]
+    return [_EncryptionKey(key["name"], key["secret"]) for key in secretbox["keys"]]
 
 
-def _encryption_config(keys: Iterable[tuple[str, str]]) -> str:
+def _encryption_config(keys: Iterable[_EncryptionKey]) -> str:
     """Return an API server EncryptionConfiguration. The first key encrypts; all keys decrypt."""
     lines = "".join(f"      - name: {name}\n        secret: {secret}\n" for name, secret in keys)
     return (

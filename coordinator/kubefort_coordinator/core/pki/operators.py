@@ -19,9 +19,9 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9@._+-]{0,63}")
 
 def parse_role(role: str) -> OperatorRole:
     """Return `role` as a role. Raises InvalidInput if there is no such role."""
-    for each in ROLES:
-        if each == role:
-            return each
+    for valid_role in ROLES:
+        if valid_role == role:
+            return valid_role
     raise InvalidInput(f"role {printable(role, 64)!r} is not one of {', '.join(ROLES)}")
 
 
@@ -39,10 +39,12 @@ def check_new(records: Records, name: str) -> None:
 
 def add_local_admin(records: Records, name: str, key_hash: str) -> None:
     """Accept a key for root on the coordinator's host. Keys that had a lower role under this name stop working."""
-    known = records.operator(name)
-    kept = known.key_hashes if known and known.role == "admin" else ()
-    keys = tuple(dict.fromkeys((key_hash, *kept)))[:KEYS_KEPT]
-    records.put_operator(OperatorRecord(name, keys, "admin", local_key=key_hash))
+    keys = [key_hash]
+    existing = records.operator(name)
+    if existing is not None and existing.role == "admin":
+        keys.extend(existing.key_hashes)
+    unique_keys = tuple(dict.fromkeys(keys))
+    records.put_operator(OperatorRecord(name, unique_keys[:KEYS_KEPT], "admin", local_key=key_hash))
 
 
 def set_role(records: Records, name: str, role: OperatorRole | None, *, force: bool, dry_run: bool) -> list[str]:
@@ -54,26 +56,37 @@ def set_role(records: Records, name: str, role: OperatorRole | None, *, force: b
     operator = records.operator(name)
     if operator is None:
         raise Refused(f"operator {printable(name, 80)} not found", "run `kfctl operator list`")
-    lowered = not includes(role, operator.role)
-    admins = [each.name for each in records.operators() if each.role == "admin" and each.key_hashes]
+    token_ids: list[str] = []
+    is_lowered = not includes(role, operator.role)
+    if is_lowered:
+        _require_another_admin(records, name, force=force)
+        token_ids = [token.id for token in records.tokens() if token.created_by == name]
+    if dry_run:
+        return token_ids
+    with records.transaction():
+        for token_id in token_ids:
+            records.delete_token(token_id)
+        if role is None:
+            records.delete_operator(name)
+        else:
+            records.put_operator(replace(operator, role=role))
+    return token_ids
+
+
+def _require_another_admin(records: Records, name: str, *, force: bool) -> None:
+    """Raise Refused if `name` is the only admin with a key, unless forced and `kfctl init` can create a new one."""
+    admins = [operator.name for operator in records.operators() if operator.role == "admin" and operator.key_hashes]
+    if admins != [name]:
+        return
     cluster = records.cluster()
-    if lowered and admins == [name] and cluster is not None and cluster.store_epoch:
+    is_state_in_etcd = cluster is not None and cluster.store_epoch != 0
+    if is_state_in_etcd:
         raise Refused(
             f"{name} is the last admin, and `kfctl init` cannot create one while the coordinator state is in etcd",
             "run `kfctl operator create` to create another admin first",
         )
-    if lowered and not force and admins == [name]:
+    if not force:
         raise Refused(
             f"{name} is the last admin",
             "create another admin first; or pass --force, and run `kfctl init` as root on the coordinator's host",
         )
-    tokens = [token.id for token in records.tokens() if lowered and token.created_by == name]
-    if not dry_run:
-        with records.transaction():
-            for id in tokens:
-                records.delete_token(id)
-            if role is None:
-                records.delete_operator(name)
-            else:
-                records.put_operator(replace(operator, role=role))
-    return tokens

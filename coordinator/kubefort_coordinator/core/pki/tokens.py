@@ -11,6 +11,7 @@ import secrets
 import string
 import time
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import msgspec
 from kubefort.config.validation import check_labels_and_taints
@@ -24,7 +25,7 @@ from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import TokenRecord
 from kubefort_coordinator.core.util.sampled_log import SampledLog
 
-_FORM = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
+_TOKEN_FORMAT = re.compile(r"(?P<id>[a-z0-9]{6})\.(?P<secret>[a-z0-9]{16})")
 _ALPHABET = string.ascii_lowercase + string.digits
 _HINT = "create a new token with `kfctl token create`"
 _MAX_LABELS = 64
@@ -33,12 +34,18 @@ _TRIES_PER_ADDRESS = 10
 _TRIES_PER_TOKEN = 60
 
 
-def _random(length: int) -> str:
+def _random_text(length: int) -> str:
     return "".join(secrets.choice(_ALPHABET) for _ in range(length))
 
 
 def _hash(secret: str) -> str:
     return hashlib.sha256(secret.encode()).hexdigest()
+
+
+class _FailedAttempt(NamedTuple):
+    time: float
+    address: str
+    token_id: str
 
 
 class RateLimit:
@@ -49,19 +56,19 @@ class RateLimit:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._failures: collections.deque[tuple[float, str, str]] = collections.deque()
+        self._failures: collections.deque[_FailedAttempt] = collections.deque()
 
     def check(self, address: str, id: str) -> None:
         """Raise Refused if there were too many failures from `address`, or from all addresses for the token `id`."""
-        while self._failures and self._failures[0][0] < self._clock() - _WINDOW_S:
+        while self._failures and self._failures[0].time < self._clock() - _WINDOW_S:
             self._failures.popleft()
-        own = sum(each == address for _, each, _ in self._failures)
-        same = sum(each == id for _, _, each in self._failures)
-        if own >= _TRIES_PER_ADDRESS or same >= _TRIES_PER_TOKEN:
+        from_address = sum(1 for failure in self._failures if failure.address == address)
+        for_token = sum(1 for failure in self._failures if failure.token_id == id)
+        if from_address >= _TRIES_PER_ADDRESS or for_token >= _TRIES_PER_TOKEN:
             raise Refused("too many invalid tokens in the last minute", "wait a minute, then retry with a valid token")
 
     def failed(self, address: str, id: str) -> None:
-        self._failures.append((self._clock(), address, id))
+        self._failures.append(_FailedAttempt(self._clock(), address, id))
 
 
 class Tokens:
@@ -84,7 +91,11 @@ class Tokens:
         labels: Mapping[str, str] | None = None,
         taints: tuple[Taint, ...] = (),
     ) -> str:
-        """Return a new token, and delete long-expired ones. 0 selects the defaults: 24 hours and one use."""
+        """Return a new token, and delete long-expired ones.
+
+        As in the API request, a `lifetime_s` or `uses` of 0 selects the default: 24 hours, and one use.
+        See TokenRecord for the other arguments.
+        """
         if lifetime_s < 0 or uses < 0:
             raise InvalidInput("a token's lifetime and number of uses must not be negative")
         if host and uses > 1:
@@ -92,19 +103,32 @@ class Tokens:
         labels = dict(labels or {})
         if len(labels) + len(taints) > _MAX_LABELS:
             raise InvalidInput(f"a token can have at most {_MAX_LABELS} labels and taints")
-        if problems := [taint.message for taint in check_labels_and_taints("", labels, taints)]:
+        if problems := [problem.message for problem in check_labels_and_taints("", labels, taints)]:
             raise InvalidInput("; ".join(problems))
-        for old in self._records.tokens():
-            if old.expires < self._clock() - TOKEN_LIFETIME_S:
-                self._records.delete_token(old.id)
-        id = _random(6)
-        secret = _random(16)
+        self._delete_long_expired()
+
+        id = _random_text(6)
+        secret = _random_text(16)
         now = self._clock()
-        expires = now + (lifetime_s or TOKEN_LIFETIME_S)
-        self._records.put_token(
-            TokenRecord(id, _hash(secret), role, uses or 1, expires, host, created_by, labels, taints, now)
+        record = TokenRecord(
+            id=id,
+            secret_sha256=_hash(secret),
+            role=role,
+            uses_left=uses or 1,
+            expires=now + (lifetime_s or TOKEN_LIFETIME_S),
+            host=host,
+            created_by=created_by,
+            labels=labels,
+            taints=taints,
+            created=now,
         )
+        self._records.put_token(record)
         return f"{id}.{secret}"
+
+    def _delete_long_expired(self) -> None:
+        for record in self._records.tokens():
+            if record.expires < self._clock() - TOKEN_LIFETIME_S:
+                self._records.delete_token(record.id)
 
     def check(self, token: str, address: str, *, spent_before: bool = False) -> TokenRecord:
         """Return the record of a valid token. Otherwise count a failure for `address`; raise Refused or InvalidInput.
@@ -112,11 +136,12 @@ class Tokens:
         With `spent_before`, accept a token that has no uses left: the caller is retrying after a lost response.
         """
         # Only a well-formed token has an ID. Any other text could be a secret, and is neither kept nor logged.
-        id = found[1] if (found := _FORM.fullmatch(token)) else ""
+        match = _TOKEN_FORMAT.fullmatch(token)
+        id = match["id"] if match else ""
         try:
             self._limit.check(address, id)
             try:
-                return self._check(token, spent_before)
+                return self._require_valid(token, spent_before=spent_before)
             except (Refused, InvalidInput):
                 self._limit.failed(address, id)
                 raise
@@ -124,18 +149,21 @@ class Tokens:
             self._log.warning("join token refused", address, token_id=id, error=error.message)
             raise
 
-    def _check(self, token: str, spent_before: bool) -> TokenRecord:
-        found = _FORM.fullmatch(token)
-        if found is None:
+    def _require_valid(self, token: str, *, spent_before: bool) -> TokenRecord:
+        match = _TOKEN_FORMAT.fullmatch(token)
+        if match is None:
             raise InvalidInput("malformed token (expected the format abcdef.0123456789abcdef)", _HINT)
-        record = self._records.token(found[1])
-        matches = hmac.compare_digest(_hash(found[2]), record.secret_sha256 if record else _hash(""))
-        if record is None or not matches:
+        record = self._records.token(match["id"])
+        # Compare hashes even for an unknown ID, so that the response time does not reveal which IDs exist.
+        expected_hash = record.secret_sha256 if record else _hash("")
+        is_secret_correct = hmac.compare_digest(_hash(match["secret"]), expected_hash)
+        if record is None or not is_secret_correct:
             raise Refused("this token is invalid", _HINT)
         if record.expires <= self._clock():
             moment = datetime.datetime.fromtimestamp(record.expires, datetime.timezone.utc)
             raise Refused(f"this token expired at {moment:%Y-%m-%d %H:%M:%S} UTC", _HINT)
-        if record.created > self._clock() + BACKDATED.total_seconds():  # it would outlive its lifetime
+        # A token that was created while the clock was ahead would stay valid for longer than its lifetime.
+        if record.created > self._clock() + BACKDATED.total_seconds():
             moment = datetime.datetime.fromtimestamp(record.created, datetime.timezone.utc)
             raise Refused(
                 f"this token is not valid before {moment:%Y-%m-%d %H:%M:%S} UTC, when it was created",

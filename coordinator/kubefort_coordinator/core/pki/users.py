@@ -9,6 +9,7 @@ from __future__ import annotations
 import datetime
 import time
 from collections.abc import Sequence
+from typing import Literal
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.text import printable
@@ -35,19 +36,28 @@ def check(user: str, groups: Sequence[str]) -> None:
     """Raise InvalidInput for a malformed name, and Refused for one that belongs to the cluster."""
     if len(groups) > MAX_GROUPS:
         raise InvalidInput(f"found {len(groups)} groups, expected at most {MAX_GROUPS}")
-    for kind, name in (("user", user), *(("group", group) for group in groups)):
-        if not name.isprintable() or not 0 < len(name.encode()) <= MAX_NAME or name != name.strip() or "," in name:
-            raise InvalidInput(
-                f'invalid {kind} name "{printable(name, 2 * MAX_NAME)}": expected 1 to {MAX_NAME} bytes of printable '
-                "text, without commas and without spaces at either end",
-                "pass one --user, and one --group for each group",
-            )
-        if name.startswith(_RESERVED_PREFIXES) or (kind == "user" and name in _RESERVED_USERS):
-            raise Refused(
-                f"cannot issue a certificate for the {kind} {name}: the name is reserved for the cluster itself",
-                "choose another name, and grant it a role; for an administrator, run `kubectl create "
-                f"clusterrolebinding NAME --clusterrole cluster-admin --{kind} NAME`",
-            )
+    _check_name("user", user)
+    for group in groups:
+        _check_name("group", group)
+
+
+def _check_name(kind: Literal["user", "group"], name: str) -> None:
+    is_well_formed = (
+        name.isprintable() and 1 <= len(name.encode()) <= MAX_NAME and name == name.strip() and "," not in name
+    )
+    if not is_well_formed:
+        raise InvalidInput(
+            f'invalid {kind} name "{printable(name, 2 * MAX_NAME)}": expected 1 to {MAX_NAME} bytes of printable '
+            "text, without commas and without spaces at either end",
+            "pass one --user, and one --group for each group",
+        )
+    is_reserved_user = kind == "user" and name in _RESERVED_USERS
+    if is_reserved_user or name.startswith(_RESERVED_PREFIXES):
+        raise Refused(
+            f"cannot issue a certificate for the {kind} {name}: the name is reserved for the cluster itself",
+            "choose another name, and grant it a role; for an administrator, run `kubectl create "
+            f"clusterrolebinding NAME --clusterrole cluster-admin --{kind} NAME`",
+        )
 
 
 def lifetime(seconds: float, ca: CertificateAuthority) -> datetime.timedelta:

@@ -42,6 +42,11 @@ BATCH_ENTRIES = 20
 SPOOL = "audit-spool"
 ANONYMOUS = "anonymous"
 _BUCKETS = "audit"
+"""The kind under which the store lists the buckets. The entries of each have the kind audit/BUCKET."""
+_OVERFLOW_KEY = ""
+"""The key of the entry that counts the anonymous calls beyond BATCH_ENTRIES."""
+_PRUNE_INTERVAL = 10
+"""Prune once for this many new buckets, because pruning reads the names of all buckets."""
 
 
 class AuditLog:
@@ -50,7 +55,7 @@ class AuditLog:
     def __init__(self, store: Store, directory: Path) -> None:
         self._store = store
         self._spool = directory / SPOOL
-        self._batch: dict[str, dict[str, AuditEntry]] = {}
+        self._batch: dict[str, dict[str, AuditEntry]] = {}  # bucket → key → the entry that has yet to be stored
         self._new_buckets = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -69,7 +74,8 @@ class AuditLog:
         bucket = f"calls/{entry.user}"
         key = f"{entry.action} {entry.outcome} {subject} {entry.address}"
         stored = self._get(bucket, key)
-        if stored is not None and 0 <= entry.time - stored.time < BATCH_S:
+        is_recent_repeat = stored is not None and 0 <= entry.time - stored.time < BATCH_S
+        if is_recent_repeat:
             self._add_to_batch(bucket, key, entry)
         else:
             self._put(bucket, key, _merged(stored, entry))
@@ -77,16 +83,16 @@ class AuditLog:
 
     def record_refusal(self, entry: AuditEntry, *, anonymous: bool = False) -> None:
         """Count a call that changed nothing, and store it within BATCH_S seconds. Requires a running event loop."""
-        key = f"{entry.action} {entry.outcome}"
         if not anonymous:
-            self._add_to_batch(f"calls/{entry.user}", f"{key} {entry.details.get('required', '')}", entry)
+            key = f"{entry.action} {entry.outcome} {entry.details.get('required', '')}"
+            self._add_to_batch(f"calls/{entry.user}", key, entry)
             return
-        key = f"{key} {entry.user} {entry.address}"
+        key = f"{entry.action} {entry.outcome} {entry.user} {entry.address}"
         batch = self._batch.get(ANONYMOUS, {})
-        if key not in batch and len(batch) >= BATCH_ENTRIES:
-            key = ""
-            entry = AuditEntry(entry.time, "anonymous", "OtherCalls", "refused")
-        self._add_to_batch(ANONYMOUS, key, entry)
+        if key in batch or len(batch) < BATCH_ENTRIES:
+            self._add_to_batch(ANONYMOUS, key, entry)
+        else:
+            self._add_to_batch(ANONYMOUS, _OVERFLOW_KEY, AuditEntry(entry.time, "anonymous", "OtherCalls", "refused"))
 
     def flush(self) -> None:
         """Store the counted calls and the entries of local commands. If the store fails, the journal has the calls."""
@@ -95,16 +101,21 @@ class AuditLog:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        counted = [(bucket, key, entry) for bucket, entries in batch.items() for key, entry in entries.items()]
-        for _, _, entry in counted:
-            _to_journal(entry)
+        for entries in batch.values():
+            for entry in entries.values():
+                _to_journal(entry)
         try:
-            with self._store.transaction() if counted else contextlib.nullcontext():
-                for bucket, key, entry in counted:
-                    self._put(bucket, key, _merged(self._get(bucket, key), entry))
+            if batch:
+                self._store_batch(batch)
             self._collect_spool()
         except (KubefortError, OSError) as error:
             LOG.error("failed to store audit entries", error=str(error))
+
+    def _store_batch(self, batch: dict[str, dict[str, AuditEntry]]) -> None:
+        with self._store.transaction():
+            for bucket, entries in batch.items():
+                for key, entry in entries.items():
+                    self._put(bucket, key, _merged(self._get(bucket, key), entry))
 
     async def read(self, user: str, since: float, before: tuple[float, str], limit: int) -> list[AuditEntry]:
         """Return the newest `limit` entries from the time `since` whose (time, id) is below `before`, newest first.
@@ -112,64 +123,76 @@ class AuditLog:
         `user` is "" for all, a whole user such as "host/w1", or either of its two parts.
         """
         self.flush()
-        found: list[AuditEntry] = []
+        matching: list[AuditEntry] = []
         for bucket, _ in self._store.items(_BUCKETS):
-            if bucket != ANONYMOUS and not _matches(user, bucket.partition("/")[2]):
+            # The anonymous bucket has entries of many users. Each other bucket is named after its only user.
+            bucket_user = bucket.partition("/")[2]
+            if bucket != ANONYMOUS and not _matches_user(user, bucket_user):
                 continue
             for _, body in self._store.items(f"{_BUCKETS}/{bucket}"):
                 entry = decode(body, AuditEntry, "an audit entry")
-                if since <= entry.time and _position(entry) < before and _matches(user, entry.user):
-                    found.append(entry)
-            if len(found) > 2 * limit:
-                found = heapq.nlargest(limit, found, key=_position)
-            await asyncio.sleep(0)
-        return heapq.nlargest(limit, found, key=_position)
+                is_in_range = since <= entry.time and _position(entry) < before
+                if is_in_range and _matches_user(user, entry.user):
+                    matching.append(entry)
+            if len(matching) > 2 * limit:  # do not hold the whole log in memory
+                matching = heapq.nlargest(limit, matching, key=_position)
+            await asyncio.sleep(0)  # let other work run between buckets
+        return heapq.nlargest(limit, matching, key=_position)
 
     def _collect_spool(self) -> None:
-        """Store the newest entry of each local command. Its files stay until a call finds the entry durable."""
-        paths = sorted(self._spool.glob("*.json"))
-        newest = dict[str, AuditEntry]()
+        """Store the newest entry that each `local_command` has written to the spool directory.
+
+        The files are deleted only if the store is durable. Otherwise a later call deletes them.
+        """
+        paths = sorted(self._spool.glob("*.json"))  # the result of a command sorts after its start
+        newest_by_id: dict[str, AuditEntry] = {}
         for path in paths:
             with contextlib.suppress(InvalidInput):
                 entry = decode(path.read_bytes(), AuditEntry, path.name)
-                newest[entry.id] = entry
-        for entry in newest.values():
+                newest_by_id[entry.id] = entry
+        for entry in newest_by_id.values():
             if self._get(f"changes/{entry.user}", entry.id) != entry:
                 self.record(entry)
-        for path in paths if self._store.is_durable else ():
-            files.remove(path)
+        if self._store.is_durable:
+            for path in paths:
+                files.remove(path)
 
     def _add_to_batch(self, bucket: str, key: str, entry: AuditEntry) -> None:
         entries = self._batch.setdefault(bucket, {})
         entries[key] = _merged(entries.get(key), entry)
-        self._timer = self._timer or asyncio.get_running_loop().call_later(BATCH_S, self.flush)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(BATCH_S, self.flush)
 
     def _get(self, bucket: str, key: str) -> AuditEntry | None:
         body = self._store.get(f"{_BUCKETS}/{bucket}", key)
         return None if body is None else decode(body, AuditEntry, "an audit entry")
 
     def _put(self, bucket: str, key: str, entry: AuditEntry) -> None:
+        """Store an entry. Create its bucket if needed, and delete the oldest entries beyond the bucket's quota."""
         store = self._store
         kind = f"{_BUCKETS}/{bucket}"
+        quota = KEPT[bucket.partition("/")[0]]
         with store.transaction():
             if store.get(_BUCKETS, bucket) is None:
-                if next(self._new_buckets) % 10 == 0:  # pruning reads the names of all buckets
+                if next(self._new_buckets) % _PRUNE_INTERVAL == 0:
                     self._prune_removed_hosts()
                 store.put(_BUCKETS, bucket, b"{}")
             store.put(kind, key, encode(entry))
-            for name, _ in store.items(kind)[: -KEPT[bucket.partition("/")[0]]]:
-                store.delete(kind, name)
+            for old_key, _ in store.items(kind)[:-quota]:
+                store.delete(kind, old_key)
 
     def _prune_removed_hosts(self) -> None:
+        """Delete the buckets of hosts that were removed, except the newest REMOVED_HOSTS_KEPT."""
         store = self._store
         prefix = "calls/host/"
-        buckets = [name for name, _ in store.items(_BUCKETS) if name.startswith(prefix)]
-        if len(buckets) > REMOVED_HOSTS_KEPT:
-            removed = [each for each in buckets if store.get("host", each.removeprefix(prefix)) is None]
-            for bucket in removed[:-REMOVED_HOSTS_KEPT]:
-                for name, _ in store.items(f"{_BUCKETS}/{bucket}"):
-                    store.delete(f"{_BUCKETS}/{bucket}", name)
-                store.delete(_BUCKETS, bucket)
+        host_buckets = [name for name, _ in store.items(_BUCKETS) if name.startswith(prefix)]
+        if len(host_buckets) <= REMOVED_HOSTS_KEPT:
+            return
+        orphaned = [bucket for bucket in host_buckets if store.get("host", bucket.removeprefix(prefix)) is None]
+        for bucket in orphaned[:-REMOVED_HOSTS_KEPT]:
+            for key, _ in store.items(f"{_BUCKETS}/{bucket}"):
+                store.delete(f"{_BUCKETS}/{bucket}", key)
+            store.delete(_BUCKETS, bucket)
 
 
 @contextlib.contextmanager
@@ -178,24 +201,25 @@ def local_command(directory: Path, action: str, **details: str) -> Iterator[None
 
     Only the serving coordinator may write to the etcd store, so the entry waits in a file until `flush` collects it.
     """
-    entry = AuditEntry(time.time(), f"local/{_account()}", action, "unknown", details=details, id=_new_id())
+    entry = AuditEntry(time.time(), f"local/{_local_account()}", action, "unknown", details=details, id=_new_id())
 
-    def write(number: int, entry: AuditEntry) -> None:
+    def write(entry: AuditEntry) -> None:
+        number = 0 if entry.outcome == "unknown" else 1  # the file of the result sorts after that of the start
         if directory.is_dir():
             files.make_directory(directory / SPOOL, 0o700)
             files.write(directory / SPOOL / f"{entry.id}-{number}.json", encode(entry), 0o600)
         syslog.syslog(syslog.LOG_AUTHPRIV | syslog.LOG_NOTICE, _as_json(entry))
 
-    write(0, entry)
+    write(entry)
     try:
         yield
     except Exception:
-        write(1, replace(entry, outcome="failed"))
+        write(replace(entry, outcome="failed"))
         raise
-    write(1, replace(entry, outcome="succeeded"))
+    write(replace(entry, outcome="succeeded"))
 
 
-def _account() -> str:
+def _local_account() -> str:
     try:
         return os.environ.get("SUDO_USER") or pwd.getpwuid(os.getuid()).pw_name
     except KeyError:
@@ -203,16 +227,18 @@ def _account() -> str:
 
 
 def _merged(earlier: AuditEntry | None, later: AuditEntry) -> AuditEntry:
+    """Return one entry for repeats of a call: the newest details, the total count, and the first ID and time."""
     if earlier is None:
         return replace(later, id=later.id or _new_id())
-    newest = max(later, earlier, key=lambda each: each.time)
-    return replace(
-        newest, id=earlier.id, count=earlier.count + later.count, first_time=earlier.first_time or earlier.time
-    )
+    newest = earlier if earlier.time > later.time else later
+    first_time = earlier.first_time or earlier.time
+    return replace(newest, id=earlier.id, count=earlier.count + later.count, first_time=first_time)
 
 
-def _matches(wanted: str, user: str) -> bool:
-    return wanted in ("", user, *user.split("/", 1))
+def _matches_user(wanted: str, user: str) -> bool:
+    if not wanted:
+        return True
+    return wanted == user or wanted in user.split("/", 1)
 
 
 def _position(entry: AuditEntry) -> tuple[float, str]:

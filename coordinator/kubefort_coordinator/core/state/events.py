@@ -38,8 +38,9 @@ class EventRecorder:
         self._clock = clock
         self._buffered: list[Event] = []
         self._buffered_bytes = 0
-        self.applied = dict.fromkeys(APPLIED, 0)  # the number of events from agents with each of these reasons
-        self._warned: dict[tuple[str, str], deque[float]] = {}
+        # The number of events from agents with each of these reasons.
+        self.applied = dict.fromkeys(APPLIED, 0)
+        self._warning_times: dict[tuple[str, str], deque[float]] = {}
 
     def record(self, host: str, reason: str, message: str, *, warning: bool = False) -> None:
         """Store and log an event. `host` is "" for an event about the whole cluster; `reason` is in CamelCase."""
@@ -49,23 +50,26 @@ class EventRecorder:
 
     def warn_rarely(self, host: str, reason: str, message: str) -> None:
         """Record a warning that a host can cause at will, at most REPEATS times in REPEAT_INTERVAL_S seconds."""
-        times = self._warned.setdefault((host, reason), deque(maxlen=REPEATS))
+        recent_times = self._warning_times.setdefault((host, reason), deque(maxlen=REPEATS))
         now = self._clock()
-        if len(times) < REPEATS or abs(now - times[0]) > REPEAT_INTERVAL_S:
-            times.append(now)
-            self.record(host, reason, message, warning=True)
+        # abs(), because the clock may have been set back.
+        if len(recent_times) == REPEATS and abs(now - recent_times[0]) <= REPEAT_INTERVAL_S:
+            return
+        recent_times.append(now)
+        self.record(host, reason, message, warning=True)
 
     def receive(self, host: str, event: Event) -> None:
         """Buffer an event from an agent, and store it within BATCH_S seconds. Requires a running event loop."""
         now = self._clock()
-        time = event.time if now - MAX_AGE_S <= event.time <= now + MAX_AHEAD_S else now
+        is_plausible = now - MAX_AGE_S <= event.time <= now + MAX_AHEAD_S
+        time = event.time if is_plausible else now
         self._buffered.append(msgspec.structs.replace(event, time=time, host=host, source="agent"))
         if event.reason in self.applied:
             self.applied[event.reason] += 1
         self._buffered_bytes += len(encode(event))
         if self._buffered_bytes > MAX_BATCH_BYTES:
             self.flush()
-        elif len(self._buffered) == 1:
+        elif len(self._buffered) == 1:  # the first event of a batch starts its timer
             asyncio.get_running_loop().call_later(BATCH_S, self.flush)
 
     def flush(self) -> None:
@@ -73,10 +77,11 @@ class EventRecorder:
         events = self._buffered
         self._buffered = []
         self._buffered_bytes = 0
-        if events:
-            try:
-                with self._records.transaction():
-                    for event in events:
-                        self._records.add_event(event)
-            except KubefortError as error:
-                LOG.error("failed to store events", count=len(events), error=error.message)
+        if not events:
+            return
+        try:
+            with self._records.transaction():
+                for event in events:
+                    self._records.add_event(event)
+        except KubefortError as error:
+            LOG.error("failed to store events", count=len(events), error=error.message)

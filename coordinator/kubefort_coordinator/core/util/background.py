@@ -18,8 +18,14 @@ def start(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     task = asyncio.create_task(work)
     _TASKS.add(task)
     task.add_done_callback(_TASKS.discard)
-    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    task.add_done_callback(_retrieve_exception)
     return task
+
+
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
+    """Keep asyncio from logging that the exception of a task was never retrieved."""
+    if not task.cancelled():
+        task.exception()
 
 
 class Latest(Generic[T]):
@@ -35,12 +41,12 @@ class Latest(Generic[T]):
         return time.monotonic() - self._began
 
     def refresh(self, work: Callable[[], Awaitable[T]], *, share: bool = True) -> asyncio.Task[T]:
-        """Start a run. With `share`, return the one that is in progress instead, if any."""
+        """Start a run of `work`, and return its task. With `share`, return the run in progress instead, if any."""
 
         async def run() -> T:
             began = time.monotonic()
             result = await work()
-            if began >= self._began:
+            if began >= self._began:  # a slow run must not replace the result of one that began later
                 self.result = result
                 self._began = began
             return result

@@ -19,6 +19,8 @@ _GZIP = 16 + zlib.MAX_WBITS
 TRIES = 10
 """Decryption attempts. age rejects a passphrase that looks too slow to check, which depends on the current load."""
 _CHUNK = 256 << 10
+_PRIVATE_KEY_PREFIX = "AGE-SECRET-KEY-"
+_PUBLIC_KEY_PREFIX = "age1"
 
 
 def new_key() -> str:
@@ -62,12 +64,12 @@ def decrypt_file(source: Path, target: Path, key: str) -> None:
 
 def encrypt(content: bytes, secret: str) -> bytes:
     """Encrypt `content` in memory. `secret` is a passphrase or age public keys (age1...) separated by spaces."""
-    if secret.startswith("AGE-SECRET-KEY-"):  # `decrypt` would not take it for a passphrase
+    if secret.startswith(_PRIVATE_KEY_PREFIX):  # `decrypt` would not take it for a passphrase
         raise InvalidInput("the passphrase is an age private key", "pass its public key with --recipient")
-    if not secret.startswith("age1"):
+    if not secret.startswith(_PUBLIC_KEY_PREFIX):
         return bytes(pyrage.passphrase.encrypt(content, secret))
     try:
-        recipients = [pyrage.x25519.Recipient.from_str(each) for each in secret.split()]
+        recipients = [pyrage.x25519.Recipient.from_str(key) for key in secret.split()]
     except pyrage.RecipientError as error:
         raise InvalidInput(f"{secret} is not an age public key: {error}", "create one with `age-keygen`") from error
     return bytes(pyrage.encrypt(content, recipients))
@@ -75,20 +77,26 @@ def encrypt(content: bytes, secret: str) -> bytes:
 
 def decrypt(content: bytes, secret: str) -> bytes:
     """Reverse `encrypt` with the passphrase or private keys (AGE-SECRET-KEY-1...). Raises InvalidInput."""
-    tries = 1 if secret.startswith("AGE-SECRET-KEY-") else TRIES
-    while True:
-        tries -= 1
+    try:
+        if secret.startswith(_PRIVATE_KEY_PREFIX):
+            return bytes(pyrage.decrypt(content, _identities(secret)))
+        return _decrypt_with_passphrase(content, secret)
+    except (pyrage.DecryptError, pyrage.IdentityError) as error:
+        raise InvalidInput(
+            f"cannot decrypt the backup: {error}",
+            "provide the backup's passphrase, or pass --identity with the private key for its age public key",
+        ) from error
+
+
+def _decrypt_with_passphrase(content: bytes, passphrase: str) -> bytes:
+    """Decrypt `content`, with up to TRIES attempts while age finds the passphrase too slow to check."""
+    for _ in range(TRIES - 1):
         try:
-            if secret.startswith("AGE-SECRET-KEY-"):
-                return bytes(pyrage.decrypt(content, _identities(secret)))
-            return bytes(pyrage.passphrase.decrypt(content, secret))
-        except (pyrage.DecryptError, pyrage.IdentityError) as error:
-            if tries and "xcessive work" in str(error):
-                continue
-            raise InvalidInput(
-                f"cannot decrypt the backup: {error}",
-                "provide the backup's passphrase, or pass --identity with the private key for its age public key",
-            ) from error
+            return bytes(pyrage.passphrase.decrypt(content, passphrase))
+        except pyrage.DecryptError as error:
+            if "excessive work" not in str(error).lower():
+                raise
+    return bytes(pyrage.passphrase.decrypt(content, passphrase))
 
 
 class _CompressingReader(io.RawIOBase):
@@ -96,7 +104,7 @@ class _CompressingReader(io.RawIOBase):
 
     def __init__(self, source: BinaryIO) -> None:
         self._source = source
-        self._packer = zlib.compressobj(1, wbits=_GZIP)
+        self._compressor = zlib.compressobj(1, wbits=_GZIP)
         self._pending = memoryview(b"")
         self._ended = False
 
@@ -106,8 +114,11 @@ class _CompressingReader(io.RawIOBase):
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
         while not self._pending and not self._ended:
             chunk = self._source.read(_CHUNK)
-            self._ended = not chunk
-            self._pending = memoryview(self._packer.compress(chunk) if chunk else self._packer.flush())
+            if chunk:
+                self._pending = memoryview(self._compressor.compress(chunk))  # empty while zlib buffers
+            else:
+                self._ended = True
+                self._pending = memoryview(self._compressor.flush())
         size = min(len(buffer), len(self._pending))
         buffer[:size] = self._pending[:size]
         self._pending = self._pending[size:]
@@ -119,11 +130,11 @@ class _DecompressingWriter(io.BufferedIOBase):
 
     def __init__(self, target: BinaryIO) -> None:
         self._target = target
-        self._unpacker = zlib.decompressobj(_GZIP)
+        self._decompressor = zlib.decompressobj(_GZIP)
 
     def writable(self) -> bool:
         return True
 
     def write(self, chunk: bytes) -> int:  # type: ignore[override]
-        self._target.write(self._unpacker.decompress(chunk))
+        self._target.write(self._decompressor.decompress(chunk))
         return len(chunk)

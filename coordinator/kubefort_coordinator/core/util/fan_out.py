@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -45,18 +45,21 @@ async def fan_out(
     KubefortError and OSError, which includes TimeoutError, count as failures of the host. Any other exception is a bug:
     it cancels the remaining work and is raised.
     """
-    names = list(dict.fromkeys(hosts))
-    remaining = iter(names)
+    names = list(dict.fromkeys(hosts))  # without duplicates
+    unstarted = iter(names)  # shared by all workers
     results: dict[str, T] = {}
     failures: dict[str, KubefortError | OSError] = {}
     clock = asyncio.get_running_loop().time
-    end = None if total is None else clock() + total
+    total_deadline = None if total is None else clock() + total
 
     async def worker() -> None:
-        while (end is None or clock() < end) and (host := next(remaining, None)) is not None:
-            limits = (end, None if timeout is None else clock() + timeout)
+        while total_deadline is None or clock() < total_deadline:
+            host = next(unstarted, None)
+            if host is None:
+                return
+            host_deadline = None if timeout is None else clock() + timeout
             try:
-                async with asyncio.timeout_at(min((limit for limit in limits if limit is not None), default=None)):
+                async with asyncio.timeout_at(_earliest(host_deadline, total_deadline)):
                     results[host] = await work(host)
             except (KubefortError, OSError) as error:
                 failures[host] = error
@@ -66,17 +69,30 @@ async def fan_out(
     try:
         await asyncio.gather(*workers)
     finally:
-        for each in workers:
-            each.cancel()
+        for task in workers:
+            task.cancel()
         await asyncio.gather(*workers, return_exceptions=True)
     return FanOutResult(
-        {name: results[name] for name in names if name in results},
-        {name: failures[name] for name in names if name in failures},
-        tuple(remaining),
+        results={name: results[name] for name in names if name in results},
+        failures={name: failures[name] for name in names if name in failures},
+        not_asked=tuple(unstarted),
     )
 
 
+def _earliest(*deadlines: float | None) -> float | None:
+    """Return the earliest of the deadlines that are set, or None if none is."""
+    return min((deadline for deadline in deadlines if deadline is not None), default=None)
+
+
 def in_turns(items: Iterable[T], name: Callable[[T], str]) -> list[T]:
-    """Order items so that namespaces take turns, and none can use up a limit. `name` returns namespace/name."""
-    turns = defaultdict[str, Iterator[int]](itertools.count)
-    return sorted(items, key=lambda item: next(turns[name(item).partition("/")[0]]))
+    """Return the first item of each namespace, then the second of each, and so on. `name` returns namespace/name.
+
+    A caller that handles only the first items then serves every namespace, however many items one of them has.
+    """
+    seen: Counter[str] = Counter()
+    rounds: defaultdict[int, list[T]] = defaultdict(list)
+    for item in items:
+        namespace = name(item).partition("/")[0]
+        rounds[seen[namespace]].append(item)
+        seen[namespace] += 1
+    return list(itertools.chain.from_iterable(rounds.values()))

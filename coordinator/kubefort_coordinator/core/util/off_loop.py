@@ -16,8 +16,13 @@ T = TypeVar("T")
 _RESULTS: ContextVar[dict[Hashable, Any] | None] = ContextVar("results", default=None)
 
 
-class _Missing(Exception):
-    """The arguments are the key and the work of a `result` that is not known yet."""
+class _ResultMissing(Exception):
+    """Abandons the function that `run` has called, because it needs a `result` that is not known yet."""
+
+    def __init__(self, key: Hashable, work: Callable[[], Any]) -> None:
+        super().__init__(key, work)
+        self.key = key
+        self.work = work
 
 
 async def run(function: Callable[[], T]) -> T:
@@ -27,8 +32,9 @@ async def run(function: Callable[[], T]) -> T:
         token = _RESULTS.set(results)
         try:
             return function()
-        except _Missing as missing:
-            key, work = missing.args
+        except _ResultMissing as missing:
+            key = missing.key
+            work = missing.work
         finally:
             _RESULTS.reset(token)
         results[key] = await asyncio.to_thread(work)
@@ -40,5 +46,5 @@ def result(key: Hashable, work: Callable[[], T]) -> T:
     if results is None:
         return work()
     if key not in results:
-        raise _Missing(key, work)
+        raise _ResultMissing(key, work)
     return results[key]

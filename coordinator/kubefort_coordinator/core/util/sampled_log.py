@@ -21,17 +21,19 @@ class SampledLog:
     def __init__(self, logger: Any, clock: Callable[[], float] = time.monotonic) -> None:
         self._logger = logger
         self._clock = clock
-        self._since = clock()
+        self._window_start = clock()
         self._logged: collections.Counter[str] = collections.Counter()
         self._omitted = 0
 
     def warning(self, message: str, source: str, **fields: object) -> None:
-        if self._clock() - self._since >= WINDOW_S:
-            self._since = self._clock()
+        if self._clock() - self._window_start >= WINDOW_S:
+            self._window_start = self._clock()
             self._logged.clear()
         if self._logged[source] >= PER_SOURCE or self._logged.total() >= IN_TOTAL:
             self._omitted += 1
             return
         self._logged[source] += 1
-        self._logger.warning(message, source=source, **fields, **({"omitted": self._omitted} if self._omitted else {}))
+        if self._omitted:
+            fields["omitted"] = self._omitted
+        self._logger.warning(message, source=source, **fields)
         self._omitted = 0

@@ -48,7 +48,7 @@ class Timers:
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._started: dict[tuple[Purpose, str], float] = {}
-        self._least: dict[tuple[Purpose, str], int] = {}
+        self._least_left: dict[tuple[Purpose, str], int] = {}
 
     def elapsed(self, purpose: Purpose, subject: str, *, active: bool = True) -> float:
         """Return the seconds since the timer started, and start it if it is not running.
@@ -64,24 +64,30 @@ class Timers:
     def reset(self, purpose: Purpose, subject: str) -> None:
         """Stop the timer. The next call to `elapsed` starts it from 0."""
         self._started.pop((purpose, subject), None)
-        self._least.pop((purpose, subject), None)
+        self._least_left.pop((purpose, subject), None)
 
     def note_progress(self, purpose: Purpose, subject: str, left: int) -> None:
         """Start the timer again if less is `left` to do than at any earlier call since it was reset."""
         key = purpose, subject
-        if left < self._least.setdefault(key, left):
-            self._least[key], self._started[key] = left, self._monotonic()
+        if left < self._least_left.setdefault(key, left):
+            self._least_left[key] = left
+            self._started[key] = self._monotonic()
 
     def bounds(self, subjects: Collection[str]) -> dict[str, float]:
         """Return the seconds on the running BOUNDS of these subjects, like {"drain w1": 75.0}."""
-        keys = ((purpose, subject) for purpose in BOUNDS for subject in subjects)
-        return {" ".join(key): self.elapsed(*key) for key in keys if key in self._started}
+        seconds: dict[str, float] = {}
+        for purpose in BOUNDS:
+            for subject in subjects:
+                if (purpose, subject) in self._started:
+                    seconds[f"{purpose} {subject}"] = self.elapsed(purpose, subject)
+        return seconds
 
     def continue_bounds(self, subjects: Collection[str], saved: Mapping[str, float]) -> None:
         """Start the timers in `saved`, a result of `bounds`, at their values. One that is running is left as it is."""
-        for key in ((purpose, subject) for purpose in BOUNDS for subject in subjects):
-            if seconds := saved.get(" ".join(key)):
-                self._started.setdefault(key, self._monotonic() - seconds)
+        for purpose in BOUNDS:
+            for subject in subjects:
+                if seconds := saved.get(f"{purpose} {subject}"):
+                    self._started.setdefault((purpose, subject), self._monotonic() - seconds)
 
 
 class Activity:
@@ -96,8 +102,10 @@ class Activity:
         self._running += 1
 
     def __exit__(self, *_: object) -> None:
-        self._running, self._ended = self._running - 1, self._monotonic()
+        self._running -= 1
+        self._ended = self._monotonic()
 
     @property
     def idle_s(self) -> float:
+        """The seconds since the last work ended: 0 while any is in progress, and infinity if there never was any."""
         return 0.0 if self._running else self._monotonic() - self._ended

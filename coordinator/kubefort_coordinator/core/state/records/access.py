@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TypeVar
+from dataclasses import dataclass
+from typing import Generic, TypeVar
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.document import Document, decode, encode
@@ -34,6 +35,17 @@ FEATURE = "feature"
 """The kind under which the store has the records of all features. See Table."""
 
 
+_CACHED_KINDS = ("cluster", "host", "services")
+
+
+@dataclass(frozen=True)
+class _DecodedRecord(Generic[D]):
+    """A record and the stored bytes that it was decoded from. It is current while the store has the same bytes."""
+
+    body: bytes
+    record: D
+
+
 class Records:
     """Typed access to the store. Calls `on_change` and all `watchers` with the kind and name after every change.
 
@@ -49,12 +61,13 @@ class Records:
         self.store = store
         self.on_change = on_change
         self.watchers: list[Callable[[str, str], None]] = []
-        self.rollbacks = self._cached_writes = 0
+        self.rollbacks = 0
+        self._cached_writes = 0  # counts the writes to records that are cached in memory
         self._host_index: HostIndex | None = None
         self._decoded_specs: Specs | None = None
-        self._cluster: tuple[bytes, ClusterRecord] | None = None
-        self._fleet_ca = b"{}", FleetCARecord()
-        self._services = b"{}", ServicesRecord()
+        self._cluster: _DecodedRecord[ClusterRecord] | None = None
+        self._fleet_ca = _DecodedRecord(b"{}", FleetCARecord())
+        self._services = _DecodedRecord(b"{}", ServicesRecord())
         self._operations = Operations(store)
         self._depth = 0
 
@@ -62,15 +75,17 @@ class Records:
     def transaction(self) -> Iterator[None]:
         """Commit all enclosed writes or none. Transactions nest."""
         self._depth += 1
-        before = self._cached_writes
+        cached_writes_before = self._cached_writes
         try:
             with self.store.transaction():
                 yield
             if self._depth == 1:
                 self._operations.committed()
         except BaseException:
-            if self._cached_writes != before:
-                self._host_index = self._decoded_specs = None
+            if self._cached_writes != cached_writes_before:
+                # The caches hold changes that the store discards. The next read loads them again.
+                self._host_index = None
+                self._decoded_specs = None
                 self.rollbacks += 1
             if self._depth == 1:
                 self._operations.rolled_back()
@@ -85,26 +100,29 @@ class Records:
 
     def put(self, kind: str, name: str, document: Document) -> None:
         body = encode(document)
-        if self.store.get(kind, name) != body:
-            if b"null" in body:  # how NaN and infinity are encoded: never store a record that cannot be read
-                decode(body, type(document), f"cannot store {kind} {name}")
-            self.store.put(kind, name, body)
-            if isinstance(document, HostRecord):
-                self._hosts.put(document)
-            self._changed(kind, name)
+        if self.store.get(kind, name) == body:
+            return
+        # NaN and infinity are encoded as null. Decoding raises for them, so no unreadable record is stored.
+        if b"null" in body:
+            decode(body, type(document), f"cannot store {kind} {name}")
+        self.store.put(kind, name, body)
+        if isinstance(document, HostRecord):
+            self._hosts.put(document)
+        self._note_change(kind, name)
 
-    def _changed(self, kind: str, name: str) -> None:
-        self._cached_writes += kind in ("cluster", "host", "services")
+    def _note_change(self, kind: str, name: str) -> None:
+        if kind in _CACHED_KINDS:
+            self._cached_writes += 1
         for notify in (self.on_change, *self.watchers):
             notify(kind, name)
 
-    def _all(self, kind: str, type_: type[D]) -> list[D]:
+    def _decode_all(self, kind: str, type_: type[D]) -> list[D]:
         return [decode(body, type_, f"record {kind}/{name}") for name, body in self.store.items(kind)]
 
     def delete(self, kind: str, name: str) -> bool:
-        found = self.store.delete(kind, name)
-        self._changed(kind, name)
-        return found
+        existed = self.store.delete(kind, name)
+        self._note_change(kind, name)
+        return existed
 
     def settings(self) -> CoordinatorSettings:
         """Return the coordinator's settings. Raises KubefortError before `setup` has run."""
@@ -119,9 +137,9 @@ class Records:
     def fleet_ca(self) -> FleetCARecord:
         """Return the state of the fleet CA. The result is cached, because every session reads it constantly."""
         body = self.store.get("fleet-ca", "fleet-ca") or b"{}"
-        if self._fleet_ca[0] != body:
-            self._fleet_ca = body, decode(body, FleetCARecord, "record fleet-ca")
-        return self._fleet_ca[1]
+        if self._fleet_ca.body != body:
+            self._fleet_ca = _DecodedRecord(body, decode(body, FleetCARecord, "record fleet-ca"))
+        return self._fleet_ca.record
 
     def put_fleet_ca(self, record: FleetCARecord) -> None:
         self.put("fleet-ca", "fleet-ca", record)
@@ -131,9 +149,9 @@ class Records:
         body = self.store.get("cluster", "cluster")
         if body is None:
             return None
-        if self._cluster is None or self._cluster[0] != body:
-            self._cluster = body, decode(body, ClusterRecord, "record cluster/cluster")
-        return self._cluster[1]
+        if self._cluster is None or self._cluster.body != body:
+            self._cluster = _DecodedRecord(body, decode(body, ClusterRecord, "record cluster/cluster"))
+        return self._cluster.record
 
     def require_cluster(self) -> ClusterRecord:
         """Return the cluster record. Raises Refused before `kfctl init` has run."""
@@ -161,11 +179,13 @@ class Records:
 
     def is_unconfirmed(self) -> bool:
         """Return whether the state is from a backup, and still waits for an operator to confirm it."""
-        return (record := self.cluster()) is not None and record.unconfirmed
+        record = self.cluster()
+        return record is not None and record.unconfirmed
 
     def are_operators_unconfirmed(self) -> bool:
         """Return whether the operators are from a backup. This outlasts `is_unconfirmed` if the cluster is restored."""
-        return (record := self.cluster()) is not None and record.operators_unconfirmed
+        record = self.cluster()
+        return record is not None and record.operators_unconfirmed
 
     def require_confirmed(self) -> None:
         """Raise Refused if `is_unconfirmed`."""
@@ -190,9 +210,11 @@ class Records:
     def services(self) -> ServicesRecord | None:
         """Return the Service addresses, or None if there is no pool and nothing is left to clean up. Cached."""
         body = self.store.get("services", "services")
-        if body is not None and self._services[0] != body:
-            self._services = body, decode(body, ServicesRecord, "record services")
-        return None if body is None else self._services[1]
+        if body is None:
+            return None
+        if self._services.body != body:
+            self._services = _DecodedRecord(body, decode(body, ServicesRecord, "record services"))
+        return self._services.record
 
     def service_addresses(self) -> tuple[ServiceAddress, ...]:
         return (self.services() or ServicesRecord()).addresses
@@ -206,7 +228,7 @@ class Records:
     @property
     def _hosts(self) -> HostIndex:
         if self._host_index is None:
-            self._host_index = HostIndex(self._all("host", HostRecord))
+            self._host_index = HostIndex(self._decode_all("host", HostRecord))
         return self._host_index
 
     def hosts(self) -> list[HostRecord]:
@@ -219,8 +241,13 @@ class Records:
 
     def similar_hosts(self, name: str, address: str, facts: Facts) -> list[HostRecord]:
         """Return the host with this name, then those that share an address, the machine ID or the product UUID."""
-        others = (each for each in self._hosts.sharing(identifiers(address, facts)) if each.name != name)
-        return [*filter(None, [self.host(name)]), *others]
+        similar = []
+        if same_name := self.host(name):
+            similar.append(same_name)
+        for host in self._hosts.sharing(identifiers(address, facts)):
+            if host.name != name:
+                similar.append(host)
+        return similar
 
     def host(self, name: str) -> HostRecord | None:
         return self._hosts.all.get(name)
@@ -236,12 +263,13 @@ class Records:
         self.put("host", record.name, record)
 
     def delete_host(self, name: str) -> None:
+        """Delete a host's record, its spec and its CSRs."""
         with self.transaction():
             self._cached_writes += 1
             self._hosts.delete(name)
             self.delete("host", name)
             self._specs.delete(name)
-            self._changed("spec", name)
+            self._note_change("spec", name)
             self.delete_csrs(name)
 
     @property
@@ -259,7 +287,7 @@ class Records:
             with self.transaction():
                 self._cached_writes += 1
                 self._specs.put(spec)
-            self._changed("spec", spec.node.name)
+            self._note_change("spec", spec.node.name)
 
     def routes(self) -> RoutesRecord:
         return self.get("routes", "routes", RoutesRecord) or RoutesRecord()
@@ -271,7 +299,7 @@ class Records:
         return self.get("operator", name, OperatorRecord)
 
     def operators(self) -> list[OperatorRecord]:
-        return self._all("operator", OperatorRecord)
+        return self._decode_all("operator", OperatorRecord)
 
     def delete_operator(self, name: str) -> bool:
         return self.delete("operator", name)
@@ -280,7 +308,7 @@ class Records:
         self.put("operator", record.name, record)
 
     def tokens(self) -> list[TokenRecord]:
-        return self._all("token", TokenRecord)
+        return self._decode_all("token", TokenRecord)
 
     def token(self, id: str) -> TokenRecord | None:
         return self.get("token", id, TokenRecord)
@@ -313,16 +341,16 @@ class Records:
         with self.transaction():
             changed = self._operations.put(record)
         if changed:
-            self._changed("operation", record.state.id)
+            self._note_change("operation", record.state.id)
 
     def delete_operation(self, id: str) -> bool:
         with self.transaction():
-            found = self._operations.delete(id)
-        self._changed("operation", id)
-        return found
+            existed = self._operations.delete(id)
+        self._note_change("operation", id)
+        return existed
 
     def csrs(self) -> list[CSRRecord]:
-        return self._all("request", CSRRecord)
+        return self._decode_all("request", CSRRecord)
 
     def csr(self, name: str) -> CSRRecord | None:
         return self.get("request", name, CSRRecord)
@@ -331,6 +359,7 @@ class Records:
         self.put("request", record.request.name, record)
 
     def delete_csrs(self, host: str) -> None:
+        """Delete the CSRs of a host. Those of the coordinator itself are stored with the host ""."""
         for record in self.csrs():
             if record.host == host:
                 self.delete("request", record.request.name)
@@ -340,8 +369,12 @@ class Records:
         return next((record for record in reversed(self.operations()) if host in record.hosts), None)
 
     def add_event(self, event: Event) -> None:
-        """Store an event. Each agent has a quota. So has each reason of the coordinator: a host can cause some."""
-        owner = event.host if event.source == "agent" else f"{event.host}/{event.reason}"
+        """Store an event, and count it against the quota of its owner."""
+        if event.source == "agent":
+            owner = event.host
+        else:
+            # A host can cause some events of the coordinator. With a quota for each reason, those displace no others.
+            owner = f"{event.host}/{event.reason}"
         self.store.add_event(encode(event), owner)
         self.on_change("event", "")
 

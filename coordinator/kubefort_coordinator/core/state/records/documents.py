@@ -156,8 +156,9 @@ class RebootState(Document, frozen=True):
 
     def is_unresolved(self, status: NodeStatus | None) -> bool:
         """Return whether the host requires a reboot, but only for reasons that its last reboot did not remove."""
-        required = status.reboot_required if status else None
-        return bool(required) and all(each in self.unresolved for each in required or ())
+        if status is None or not status.reboot_required:
+            return False
+        return all(reason in self.unresolved for reason in status.reboot_required)
 
 
 class Cordon(Document, frozen=True):
@@ -300,7 +301,9 @@ class ClusterRecord(Document, frozen=True):
     @property
     def vips(self) -> tuple[VirtualIP, ...]:
         """Return the virtual IPs that the control-plane hosts serve."""
-        return tuple(filter(None, (self.cluster.vip, *self.other_vips)))
+        if self.cluster.vip is None:
+            return self.other_vips
+        return (self.cluster.vip, *self.other_vips)
 
     @property
     def announces_vip(self) -> bool:
@@ -314,10 +317,12 @@ class ClusterRecord(Document, frozen=True):
 
     def labels_and_taints_of(self, name: str) -> LabelsAndTaints:
         """Return the labels and taints that a host's node gets when it joins."""
+        if name in self.node_metadata:
+            return self.node_metadata[name]
         entry = self.entry(name)
-        return self.node_metadata.get(name) or (
-            LabelsAndTaints(entry.labels, entry.taints) if entry else LabelsAndTaints()
-        )
+        if entry is None:
+            return LabelsAndTaints()
+        return LabelsAndTaints(entry.labels, entry.taints)
 
     def entry(self, name: str) -> HostEntry | None:
         """Return the operator's entry for a host, or None."""
@@ -407,7 +412,8 @@ class HostRecord(Document, frozen=True):
         """Return whether the host's client certificate is valid, expired or revoked."""
         if not self.key_hashes:
             return "revoked"
-        return "expired" if 0 < self.certificate_not_after <= now else "valid"
+        is_expiry_known = self.certificate_not_after > 0
+        return "expired" if is_expiry_known and self.certificate_not_after <= now else "valid"
 
 
 class OperatorRecord(Document, frozen=True):

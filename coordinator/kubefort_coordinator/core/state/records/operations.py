@@ -21,8 +21,10 @@ from kubefort_coordinator.core.state.store import Store
 
 @dataclass
 class _OperationEntry:
+    """An operation, and the positions of those of its phases that are stored under phase/ID/POSITION."""
+
     record: OperationRecord
-    changed: set[int] = field(default_factory=set)
+    changed_phases: set[int] = field(default_factory=set)
 
 
 class Operations:
@@ -31,15 +33,16 @@ class Operations:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._entries: dict[str, _OperationEntry] | None = None
-        self._written = False
+        self._has_uncommitted_writes = False
 
     def committed(self) -> None:
-        self._written = False
+        self._has_uncommitted_writes = False
 
     def rolled_back(self) -> None:
-        if self._written:
+        """Drop the copy in memory if it has writes that the store has discarded."""
+        if self._has_uncommitted_writes:
             self._entries = None
-            self._written = False
+            self._has_uncommitted_writes = False
 
     def all(self) -> list[OperationRecord]:
         return [entry.record for entry in self._loaded().values()]
@@ -53,49 +56,65 @@ class Operations:
         id = record.state.id
         entries = self._loaded()
         entry = entries.get(id)
-        if entry is not None and _outline(entry.record) == _outline(record):
-            positions = changed_positions(entry.record.state.phases, record.state.phases)
-            for position in positions:
-                body = encode(record.state.phases[position])
-                self._written = True
-                decode(body, PhaseState, f"cannot store operation {id}")  # never store what cannot be read
-                self._store.put("phase", f"{id}/{position}", body)
-                entry.record = record
-                entry.changed.add(position)
-            return bool(positions)
+        if entry is not None and _equal_but_for_phases(entry.record, record):
+            return self._put_changed_phases(entry, record)
         body = encode(record)
-        stored = decode(body, OperationRecord, f"cannot store operation {id}")
-        self._written = True
+        stored = decode(body, OperationRecord, f"cannot store operation {id}")  # never store what cannot be read
+        self._has_uncommitted_writes = True
         self._delete_phases(id, entry)
         self._store.put("operation", id, body)
         entries[id] = _OperationEntry(stored)
         return True
 
+    def _put_changed_phases(self, entry: _OperationEntry, record: OperationRecord) -> bool:
+        """Write the phases in which `record` differs from `entry`, and return whether there are any."""
+        id = record.state.id
+        positions = changed_positions(entry.record.state.phases, record.state.phases)
+        for position in positions:
+            body = encode(record.state.phases[position])
+            self._has_uncommitted_writes = True
+            decode(body, PhaseState, f"cannot store operation {id}")  # never store what cannot be read
+            self._store.put("phase", f"{id}/{position}", body)
+            entry.record = record
+            entry.changed_phases.add(position)
+        return bool(positions)
+
     def delete(self, id: str) -> bool:
         """Delete a record within a transaction, and return whether it existed."""
-        self._written = True
+        self._has_uncommitted_writes = True
         self._delete_phases(id, self._loaded().pop(id, None))
         return self._store.delete("operation", id)
 
     def _delete_phases(self, id: str, entry: _OperationEntry | None) -> None:
-        for position in entry.changed if entry else ():
+        if entry is None:
+            return
+        for position in entry.changed_phases:
             self._store.delete("phase", f"{id}/{position}")
 
     def _loaded(self) -> dict[str, _OperationEntry]:
         if self._entries is None:
-            phases: dict[str, dict[int, PhaseState]] = {}
-            for name, body in self._store.items("phase"):
-                id, _, position = name.rpartition("/")
-                phases.setdefault(id, {})[int(position)] = decode(body, PhaseState, f"record phase/{name}")
-            entries = {}
-            for id, body in self._store.items("operation"):
-                record = decode(body, OperationRecord, f"record operation/{id}")
-                own = phases.get(id, {})
-                state = with_phases(record.state, own.items())
-                entries[id] = _OperationEntry(replace(record, state=state), set(own))
-            self._entries = entries
+            self._entries = self._read_entries()
         return self._entries
 
+    def _read_entries(self) -> dict[str, _OperationEntry]:
+        """Read all operations from the store, and apply to each the phases that have changed since it was written."""
+        phases_by_id: dict[str, dict[int, PhaseState]] = {}
+        for name, body in self._store.items("phase"):
+            id, _, position = name.rpartition("/")
+            phases_by_id.setdefault(id, {})[int(position)] = decode(body, PhaseState, f"record phase/{name}")
+        entries = {}
+        for id, body in self._store.items("operation"):
+            record = decode(body, OperationRecord, f"record operation/{id}")
+            changed_phases = phases_by_id.get(id, {})
+            state = with_phases(record.state, changed_phases.items())
+            entries[id] = _OperationEntry(replace(record, state=state), set(changed_phases))
+        return entries
 
-def _outline(record: OperationRecord) -> tuple[OperationRecord, int]:
-    return replace(record, state=replace(record.state, phases=())), len(record.state.phases)
+
+def _equal_but_for_phases(old: OperationRecord, new: OperationRecord) -> bool:
+    """Return whether two records have the same number of phases, and differ at most in the content of those."""
+    return len(old.state.phases) == len(new.state.phases) and _without_phases(old) == _without_phases(new)
+
+
+def _without_phases(record: OperationRecord) -> OperationRecord:
+    return replace(record, state=replace(record.state, phases=()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
+from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError
@@ -34,6 +35,13 @@ class StoredSpec(Document, frozen=True):
     own: NodeSpec
 
 
+class _HostSpec(NamedTuple):
+    """A host's complete spec, and the key of the SharedSpec that holds its large fields."""
+
+    shared_key: str
+    spec: NodeSpec
+
+
 _EMPTY = SharedSpec(Cluster(""))
 
 
@@ -48,52 +56,59 @@ class Specs:
         self._store = store
         self._shared = {key: decode(body, SharedSpec, f"record {SHARED}/{key}") for key, body in store.items(SHARED)}
         self._specs = {name: self._decode(name, body) for name, body in store.items(SPEC)}
-        self._users = Counter(key for key, _ in self._specs.values())
-        self._latest: tuple[SharedSpec | None, str] = None, ""
+        self._reference_counts = Counter(host.shared_key for host in self._specs.values())
+        # The last SharedSpec that was stored. The next host usually has the same, which then needs no encoding.
+        self._last_shared: SharedSpec | None = None
+        self._last_key: str | None = None
 
-    def _decode(self, name: str, body: bytes) -> tuple[str, NodeSpec]:
+    def _decode(self, name: str, body: bytes) -> _HostSpec:
         stored = decode(body, StoredSpec, f"record {SPEC}/{name}")
         if stored.shared not in self._shared:
             hint = "restore the coordinator from a backup; see `kfctl restore --help`"
             raise KubefortError(f"cannot read the spec of {name}: record {SHARED}/{stored.shared} is missing", hint)
-        return stored.shared, _with_shared(stored.own, self._shared[stored.shared])
+        return _HostSpec(stored.shared, _with_shared(stored.own, self._shared[stored.shared]))
 
     def get(self, name: str) -> NodeSpec | None:
-        found = self._specs.get(name)
-        return None if found is None else found[1]
+        host = self._specs.get(name)
+        return None if host is None else host.spec
 
     def put(self, spec: NodeSpec) -> None:
         name = spec.node.name
-        key = self._share(spec)
+        key = self._store_shared_fields(spec)
         body = encode(StoredSpec(key, _with_shared(spec, _EMPTY)))
-        if b"null" in body:  # how NaN and infinity are encoded: never store a record that cannot be read
+        # NaN and infinity are encoded as null. Decoding raises for them, so no unreadable record is stored.
+        if b"null" in body:
             decode(body, StoredSpec, f"cannot store the spec of {name}")
         self._store.put(SPEC, name, body)
-        self._users[key] += 1
+        self._reference_counts[key] += 1  # first, because the spec that is released may have the same key
         self._release(name)
-        self._specs[name] = key, _with_shared(spec, self._shared[key])
+        self._specs[name] = _HostSpec(key, _with_shared(spec, self._shared[key]))
 
     def delete(self, name: str) -> None:
         self._store.delete(SPEC, name)
         self._release(name)
 
-    def _share(self, spec: NodeSpec) -> str:
+    def _store_shared_fields(self, spec: NodeSpec) -> str:
         """Store the large fields of a spec unless another host has the same, and return their key."""
         shared = SharedSpec(*(getattr(spec, name) for name in SharedSpec.__struct_fields__))
-        if shared != self._latest[0] or self._latest[1] not in self._shared:
-            body = encode(shared)
-            key = hashlib.sha256(body).hexdigest()
-            if key not in self._shared:
-                self._shared[key] = decode(body, SharedSpec, f"cannot store the spec of {spec.node.name}")
-                self._store.put(SHARED, key, body)
-            self._latest = shared, key
-        return self._latest[1]
+        if self._last_key in self._shared and shared == self._last_shared:
+            return self._last_key
+        body = encode(shared)
+        key = hashlib.sha256(body).hexdigest()
+        if key not in self._shared:
+            self._shared[key] = decode(body, SharedSpec, f"cannot store the spec of {spec.node.name}")
+            self._store.put(SHARED, key, body)
+        self._last_shared = shared
+        self._last_key = key
+        return key
 
     def _release(self, name: str) -> None:
+        """Drop a host's spec from memory, and delete its SharedSpec if no other host uses that."""
         if name not in self._specs:
             return
-        key, _ = self._specs.pop(name)
-        self._users[key] -= 1
-        if not self._users[key]:
-            del self._users[key], self._shared[key]
+        key = self._specs.pop(name).shared_key
+        self._reference_counts[key] -= 1
+        if self._reference_counts[key] == 0:
+            del self._reference_counts[key]
+            del self._shared[key]
             self._store.delete(SHARED, key)

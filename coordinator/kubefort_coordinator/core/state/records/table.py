@@ -23,8 +23,11 @@ class Table(Generic[D]):
     order: Callable[[D], float] = lambda record: 0.0
 
     def all(self, records: Records) -> list[D]:
-        own = ((name, body) for name, body in records.store.items(FEATURE) if name.startswith(f"{self.name}/"))
-        return sorted((decode(body, self.record, f"record {name}") for name, body in own), key=self.order)
+        rows = []
+        for name, body in records.store.items(FEATURE):
+            if name.startswith(f"{self.name}/"):
+                rows.append(decode(body, self.record, f"record {name}"))
+        return sorted(rows, key=self.order)
 
     def get(self, records: Records, key: str) -> D | None:
         return records.get(FEATURE, f"{self.name}/{key}", self.record)
@@ -33,5 +36,5 @@ class Table(Generic[D]):
         records.put(FEATURE, f"{self.name}/{self.key(record)}", record)
 
     def delete(self, records: Records, key: str) -> bool:
-        """Return whether the record existed."""
+        """Delete a record, and return whether it existed."""
         return records.delete(FEATURE, f"{self.name}/{key}")

@@ -43,7 +43,10 @@ def require_supported(store: Store, migrations: Sequence[Migration] = MIGRATIONS
 
 def is_outdated(store: Store) -> bool:
     """Return whether `migrate` would convert existing state."""
-    return require_supported(store, MIGRATIONS) <= len(MIGRATIONS) and bool(store.items("settings"))
+    newest = len(MIGRATIONS) + 1
+    if require_supported(store, MIGRATIONS) == newest:
+        return False
+    return bool(store.items("settings"))  # a store without settings is new
 
 
 def migrate(store: Store, migrations: Sequence[Migration] = MIGRATIONS) -> None:
@@ -52,6 +55,7 @@ def migrate(store: Store, migrations: Sequence[Migration] = MIGRATIONS) -> None:
     if store.get(*VERSION_KEY) == newest:
         return
     with store.transaction():
-        for migration in migrations[require_supported(store, migrations) - 1 :]:
+        version = require_supported(store, migrations)
+        for migration in migrations[version - 1 :]:  # the first migration starts from version 1
             migration(store)
         store.put(*VERSION_KEY, newest)

@@ -66,8 +66,9 @@ class SqliteStore:
         files.make_directory(path.parent, 0o700)
         try:
             self._database = sqlite3.connect(path, isolation_level=None, timeout=10.0, check_same_thread=False)
-            if self._database.execute("SELECT 1 FROM sqlite_master WHERE name='documents'").fetchone():
-                require_supported(self)
+            has_tables = self._database.execute("SELECT 1 FROM sqlite_master WHERE name='documents'").fetchone()
+            if has_tables:
+                require_supported(self)  # before the statements below change the file
             self._database.execute("PRAGMA journal_mode=WAL")
             self._database.execute("PRAGMA synchronous=FULL")
             self._database.execute("PRAGMA temp_store=MEMORY")  # the service can write only to its state directory
@@ -100,6 +101,7 @@ class SqliteStore:
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
+        """Commit all enclosed writes or none. Transactions nest, and only the outermost one commits or rolls back."""
         if self._depth == 0:
             self._execute("BEGIN IMMEDIATE")
         self._depth += 1
@@ -138,28 +140,34 @@ class SqliteStore:
         return [(str(name), bytes(body)) for name, body in rows]
 
     def add_event(self, body: bytes, owner: str = "") -> int:
+        """Append an event and return its number. Delete old events to stay within OWNER_BYTES and EVENT_LOG_BYTES."""
+        size = max(len(body), MIN_EVENT_BYTES)
         with self.transaction():
-            row = owner, max(len(body), MIN_EVENT_BYTES), body
-            number = self._execute("INSERT INTO events (owner, size, body) VALUES (?, ?, ?)", row).lastrowid or 0
-            (used,) = self._execute("SELECT sum(size) FROM events WHERE owner=?", (owner,)).fetchone()
-            while used > OWNER_BYTES:
-                used -= self._drop_oldest_event(owner)
+            inserted = self._execute("INSERT INTO events (owner, size, body) VALUES (?, ?, ?)", (owner, size, body))
+            number = inserted.lastrowid or 0
+            (owner_bytes,) = self._execute("SELECT sum(size) FROM events WHERE owner=?", (owner,)).fetchone()
+            while owner_bytes > OWNER_BYTES:
+                owner_bytes -= self._drop_oldest_event(owner)
             if number % TRIM_INTERVAL == 0:
                 self._trim_events()
         return number
 
     def _trim_events(self) -> None:
-        """Make the log fit, at the expense of the owners that use the most space. There may be thousands of owners."""
-        (excess,) = self._execute("SELECT sum(size) - ? FROM events", (EVENT_LOG_BYTES,)).fetchone()
-        if not excess or excess < 0:
+        """Delete events until the log fits EVENT_LOG_BYTES, each time the oldest of the owner that uses most space."""
+        (total_bytes,) = self._execute("SELECT sum(size) FROM events").fetchone()
+        excess_bytes = (total_bytes or 0) - EVENT_LOG_BYTES
+        if excess_bytes <= 0:
             return
+        # There may be thousands of owners. Each deletion frees at least MIN_EVENT_BYTES, so only this many matter.
+        max_owners = excess_bytes // MIN_EVENT_BYTES + 1
+        # The rows are sorted, so they form a heap. Sizes are negated, because heapq keeps the smallest row first.
         query = "SELECT -sum(size), min(number), owner FROM events GROUP BY owner ORDER BY 1, 2 LIMIT ?"
-        largest = self._execute(query, (excess // MIN_EVENT_BYTES + 1,)).fetchall()  # sorted, and therefore a heap
-        while excess > 0:
-            size, first, owner = largest[0]
-            freed = self._drop_oldest_event(owner)
-            heapq.heapreplace(largest, (size + freed, first, owner))
-            excess -= freed
+        owners = self._execute(query, (max_owners,)).fetchall()
+        while excess_bytes > 0:
+            negated_size, oldest_number, owner = owners[0]
+            freed_bytes = self._drop_oldest_event(owner)
+            heapq.heapreplace(owners, (negated_size + freed_bytes, oldest_number, owner))
+            excess_bytes -= freed_bytes
 
     def _drop_oldest_event(self, owner: str) -> int:
         """Delete the oldest event of an owner and return its size."""

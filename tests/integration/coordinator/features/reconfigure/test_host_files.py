@@ -29,7 +29,8 @@ def plan(running: Running, content: bytes, **settings: Any) -> tuple[tuple[str, 
     coordinator = running.world.coordinator
     file = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
     steps = planner.plan(
-        ApplyArguments("f", file, {"file": coordinator.pki.store_file(content, content == b"unused")}), coordinator
+        ApplyArguments("f", file, {"file": coordinator.pki.store_file(content, dry_run=content == b"unused")}),
+        coordinator,
     )
     assert content not in document.encode((steps.operations, steps.differences))
     return steps.operations
