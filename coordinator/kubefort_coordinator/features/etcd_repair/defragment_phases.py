@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.settings.cluster import Cluster
@@ -38,6 +38,13 @@ RESOURCES = ("events", "pods", "secrets", "configmaps", "leases", "replicasets",
 """The prefixes under /registry that most often fill the database."""
 
 
+class RespondingMember(NamedTuple):
+    """An etcd member, and the status that it has just reported."""
+
+    member: EtcdClusterMember
+    status: MemberStatus
+
+
 @dataclass(frozen=True)
 class CompactEtcd(Phase):
     """Discard the history of every key. If the database is full, report the most numerous resources."""
@@ -66,32 +73,44 @@ class DefragmentEtcd(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         async with coordinator.etcd() as etcd:
             outcome = await defragment_next(etcd, coordinator.records, free_bytes(coordinator), self.defragmented)
-        return outcome or DONE
+        return DONE if outcome is None else outcome
 
 
 def free_bytes(coordinator: Coordinator) -> dict[str, int]:
     """Return the free space on etcd's disk by host, as far as connected agents report it."""
-    sessions = {host.name: coordinator.sessions.session(host.name) for host in coordinator.hosts.control_planes()}
-    free = {name: each.status.etcd_free_mib for name, each in sessions.items() if each.connections and each.status}
-    return {name: mib << 20 for name, mib in free.items() if mib is not None}
+    free: dict[str, int] = {}
+    for host in coordinator.hosts.control_planes():
+        session = coordinator.sessions.session(host.name)
+        if not session.connections or session.status is None:
+            continue
+        if session.status.etcd_free_mib is not None:
+            free[host.name] = session.status.etcd_free_mib << 20
+    return free
 
 
 def require_space(verb: str, host: str, size: int, free: Mapping[str, int]) -> None:
     """Raise KubefortError if the host is known to lack the space for a database of `size` bytes."""
-    if host in free and free[host] < size + RESERVE_BYTES:
-        found = f"{ETCD_DATA} has {free[host] >> 20} MiB free (requires {(size + RESERVE_BYTES) >> 20} MiB)"
-        raise disk_full_error(ETCD_DATA, f"cannot {verb} the etcd member on {host}: {found}")
+    needed = size + RESERVE_BYTES
+    if host in free and free[host] < needed:
+        shortage = f"{ETCD_DATA} has {free[host] >> 20} MiB free (requires {needed >> 20} MiB)"
+        raise disk_full_error(ETCD_DATA, f"cannot {verb} the etcd member on {host}: {shortage}")
 
 
-async def statuses(
-    etcd: EtcdClient, members: Sequence[EtcdClusterMember]
-) -> list[tuple[EtcdClusterMember, MemberStatus]]:
+async def statuses(etcd: EtcdClient, members: Sequence[EtcdClusterMember]) -> list[RespondingMember]:
     """Return the members that respond, each with its status."""
-    found = []
-    for member in (each for each in members if each.client_urls):
+    responding = []
+    for member in members:
+        if not member.client_urls:
+            continue
         with contextlib.suppress(Unavailable):
-            found.append((member, await etcd.status(member.client_urls[0])))
-    return found
+            status = await etcd.status(member.client_urls[0])
+            responding.append(RespondingMember(member, status))
+    return responding
+
+
+def is_fragmented(db_size: int, data_size: int) -> bool:
+    """Return whether a database is much larger than the data in it."""
+    return db_size > data_size * SLACK + SLACK_BYTES
 
 
 async def defragment_next(
@@ -101,37 +120,44 @@ async def defragment_next(
     defragmented: set[int],
     left_to_others: Collection[str] = (),
 ) -> Outcome | None:
-    """Defragment one member, if the others keep quorum meanwhile. Return DONE once none that responds is left.
+    """Defragment one member, if the others keep quorum meanwhile.
 
-    Return None if only members in `left_to_others` are left. Raises KubefortError if a member lacks the space for the
-    copy that it makes, according to `free` (host → bytes). `defragmented` holds the IDs of the members that earlier
-    calls have defragmented, and this call adds to it.
+    Args:
+        etcd: A client for all members.
+        records: The coordinator state.
+        free: Host → the free bytes on etcd's disk, where known.
+        defragmented: The IDs of the members that earlier calls have defragmented. This call adds to it.
+        left_to_others: The names of the members that other coordinators defragment.
+
+    Returns:
+        Wait if the caller must call again, DONE if no member that responds is left, and None if only members in
+        `left_to_others` are left.
+
+    Raises:
+        KubefortError: A member lacks the disk space for the copy that a defragmentation makes.
     """
     members = await list_members(etcd, records)
-    if not (found := await statuses(etcd, members)):
+    responding = await statuses(etcd, members)
+    if not responding:
         return Wait("an etcd member to report its status", 1.0)
-    data = min(status.db_in_use for _, status in found)  # equal on all members once they have compacted
-    due = []
-    for member, status in found:
-        # After a compaction, `db_in_use` stays too high until etcd has committed more writes, which a full etcd never
-        # does. Only a defragmentation shows the true size, so each member gets one. A learner refuses the request.
-        needs_first_pass = member.id not in defragmented and member.name not in left_to_others and not member.is_learner
-        if needs_first_pass or status.db_size > data * SLACK + SLACK_BYTES:
-            due.append((member, status))
+    due = _members_to_defragment(responding, defragmented, left_to_others)
     if not due:
         return DONE
-    if not (own := [each for each in due if each[0].name not in left_to_others]):
+    candidates = [candidate for candidate in due if candidate.member.name not in left_to_others]
+    if not candidates:
         return None
-    for member, status in own:
+    for member, status in candidates:
         require_space("defragment", member.name, status.db_in_use, free)
-    member, status = min(own, key=lambda each: each[1].leader == each[0].id)
-    if await etcd.full_members():  # etcd rejects writes anyway, so do not wait for a member that may never return
-        members = tuple(each for each, _ in found)
-    blocker = stop_blocker(_member_health(members, found), member.id)
-    if blocker:
+
+    chosen = min(candidates, key=_is_leader)  # the leader goes last
+    if await etcd.full_members():
+        # etcd rejects writes anyway, so do not wait for a member that may never return.
+        members = tuple(member for member, _ in responding)
+    if blocker := stop_blocker(_member_health(members, responding), chosen.member.id):
         return Wait(f"etcd to tolerate stopping a member ({blocker})", 1.0)
-    await etcd.defragment(status.endpoint, TIMEOUT_S)
-    defragmented.add(member.id)
+    await etcd.defragment(chosen.status.endpoint, TIMEOUT_S)
+    defragmented.add(chosen.member.id)
+
     if len(due) > 1:
         return Wait(f"{len(due) - 1} more etcd member(s) to be defragmented", 0.1)
     if left_to_others:  # the true size of the data can show that their members are fragmented too
@@ -139,18 +165,41 @@ async def defragment_next(
     return DONE
 
 
-def _member_health(
-    members: Sequence[EtcdClusterMember], found: Sequence[tuple[EtcdClusterMember, MemberStatus]]
-) -> tuple[MemberHealth, ...]:
+def _members_to_defragment(
+    responding: Sequence[RespondingMember], defragmented: Collection[int], left_to_others: Collection[str]
+) -> list[RespondingMember]:
+    """Return the members that have yet to be defragmented once, and those that are visibly fragmented.
+
+    After a compaction, `db_in_use` stays too high until etcd has committed more writes, which a full etcd never does.
+    Only a defragmentation shows the true size, so each member gets one, whatever it reports.
+    """
+    data_size = min(status.db_in_use for _, status in responding)  # all members hold the same data
+    due = []
+    for member, status in responding:
+        is_ours = member.name not in left_to_others and not member.is_learner  # a learner refuses the request
+        needs_first_pass = is_ours and member.id not in defragmented
+        if needs_first_pass or is_fragmented(status.db_size, data_size):
+            due.append(RespondingMember(member, status))
+    return due
+
+
+def _is_leader(candidate: RespondingMember) -> bool:
+    return candidate.status.leader == candidate.member.id
+
+
+def _member_health(members: Sequence[EtcdClusterMember], responding: Sequence[RespondingMember]) -> list[MemberHealth]:
     """Return the members' health as `etcd_members.member_health` does, but ignore the NOSPACE alarm."""
-    healthy = {
-        member.id
-        for member, status in found
-        if status.leader and not [error for error in status.errors if "NOSPACE" not in error]
-    }
-    return tuple(
-        MemberHealth(m.id, m.name, started=m.started, healthy=m.id in healthy, learner=m.is_learner) for m in members
-    )
+    healthy_ids = set()
+    for member, status in responding:
+        has_other_errors = any("NOSPACE" not in error for error in status.errors)
+        if status.leader and not has_other_errors:
+            healthy_ids.add(member.id)
+    return [
+        MemberHealth(
+            member.id, member.name, started=member.started, healthy=member.id in healthy_ids, learner=member.is_learner
+        )
+        for member in members
+    ]
 
 
 @dataclass(frozen=True)
@@ -211,5 +260,5 @@ async def no_space_message(etcd: EtcdClient) -> str:
 async def contents(etcd: EtcdClient) -> str:
     """Return the three most numerous resources, such as "120,000 events, 300 pods, 20 secrets"."""
     counts = {name: await etcd.count(f"/registry/{name}/") for name in RESOURCES}
-    most = sorted(counts, key=lambda name: counts[name], reverse=True)[:3]
-    return ", ".join(f"{counts[name]:,} {name}" for name in most)
+    most_numerous = sorted(counts, key=lambda name: counts[name], reverse=True)[:3]
+    return ", ".join(f"{counts[name]:,} {name}" for name in most_numerous)

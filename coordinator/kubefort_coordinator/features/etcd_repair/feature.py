@@ -16,13 +16,16 @@ from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.etcd_repair import decision, defragment, etcd_status, member_lists, rebuild
 
 
-async def _rebuild(coordinator: Coordinator) -> Document | None:
+async def _needs_rebuild(coordinator: Coordinator) -> Document | None:
     return decision.member_to_rebuild(coordinator)
 
 
 class EtcdRepair(Feature):
     operations = (rebuild.OPERATION_TYPE, defragment.OPERATION_TYPE)
-    schedule = {defragment.OPERATION_TYPE.name: decision.needs_defragmentation, rebuild.OPERATION_TYPE.name: _rebuild}
+    schedule = {
+        defragment.OPERATION_TYPE.name: decision.needs_defragmentation,
+        rebuild.OPERATION_TYPE.name: _needs_rebuild,
+    }
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
         async def status(request: wire.GetEtcdStatusRequest, context: Any) -> wire.GetEtcdStatusResponse:
@@ -31,4 +34,5 @@ class EtcdRepair(Feature):
         return {"GetEtcdStatus": status}
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
-        return [each for each in await member_lists.check(coordinator) if not each.hosts or each.host in hosts]
+        problems = await member_lists.check(coordinator)
+        return [problem for problem in problems if not problem.hosts or problem.host in hosts]

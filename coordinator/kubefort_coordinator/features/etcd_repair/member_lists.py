@@ -22,7 +22,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
 TIMEOUT_S = 2.0
-_CHANGE_MEMBERS = (
+_OPERATIONS_THAT_CHANGE_MEMBERS = (
     "bootstrap",
     "adopt",
     "join",
@@ -39,75 +39,132 @@ Lists = Mapping[str, Sequence[EtcdClusterMember]]
 
 
 async def check(coordinator: Coordinator) -> list[Problem]:
-    """Return the differences. A member that does not answer has no say, and other checks report it."""
+    """Return the problems in etcd's member lists. A member that does not answer is ignored; other checks report it."""
     record = coordinator.records.cluster()
     if record is None or not record.bootstrapped or record.cluster.external_etcd or _is_changing(coordinator):
         return []
 
-    async def ask(host: HostRecord) -> Sequence[EtcdClusterMember]:
+    async def list_members_on(host: HostRecord) -> Sequence[EtcdClusterMember] | None:
         with contextlib.suppress(KubefortError, TimeoutError):
             async with coordinator.etcd(host) as etcd:
                 return await within(TIMEOUT_S, etcd.members())
-        return ()
+        return None
 
-    asked = coordinator.hosts.control_planes("etcd")
-    answers = await asyncio.gather(*map(ask, asked))
-    lists = {host.name: members for host, members in zip(asked, answers, strict=True) if members}
-    hosts = list(coordinator.records.control_plane_hosts())
-    return [] if not lists or _is_changing(coordinator) else list(differences(hosts, lists))
+    etcd_hosts = coordinator.hosts.control_planes("etcd")
+    answers = await asyncio.gather(*(list_members_on(host) for host in etcd_hosts))
+    lists = {host.name: members for host, members in zip(etcd_hosts, answers, strict=True) if members}
+    if not lists or _is_changing(coordinator):  # an operation may have started meanwhile
+        return []
+    return list(differences(coordinator.records.control_plane_hosts(), lists))
 
 
 def _is_changing(coordinator: Coordinator) -> bool:
-    running = coordinator.records.running()
-    return any(each.state.kind in _CHANGE_MEMBERS and not coordinator.hosts.is_worker_join(each) for each in running)
+    """Return whether a running operation may add, remove or move members, so that the lists differ for a while."""
+    for operation in coordinator.records.running():
+        if operation.state.kind in _OPERATIONS_THAT_CHANGE_MEMBERS and not coordinator.hosts.is_worker_join(operation):
+            return True
+    return False
 
 
 def differences(hosts: Sequence[HostRecord], lists: Lists) -> Iterator[Problem]:
     """Yield the problems in the `lists`, of which there is at least one. `hosts` are all control-plane hosts."""
-    shapes = {name: frozenset((m.id, m.peer_urls, m.is_learner) for m in found) for name, found in lists.items()}
-    usual, count = Counter(shapes.values()).most_common(1)[0]
-    has_majority = 2 * count > len(lists)
-    for name in (name for name in lists if shapes[name] != usual or not has_majority):
-        rebuild = fixes.kfctl("etcd", "rebuild", name, "--force", when="if a restart does not help", destructive=True)
-        message = f"etcd on {name} lists other members than the rest of the cluster"
-        yield _problem(message, name, _restart(name), *([rebuild] if has_majority else []))
-    if not has_majority:
+    majority = _majority_lists(lists)
+    for name in lists:
+        if name not in majority:
+            yield _disagreement(name, can_rebuild=bool(majority))
+    if not majority:
         return
-    agreed = {name: found for name, found in lists.items() if shapes[name] == usual}
-    witness, members = next(iter(agreed.items()))
-    for host in (each for each in hosts if each.etcd is not None):
-        seen = {name: own for name, found in agreed.items() if (own := member_of(found, host))}
-        lacking = [name for name, own in seen.items() if not own.is_learner and not (own.name and own.client_urls)]
-        if not seen:
-            rebuild = fixes.kfctl("etcd", "rebuild", host.name, destructive=True)
-            yield _problem(f"etcd does not list the member on {host.name}", host.name, rebuild)
-        elif host.joined and all(own.is_learner for own in seen.values()):  # no other member can be added meanwhile
-            promote = fixes.kfctl("etcd", "rebuild", host.name, "--force", when="promotes it, and keeps its data")
-            yield _problem(f"the etcd member on {host.name} is still a learner", host.name, promote)
-        elif lacking or len(set(seen.values())) > 1:  # a member publishes its name and client URLs when it starts
-            what = f"without a client URL on {', '.join(lacking)}" if lacking else "with different client URLs"
-            yield _problem(f"the etcd member on {host.name} is listed {what}", host.name, _restart(host.name))
-    known = {member_of(members, host) for host in hosts}
-    address = next(host.address for host in hosts if host.name == witness)
-    for each in (member for member in members if member not in known):
-        name = one_line(f"{each.name or f'{each.id:x}'} ({', '.join(each.peer_urls)})", 200)
-        when = "if its machine is gone, or is not meant to be a member"
-        remove = fixes.run(
-            *_etcdctl(address), "member", "remove", f"{each.id:x}", when=when, host=witness, destructive=True
+
+    for host in hosts:
+        if host.etcd is None:
+            continue
+        if problem := _problem_with_member_of(host, majority):
+            yield problem
+
+    witness_name, members = next(iter(majority.items()))  # any host of the majority will do
+    witness = next(host for host in hosts if host.name == witness_name)
+    members_on_hosts = {member_of(members, host) for host in hosts}
+    for member in members:
+        if member not in members_on_hosts:
+            yield _foreign_member(member, witness)
+
+
+def _majority_lists(lists: Lists) -> Lists:
+    """Return the lists that have the same membership as more than half of all lists. Empty if there is no majority."""
+    memberships = {name: _membership(members) for name, members in lists.items()}
+    most_common, count = Counter(memberships.values()).most_common(1)[0]
+    if 2 * count <= len(lists):
+        return {}
+    return {name: members for name, members in lists.items() if memberships[name] == most_common}
+
+
+def _membership(members: Sequence[EtcdClusterMember]) -> frozenset[object]:
+    """Return what all lists must agree on. Names and client URLs are compared separately."""
+    return frozenset((member.id, member.peer_urls, member.is_learner) for member in members)
+
+
+def _disagreement(host: str, *, can_rebuild: bool) -> Problem:
+    steps = [_restart_fix(host)]
+    if can_rebuild:
+        steps.append(
+            fixes.kfctl("etcd", "rebuild", host, "--force", when="if a restart does not help", destructive=True)
         )
-        yield _problem(f"etcd lists the member {name}, which is on no host of this cluster", "", remove)
+    return _problem(f"etcd on {host} lists other members than the rest of the cluster", host, *steps)
 
 
-def _restart(host: str) -> Fix:
+def _problem_with_member_of(host: HostRecord, lists: Lists) -> Problem | None:
+    """Return what is wrong with the way in which the `lists` show the member on a host, or None."""
+    entries: dict[str, EtcdClusterMember] = {}  # by the host whose etcd lists it
+    for listing_host, members in lists.items():
+        if entry := member_of(members, host):
+            entries[listing_host] = entry
+    if not entries:
+        rebuild = fixes.kfctl("etcd", "rebuild", host.name, destructive=True)
+        return _problem(f"etcd does not list the member on {host.name}", host.name, rebuild)
+
+    # While there is a learner, no other member can be added.
+    if host.joined and all(entry.is_learner for entry in entries.values()):
+        promote = fixes.kfctl("etcd", "rebuild", host.name, "--force", when="promotes it, and keeps its data")
+        return _problem(f"the etcd member on {host.name} is still a learner", host.name, promote)
+
+    incomplete_on = [listing_host for listing_host, entry in entries.items() if _is_incomplete(entry)]
+    if incomplete_on:
+        defect = f"without a client URL on {', '.join(incomplete_on)}"
+    elif len(set(entries.values())) > 1:
+        defect = "with different client URLs"
+    else:
+        return None
+    # A restart helps, because a member publishes its name and client URLs when it starts.
+    return _problem(f"the etcd member on {host.name} is listed {defect}", host.name, _restart_fix(host.name))
+
+
+def _is_incomplete(member: EtcdClusterMember) -> bool:
+    """Return whether a voting member is listed without its name or without a client URL."""
+    if member.is_learner:
+        return False
+    return not member.name or not member.client_urls
+
+
+def _foreign_member(member: EtcdClusterMember, witness: HostRecord) -> Problem:
+    """Return the problem of a member that is on no host. The command that removes it runs on `witness`."""
+    member_id = f"{member.id:x}"
+    name = one_line(f"{member.name or member_id} ({', '.join(member.peer_urls)})", 200)
+    command = (*_etcdctl_command(witness.address), "member", "remove", member_id)
+    when = "if its machine is gone, or is not meant to be a member"
+    remove = fixes.run(*command, when=when, host=witness.name, destructive=True)
+    return _problem(f"etcd lists the member {name}, which is on no host of this cluster", None, remove)
+
+
+def _restart_fix(host: str) -> Fix:
     return fixes.kfctl("restart", "etcd", "--host", host)
 
 
-def _etcdctl(address: str) -> tuple[str, ...]:
+def _etcdctl_command(address: str) -> tuple[str, ...]:
     client = PKI / "etcd/healthcheck-client"
     tls = (f"--cacert={PKI}/etcd/ca.crt", f"--cert={client}.crt", f"--key={client}.key")
     return ("etcdctl", f"--endpoints=https://{host_port(address, 2379)}", *tls)
 
 
-def _problem(message: str, host: str, *found: Fix) -> Problem:
-    hosts = (host,) if host else ()
-    return Problem(Reason.ETCD_MEMBERS_DIFFER, message, hosts=hosts, severity="warning", subject="etcd", fixes=found)
+def _problem(message: str, host: str | None, *steps: Fix) -> Problem:
+    hosts = () if host is None else (host,)
+    return Problem(Reason.ETCD_MEMBERS_DIFFER, message, hosts=hosts, severity="warning", subject="etcd", fixes=steps)

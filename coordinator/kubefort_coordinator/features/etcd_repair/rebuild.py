@@ -41,54 +41,64 @@ class RetireEtcdMember(Phase):
         return f"Stop the old etcd member on {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if self.force or not decision.may_be_alive(coordinator, self.host):
+        may_be_retired = self.force or not decision.may_be_alive(coordinator, self.host)
+        if may_be_retired:
             await self._require_space(coordinator)
         host = coordinator.records.require_host(self.host)
         if host.etcd is not None:
-            blocker = await self._blocker(coordinator, host)
-            if blocker is not None:
-                return Wait(blocker, 1.0) if blocker else DONE
-            cause = decision.damage(coordinator, host.name)
-            why = f": {cause.summary}" if cause is not None else ""
-            message = f"rebuilding the etcd member on {host.name} (its old data is kept in /var/lib/etcd){why}"
-            coordinator.events.record(host.name, "EtcdMemberRetired", message, warning=True)
-            coordinator.publisher.update_host(host.name, etcd=None)
-        wait = not_converged(coordinator, host.name)
-        return Wait(wait) if wait else DONE
+            outcome = await self._prepare_retirement(coordinator, host)
+            if outcome is not None:
+                return outcome
+            self._retire(coordinator)
+        waiting_for = not_converged(coordinator, host.name)
+        return Wait(waiting_for) if waiting_for else DONE
+
+    def _retire(self, coordinator: Coordinator) -> None:
+        """Record the event, and remove etcd from the host's spec, which makes its agent stop the member."""
+        message = f"rebuilding the etcd member on {self.host} (its old data is kept in /var/lib/etcd)"
+        if cause := decision.damage(coordinator, self.host):
+            message += f": {cause.summary}"
+        coordinator.events.record(self.host, "EtcdMemberRetired", message, warning=True)
+        coordinator.publisher.update_host(self.host, etcd=None)
 
     async def _require_space(self, coordinator: Coordinator) -> None:
-        """Raise KubefortError if the host lacks the space for the others' database. Its old data is kept."""
-        if self.host in (free := free_bytes(coordinator)):
-            async with coordinator.etcd() as etcd:
-                others = [
-                    member for member in await list_members(etcd, coordinator.records) if member.name != self.host
-                ]
-                size = max((status.db_size for _, status in await statuses(etcd, others)), default=0)
-            require_space("rebuild", self.host, size, free)
+        """Raise KubefortError if the host lacks the space for a copy of the database next to its old data."""
+        free = free_bytes(coordinator)
+        if self.host not in free:
+            return
+        async with coordinator.etcd() as etcd:
+            members = await list_members(etcd, coordinator.records)
+            other_members = [member for member in members if member.name != self.host]
+            sizes = [status.db_size for _, status in await statuses(etcd, other_members)]
+        require_space("rebuild", self.host, max(sizes, default=0), free)
 
-    async def _blocker(self, coordinator: Coordinator, host: HostRecord) -> str | None:
-        """Return what to wait for before retiring the member: None to retire it now, "" to keep it."""
-        others = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != host.name]
-        if not others:
+    async def _prepare_retirement(self, coordinator: Coordinator, host: HostRecord) -> Outcome | None:
+        """Check that the member can be retired, and move the leadership away from it.
+
+        Return None if it can be retired now. Otherwise return the outcome of the phase: Wait, or DONE to keep it.
+        """
+        other_hosts = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != host.name]
+        if not other_hosts:
             raise Refused(
                 f"{host.name} has the only remaining etcd member", "repair the other members first; run `kfctl doctor`"
             )
-        async with coordinator.etcd(*others) as etcd:
+        async with coordinator.etcd(*other_hosts) as etcd:
             members = await list_members(etcd, coordinator.records)
-            own = member_of(members, host)
-            if own is None:
+            member = member_of(members, host)
+            if member is None:  # etcd has already removed it
                 return None
             health = await member_health(etcd, members)
-            healthy = next(view.healthy for view in health if view.id == own.id)
-            lost = decision.damage(coordinator, host.name) is not None
-            if (own.is_learner and not lost) or (healthy and not self.force):
-                return ""
+            is_healthy = next(state.healthy for state in health if state.id == member.id)
+            is_data_intact = decision.damage(coordinator, host.name) is None
+            if member.is_learner and is_data_intact:
+                return DONE
+            if not self.force and is_healthy:
+                return DONE
             if not self.force and decision.may_be_alive(coordinator, host.name):
-                return f"the etcd member on {host.name} to answer, because its agent reports no fault"
-            blocker = remove_blocker(health, own.id, forced=self.force)
-            if blocker:
-                return f"the other etcd members ({blocker})"
-            await transfer_leadership(coordinator, etcd, own, health)
+                return Wait(f"the etcd member on {host.name} to answer, because its agent reports no fault", 1.0)
+            if blocker := remove_blocker(health, member.id, forced=self.force):
+                return Wait(f"the other etcd members ({blocker})", 1.0)
+            await transfer_leadership(coordinator, etcd, member, health)
         return None
 
 
@@ -116,30 +126,37 @@ def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
             f"cannot rebuild the etcd member on {host.name}: the host waits for a disk",
             f"run `kfctl doctor` to see which; if its data is lost, run `kfctl accept-data {host.name}`",
         )
-    others = decision.reported(coordinator)
-    own = others.pop(host.name, None)
-    if not others:
+    health = decision.reported(coordinator)
+    has_other_members = any(name != host.name for name in health)
+    if not has_other_members:
         raise Refused(
             f"cannot rebuild the only etcd member, on {host.name}: there is no other member to copy the data from",
             f"check /var/lib/etcd on {host.name}; if the data is lost, run `kfctl restore --snapshot SNAPSHOT`",
         )
-    if own is not None and decision.may_be_alive(coordinator, host.name) and not arguments.force:
+    if host.name in health and decision.may_be_alive(coordinator, host.name) and not arguments.force:
+        state = "healthy" if health[host.name].healthy else "slow, but has not failed"
         raise Refused(
-            f"the etcd member on {host.name} is {'healthy' if own.healthy else 'slow, but has not failed'}",
+            f"the etcd member on {host.name} is {state}",
             f"run `kfctl etcd rebuild {host.name} --force` to rebuild it anyway",
         )
 
 
 def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
     """Refuse to retire a working member on an old --force. Without that flag, RetireEtcdMember keeps such a member."""
-    retired, joined = (phase.status == "done" for phase in stopped.state.phases[:2])
-    is_forced = stopped.arguments.get("force") and (joined or not retired)
-    return "refused" if is_forced and decision.may_be_alive(coordinator, stopped.hosts[0]) else "none"
+    if not stopped.arguments.get("force"):
+        return "none"
+    retire_phase, join_phase = stopped.state.phases[:2]
+    is_between_members = retire_phase.status == "done" and join_phase.status != "done"
+    if is_between_members:  # the old member is gone and the new one has yet to join, so nothing can be lost
+        return "none"
+    return "refused" if decision.may_be_alive(coordinator, stopped.hosts[0]) else "none"
 
 
 def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bool:
     """Return False if the new member has joined, and has lost its data too. Only a new rebuild replaces it."""
-    return stopped.state.phases[1].status != "done" or decision.damage(coordinator, stopped.hosts[0]) is None
+    join_phase = stopped.state.phases[1]
+    has_joined = join_phase.status == "done"
+    return not has_joined or decision.damage(coordinator, stopped.hosts[0]) is None
 
 
 OPERATION_TYPE: OperationType[RebuildEtcdArguments] = OperationType(
