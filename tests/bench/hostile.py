@@ -28,7 +28,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from kubefort.model.reports.health import Reason
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
@@ -139,7 +138,7 @@ def upgrade_under_attack(operator: Operator, attacker: Attacker) -> tuple[float,
 
 def is_silent(overview: dict[str, Any] | None, name: str) -> bool:
     problems = ((overview or {}).get("health") or {}).get("problems", ())
-    timeouts = (each for each in problems if each["reason"] == Reason.AGENT_TIMEOUT and name in each.get("hosts", ()))
+    timeouts = (each for each in problems if each["reason"] == "AgentNotResponding" and name in each.get("hosts", ()))
     return next(timeouts, None) is not None
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 from kubefort.model.reports.fixes import Fix
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 
 from tests.explore import steps
 from tests.explore.host import COMPONENTS, Host
@@ -22,8 +22,8 @@ MAX_FIXES = 30
 MAX_ABORTS = 4
 """An abort leads to other fixes, each of which may need it again. But a schedule starts its operation without end."""
 ADVICE = {
-    *(Reason.BACKUP_MISSING, Reason.SINGLE_COORDINATOR, Reason.KUBERNETES_OUTDATED, Reason.EVEN_CONTROL_PLANE_COUNT),
-    *(Reason.DNS_ON_ONE_HOST, Reason.NO_SCHEDULABLE_NODE, Reason.CONTAINERD_OUTDATED),
+    *("BackupMissing", "SingleCoordinator", "KubernetesOutdated", "EvenControlPlaneCount"),
+    *("DNSOnOneHost", "NoSchedulableNode", "ContainerdOutdated"),
 }
 """Lasting risks of a cluster that works. The operator accepts them."""
 
@@ -37,7 +37,7 @@ class Operator:
 
     simulation: Simulation
     log: list[str] = field(default_factory=list)
-    findings: list[Problem] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
     _host: Host = field(init=False)
     _tried: set[object] = field(default_factory=set)
     _refused: set[str] = field(default_factory=set)
@@ -64,7 +64,7 @@ class Operator:
             self._tried.clear()
         raise Violation("dead end", ", ".join(sorted({each.reason for each in findings})) or "doctor says nothing")
 
-    def doctor(self) -> list[Problem]:
+    def doctor(self) -> list[Finding]:
         """Return the findings to act on, errors first. Ask the first running host with a coordinator."""
         keepers = self.simulation.keepers
         if not any(each.up for each in keepers):
@@ -84,8 +84,8 @@ class Operator:
                 raise Violation("harmful advice", f"nothing is lost, but {finding.reason} first advises: {first}")
         return sorted((each for each in found if each.reason not in ADVICE), key=lambda each: each.severity != "error")
 
-    def _ask(self, host: Host) -> list[Problem]:
-        return msgspec.json.decode(self.simulation.kfctl("doctor", on=host).stdout, type=list[Problem])
+    def _ask(self, host: Host) -> list[Finding]:
+        return msgspec.json.decode(self.simulation.kfctl("doctor", on=host).stdout, type=list[Finding])
 
     def _is_lost(self, fix: Fix) -> bool:
         """Return whether what a destructive fix gives up is gone anyway."""
@@ -113,7 +113,7 @@ class Operator:
             "--snapshot" in fix.arguments and intact and not self.simulation.promises.may_lose_data
         )
 
-    def _try(self, finding: Problem, fix: Fix) -> bool:
+    def _try(self, finding: Finding, fix: Fix) -> bool:
         """Follow a fix, after repairing the cause that its finding names. Return whether that has done something."""
         line, is_repair = self._repair(finding, fix), True
         if not line and fix.kind == "power-on":
@@ -136,13 +136,13 @@ class Operator:
         is_repeated = "kfctl" in line and any(each.endswith(f": {line}") for each in self.log)
         aborts = sum(f": {key}-" in each for each in self.log)
         self.log.append(f"{finding.reason}: {line}")
-        if (is_repair and not is_repeated) or finding.reason == Reason.HOST_PAUSED:
+        if (is_repair and not is_repeated) or finding.reason == "HostPaused":
             self._tried.clear()
         elif "kfctl operation abort" not in line or aborts >= MAX_ABORTS:
             self._tried.add(key)
         return True
 
-    def _repair(self, finding: Problem, fix: Fix) -> str:
+    def _repair(self, finding: Finding, fix: Fix) -> str:
         """Return the repair of what the finding names. A person can do nothing about a fault that it does not name."""
         simulation = self.simulation
         words = {*re.findall(r"[\w-]+", f"{finding.message} {finding.detail} {fix}"), *finding.hosts, finding.subject}
@@ -158,7 +158,7 @@ class Operator:
             bad = {name for host in simulation.hosts for name in host.bad_flags if name in words and name in host.logs}
             if bad:
                 return "apply " + json.dumps({"components": {name: {"extraArgs": {}} for name in sorted(bad)}})
-        if finding.reason == Reason.ENDPOINT_REMOVED:
+        if finding.reason == "EndpointRemoved":
             return 'apply {"endpoint": ""}'
         api = simulation.kubernetes
         is_blocked = api is not None and api.get("poddisruptionbudgets", "web", "default") is not None

@@ -23,7 +23,7 @@ import grpc.aio
 import msgspec
 import structlog
 from kfctl.output import certificates, status, vip
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import KubefortError
 from kubefort.model import document
 from kubefort.model.reports.overview import Overview
@@ -204,7 +204,7 @@ async def _check_output(running: Running, result: Result) -> None:
         pages = [status.page(overview), status.hosts(overview), certificates.page(certificates.rows(overview), 0.0)]
         with contextlib.suppress(KubefortError):  # the cluster may have no virtual IP
             pages.append(vip.page(overview))
-        pages += [text for each in findings(overview) for text in msgspec.structs.astuple(each)]
+        pages += [text for each in diagnose(overview) for text in msgspec.structs.astuple(each)]
         await events(running)
     except Exception as error:  # noqa: BLE001 - any other exception is a finding
         result.crash("kfctl", error, "the state after a caller's requests")

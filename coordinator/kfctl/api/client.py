@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import grpc
 import grpc.aio
 import msgspec
+from kubefort.diagnosis import host_rows
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import bounds, document
 from kubefort.model.access import AuditEntry
@@ -155,7 +156,7 @@ class Client:
             hosts = {host.name: host for host in more.hosts} | hosts
             remaining = [*left, *remaining[_NAMES:]]
         found = tuple(hosts[name] for name in order if name in hosts)  # a host may have been removed meanwhile
-        return fleet.with_states(msgspec.structs.replace(overview, hosts=found))
+        return host_rows.with_states(msgspec.structs.replace(overview, hosts=found))
 
     async def _page(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> tuple[Overview, list[str]]:
         request.query = document.encode(query)

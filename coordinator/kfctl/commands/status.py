@@ -34,7 +34,7 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
       # List every host that is not ready
       kfctl status --status=NotReady --limit=0
     """
-    from kubefort.diagnosis.cluster import findings, healthy
+    from kubefort.diagnosis.cluster import diagnose, healthy
     from kubefort.errors import KubefortError, Unavailable
 
     from kfctl.actions.hosts.missing_data import local_missing_data, with_local_missing_data
@@ -54,11 +54,11 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
         from kfctl.actions.recovery import cluster_view, leaderless
         from kfctl.local import probes
 
-        causes = leaderless.findings(run(cluster_view.gather(run(probes.own_state()))), error)
+        causes = leaderless.diagnose(run(cluster_view.gather(run(probes.own_state()))), error)
         message = "; ".join(dict.fromkeys((error.message, *(cause.message for cause in causes))))
         raise Unavailable(message, causes[0].command) from error
     require_found(overview)
-    found = with_local_missing_data(findings(overview))
+    found = with_local_missing_data(diagnose(overview))
     if output == "json":
         echo_json({"healthy": healthy(found), "findings": found, "overview": overview})
     else:

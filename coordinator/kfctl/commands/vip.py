@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+from kubefort import findings
 
 from kfctl.cli.options import Output, operation_options, output_option, run
 
@@ -40,7 +41,6 @@ def status(context: click.Context, output: Output) -> None:
     from kubefort.diagnosis.cluster import healthy
     from kubefort.diagnosis.vip import holder_fault, members
     from kubefort.model.reports.fleet import CONTROL_PLANES, HostQuery
-    from kubefort.model.reports.health import Reason
 
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
@@ -60,7 +60,9 @@ def status(context: click.Context, output: Output) -> None:
         click.echo(page(overview))
     seen = members(overview)
     fault = holder_fault(seen) if overview.cluster and overview.cluster.vip else None
-    only_slow = fault == Reason.UNKNOWN and all(each.connected for each in seen)  # a disconnected host is an error
+    only_slow = fault == findings.HEALTH_UNKNOWN.id and all(
+        each.connected for each in seen
+    )  # a disconnected host is an error
     if (fault and not only_slow) or not healthy(overview.service_problems):
         context.exit(FAILED)
 

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 
 from kubefort.diagnosis import vip
 from kubefort.diagnosis.cluster import FLEET_CA_WARNING_S
+from kubefort.diagnosis.hosts import EXPIRES_SOON_S
 from kubefort.model.hosts.status import BgpStatus, Event
-from kubefort.model.reports.concerns import EXPIRES_SOON_S
-from kubefort.model.reports.health import Problem
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, Overview
 from msgspec.structs import asdict
 
@@ -81,7 +81,7 @@ def _bgp(status: BgpStatus) -> Data:
     }
 
 
-def findings(found: Iterable[Problem]) -> list[Data]:
+def findings(found: Iterable[Finding]) -> list[Data]:
     """Return findings with keys that stay the same while a duration in their text grows."""
     rows: dict[str, Data] = {}
     for each in found:

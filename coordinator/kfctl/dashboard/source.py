@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from kubefort import findings
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.hosts.status import Event
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.reports.etcd_status import EtcdStatus
 from kubefort.model.reports.fleet import HostQuery
-from kubefort.model.reports.health import Reason
 from kubefort.model.reports.overview import Overview
 from kubefort.system.retry import within
 
@@ -185,7 +185,7 @@ class DashboardSource:
     def _check_interval(self, overview: Overview) -> float:
         problems = self.check.value.health.problems if self.check.value and self.check.value.health else ()
         doubtful = self.check.error or any(
-            problem.severity == "error" or problem.reason == Reason.PENDING for problem in problems
+            problem.severity == "error" or problem.reason == findings.CHECK_PENDING.id for problem in problems
         )
         return RECHECK_S if doubtful or self._checked_for != overview.summary.states else CHECK_S
 

@@ -9,13 +9,15 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
-from kubefort.diagnosis.cluster import findings
+from kubefort import findings
+from kubefort.diagnosis import host_rows
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.hosts.status import Event
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.reports import fleet, selector
 from kubefort.model.reports.fleet import HostQuery
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, Overview
 from msgspec.structs import replace
 
@@ -46,7 +48,7 @@ class Picture:
     source: DashboardSource
     overview: Overview
     flagged: dict[str, HostOverview]
-    findings: Sequence[Problem]
+    findings: Sequence[Finding]
     now: float
 
 
@@ -85,17 +87,17 @@ def _picture(source: DashboardSource, live: Overview) -> Picture:
     checked = source.current_check
     listed = {host.name: host for host in live.known_hosts}
     for each in checked.hosts if checked else ():
-        if fleet.host_state(each, live.time) == "Ready":  # any other host is among the live ones, or has recovered
+        if host_rows.host_state(each, live.time) == "Ready":  # any other host is among the live ones, or has recovered
             listed.setdefault(each.name, replace(each, state="Ready"))
     health = checked.health if checked else None
-    judged = fleet.with_problems([fleet.row_of(each, live.time) for each in listed.values()], health)
+    judged = host_rows.with_problems([host_rows.row_of(each, live.time) for each in listed.values()], health)
     flagged = {
         row.name: replace(listed[row.name], state=row.state)
         for row in judged
         if listed[row.name].state == "Ready" != row.state
     }
     overview = replace(live, hosts=tuple((listed | flagged).values()), other_hosts=(), health=health)
-    found = sorted(findings(overview, advice=True), key=lambda f: f.severity != "error")
+    found = sorted(diagnose(overview, advice=True), key=lambda f: f.severity != "error")
     return Picture(source, overview, flagged, found, live.time)
 
 
@@ -126,7 +128,7 @@ def _verdict(picture: Picture) -> Data:
         kind = "empty"
     elif errors:
         kind = "unhealthy"
-    elif any(finding.reason == Reason.PENDING for finding in picture.findings):
+    elif any(finding.reason == findings.CHECK_PENDING.id for finding in picture.findings):
         kind = "unchecked"
     else:
         kind = "healthy" if checked else "unchecked" if check.error else "checking"
@@ -177,7 +179,7 @@ async def _overview(picture: Picture, params: Params) -> Data:
         "etcd": await _members(picture),
         "findings": rows.findings(picture.findings[: BRIEF + 1]),
         "findingsTotal": len(picture.findings),
-        "hosts": [rows.host(host) for host in fleet.queried(overview, HostQuery(limit=BRIEF_HOSTS)).hosts],
+        "hosts": [rows.host(host) for host in host_rows.queried(overview, HostQuery(limit=BRIEF_HOSTS)).hosts],
         "hostsTotal": summary.hosts,
         "kubernetesVersions": Counter(summary.kubernetes_versions).most_common(BRIEF_HOSTS),
         "agentVersions": Counter(summary.agent_versions).most_common(BRIEF_HOSTS),
@@ -199,13 +201,15 @@ async def _select(picture: Picture, query: HostQuery) -> tuple[Sequence[HostOver
     overview = picture.overview
     source = picture.source
     if source.live.value is not None and len(source.live.value.hosts) >= overview.summary.hosts:
-        found = fleet.queried(overview, query)
+        found = host_rows.queried(overview, query)
         return found.hosts, found.summary.matched, {}
     answer = await source.hosts(query)
     if answer.value is None:
         return None, 0, _progress(answer)
     # The coordinator selects by what agents report. The flagged hosts go on top of the first page.
-    flagged = fleet.queried(replace(overview, hosts=tuple(picture.flagged.values())), replace(query, offset=0)).hosts
+    flagged = host_rows.queried(
+        replace(overview, hosts=tuple(picture.flagged.values())), replace(query, offset=0)
+    ).hosts
     first = () if query.offset else flagged
     listed = {each.name for each in flagged} if not query.states else picture.flagged
     hosts = [*first, *(host for host in answer.value.hosts if host.name not in listed)]

@@ -9,17 +9,18 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.system import files, paths
 
 _STOP = "systemctl stop kubefort-coordinator"
 _RANDOM_KEY_BYTES = 32
 
 
-def problems(spec: NodeSpec | None, host: str) -> Iterator[Problem]:
+def problems(spec: NodeSpec | None, host: str) -> Iterator[Finding]:
     """Yield one finding for each fix, in the order in which to apply them. `spec` is the one stored on this host."""
     here = spec.node.name if spec else ""
     move = f"{_STOP} && {_move(paths.COORDINATOR)}"
@@ -53,8 +54,8 @@ def _steps(host: str, *commands: str) -> Fix:
     return fixes.run(*fixes.script(" && ".join(commands)), host=host)
 
 
-def _problem(damaged: list[Path], why: str, fix: Fix) -> Problem:
-    return Problem(Reason.FILE_DAMAGED, f"damaged on this host: {', '.join(map(str, damaged))}", why, (fix,))
+def _problem(damaged: list[Path], why: str, fix: Fix) -> Finding:
+    return findings.FILE_DAMAGED.report(f"damaged on this host: {', '.join(map(str, damaged))}", why, fixes=(fix,))
 
 
 def _content(path: Path) -> bytes | None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kubefort.diagnosis.cluster import findings, healthy, newest_snapshot
+from kubefort import findings
+from kubefort.diagnosis.backups import newest_snapshot
+from kubefort.diagnosis.cluster import diagnose, healthy
 from kubefort.diagnosis.vip import holder_fault, holders, members
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.reports.fleet import STATES
-from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import FleetSummary, HostOverview, Overview
 from kubefort.model.text import printable, printable_lines
 
@@ -18,7 +20,7 @@ SCREENFUL = 20
 MAX_OPERATIONS = 5
 
 
-def page(overview: Overview, found: Sequence[Problem] | None = None) -> str:
+def page(overview: Overview, found: Sequence[Finding] | None = None) -> str:
     """Return the text that `kfctl status` prints. `found` are the overview's findings, if the caller has them."""
     parts = [_cluster(overview)]
     if overview.hosts:
@@ -33,7 +35,7 @@ def page(overview: Overview, found: Sequence[Problem] | None = None) -> str:
         parts.append(f"... and {hidden} more running operations. To list them, run `kfctl operation list`.")
     if queued := [operation for operation in overview.operations if operation.status == "queued"]:
         parts.append("\n".join(f"Queued: {each.title} ({each.id}), after {each.after}" for each in queued))
-    found = sorted(findings(overview) if found is None else found, key=lambda each: each.severity != "error")
+    found = sorted(diagnose(overview) if found is None else found, key=lambda each: each.severity != "error")
     # Show only the first line of a long cause, such as a preflight report. `kfctl doctor` prints all of it.
     reasons = [f.detail.partition("\n")[0].rstrip(":") for f in found]
     sentences = [
@@ -61,7 +63,7 @@ def _cluster(overview: Overview) -> str:
     newest = newest_snapshot(overview)
     held = (", " if anycast else " and ").join(holders(overview)) or "no host"
     holder = f"announced over BGP by {held}" if anycast else f"held by {held}"
-    holder = "holder unknown" if holder_fault(members(overview)) == Reason.UNKNOWN else holder
+    holder = "holder unknown" if holder_fault(members(overview)) == findings.HEALTH_UNKNOWN.id else holder
     rows = [
         ("Cluster", f"{cluster.name}, Kubernetes {cluster.kubernetes_version}"),
         ("Endpoint", cluster.endpoint or "the first control-plane host"),

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kubefort import findings
 from kubefort.diagnosis import bgp
 from kubefort.diagnosis.vip import VipCandidate, conflicting_routers, holder_fault, holders, members, why_not_announced
 from kubefort.model.hosts.status import BgpSession, BgpStatus, host_route
 from kubefort.model.network.vip import VipStatus
-from kubefort.model.reports.health import Reason
 from kubefort.model.reports.overview import HostOverview, Overview, ServiceAddressOverview
 
 from kfctl.output.formatting import columns, duration
@@ -69,7 +69,7 @@ def _virtual_ip(overview: Overview) -> str:
 
 def _announcers(seen: tuple[VipCandidate, ...]) -> Iterator[tuple[str, str]]:
     names = ", ".join(each.name for each in seen if each.holds) or "none"
-    yield "Announced by", "unknown" if holder_fault(seen) == Reason.UNKNOWN else names
+    yield "Announced by", "unknown" if holder_fault(seen) == findings.HEALTH_UNKNOWN.id else names
 
 
 def _announcer_row(member: VipCandidate, route: str) -> tuple[str, ...]:
@@ -104,8 +104,8 @@ def _sessions(overview: Overview) -> str:
             rows.append((host.name, "-", "-", "-", state, "-", "-", "-"))
             continue
         rows += (_session_row(host.name, session, overview.time) for session in status.sessions)
-        faults = (bgp.words(session, host.name) for session in status.sessions if session.is_faulty)
-        notes += (f"  {host.name}: {what}; {why}" for what, why, _ in faults)
+        faults = (bgp.of_session(session, host.name) for session in status.sessions if session.is_faulty)
+        notes += (f"  {host.name}: {fault.message}; {fault.detail}" for fault in faults)
     if not rows:
         return ""
     parts = [columns([("HOST", "BGP PEER", "PEER AS", "LOCAL AS", "STATE", "FOR", "BFD", "ANNOUNCED"), *rows])]
@@ -128,7 +128,7 @@ def _facts(seen: tuple[VipCandidate, ...]) -> Iterator[tuple[str, str]]:
         yield "Holder", f"{held[0].name}, for {duration(held[0].status.since_s)}: {held[0].status.reason}"
     else:
         names = " and ".join(each.name for each in held) or "none"
-        yield "Holder", "unknown" if holder_fault(seen) == Reason.UNKNOWN else names
+        yield "Holder", "unknown" if holder_fault(seen) == findings.HEALTH_UNKNOWN.id else names
     known = [each.status for each in seen if each.connected and each.status is not None]
     if known:
         yield "Group", f"VRID {_all(s.vrid for s in known)}, VRRP version {_all(s.version for s in known)}"

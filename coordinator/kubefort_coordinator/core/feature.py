@@ -13,7 +13,7 @@ from typing import Any
 
 from kubefort.model.document import Document
 from kubefort.model.operations.operation import Loss
-from kubefort.model.reports.health import Problem
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview
 
 from kubefort_coordinator.core.context import Coordinator
@@ -73,7 +73,7 @@ class Feature:
         """Return host name → the feature's own fields of HostOverview, for the hosts that have any."""
         return {}
 
-    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         """Return what only `kfctl doctor` checks, for these hosts."""
         return ()
 

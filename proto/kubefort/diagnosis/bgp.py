@@ -1,11 +1,15 @@
-"""Put the failures of BGP sessions into words."""
+"""Examine the BGP sessions of a host, and explain each cause of a failure."""
 
 from __future__ import annotations
 
-from kubefort.model.hosts.status import BgpFailure, BgpSession
+from collections.abc import Iterator
+
+from kubefort import findings
+from kubefort.model.hosts.status import BgpFailure, BgpSession, NodeStatus
 from kubefort.model.network import bgp
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fixes
+from kubefort.model.reports.health import Finding
 
 _PING = fixes.inspect("ping", "-c", "3", "{peer}", host="{host}")
 _APPLY = "in cluster.yaml, and run `kfctl apply`"
@@ -65,20 +69,57 @@ _CAUSES: dict[BgpFailure, tuple[str, Fixes]] = {
     ),
     BgpFailure.OTHER: ("a BGP session is down", (fixes.journal(bgp.UNIT, "{host}"),)),
 }
-_BFD = (
-    "BFD does not come up, so the router notices a failure of the host only after the BGP hold time",
-    (
-        fixes.by_hand("on the router {peer}: enable BFD for {address}"),
-        fixes.by_hand(f"allow UDP port {bgp.BFD_PORT}, or {bgp.MULTIHOP_BFD_PORT} with multihop, in both directions"),
-    ),
+_BFD_FIXES = (
+    fixes.by_hand("on the router {peer}: enable BFD for {address}"),
+    fixes.by_hand(f"allow UDP port {bgp.BFD_PORT}, or {bgp.MULTIHOP_BFD_PORT} with multihop, in both directions"),
 )
 
 
-def words(session: BgpSession, host: str) -> tuple[str, str, Fixes]:
-    """Return the message, detail and fixes for a faulty session. The message fits every host with the same fault."""
-    what, todo = _BFD if session.established else _CAUSES[session.failure or BgpFailure.OTHER]
-    seen = "BGP is established; BFD is off on the router, or is blocked" if session.established else session.evidence
-    local = f"local address {session.source or 'none'}, local AS {session.local_as}"
-    why = f"peer {session.peer} (AS {session.peer_as}), {local}: {seen}"
+def examine(host: str, status: NodeStatus) -> Iterator[Finding]:
+    """Yield the findings about BIRD and its sessions on a connected host."""
+    bird = status.bgp
+    if bird is None:
+        return
+    condition = status.condition(bgp.COMPONENT)
+    if condition is not None and not condition.ok:
+        return  # BIRD is reported as an unhealthy component
+    if bird.unreadable:
+        yield findings.BGP_UNREADABLE.report(detail=bird.unreadable, hosts=(host,))
+        return
+    if bird.unknown:
+        message = "the state of BGP is unknown"
+        detail = "BIRD did not answer in time"
+        yield findings.HEALTH_UNKNOWN.report(message, detail, hosts=(host,), subject=bgp.COMPONENT)
+        return
+    if not bird.sessions and status.converged:
+        yield findings.BGP_NOT_RESPONDING.report(hosts=(host,))
+    are_all_down = all(session.state == "down" for session in bird.sessions)
+    for session in bird.sessions:
+        if session.is_faulty:
+            yield of_session(session, host, are_all_down=are_all_down)
+
+
+def of_session(session: BgpSession, host: str, *, are_all_down: bool = False) -> Finding:
+    """Return the finding for a session that is down, or whose BFD is. It is an error if the host has no other."""
+    source = session.source or "none"
+    endpoints = f"peer {session.peer} (AS {session.peer_as}), local address {source}, local AS {session.local_as}"
+    if session.established:
+        detail = f"{endpoints}: BGP is established; BFD is off on the router, or is blocked"
+        todo = _fill_in(_BFD_FIXES, session, host)
+        return findings.BFD_SESSION_DOWN.report(detail=detail, fixes=todo, hosts=(host,))
+
+    message, templates = _CAUSES[session.failure or BgpFailure.OTHER]
+    return findings.BGP_SESSION_DOWN.report(
+        message,
+        f"{endpoints}: {session.evidence}",
+        fixes=_fill_in(templates, session, host),
+        hosts=(host,),
+        severity="error" if are_all_down else "warning",
+        # Hosts are grouped by subject. It is the cause and not the peer, because a large fleet has hundreds of peers.
+        subject=session.failure or "",
+    )
+
+
+def _fill_in(templates: Fixes, session: BgpSession, host: str) -> Fixes:
     address = session.source or f"the address of {host}"
-    return what, why, fixes.filled(todo, host=host, address=address, peer=session.peer, local_as=session.local_as)
+    return fixes.filled(templates, host=host, address=address, peer=session.peer, local_as=session.local_as)

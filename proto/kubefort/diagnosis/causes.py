@@ -1,86 +1,146 @@
-"""Leave out the findings that only repeat another: one fault, one finding."""
+"""Leave out the findings that are only symptoms of another, so that one fault gives one finding."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from kubefort import findings
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.findings import FindingType
+from kubefort.model.reports.health import Finding
+from kubefort.model.text import join_nonempty
 
-DOWN = (Reason.HOST_UNREACHABLE, Reason.HOST_OFF, Reason.HOST_FENCED, Reason.HOST_HELD_OFF)
-
-Kind = tuple[Reason, str]
-"""A reason with a subject, or with "" for any."""
-
-
-def _any(*reasons: Reason) -> tuple[Kind, ...]:
-    return tuple((reason, "") for reason in reasons)
+DOWN = (findings.HOST_UNREACHABLE.id, findings.HOST_OFF.id, findings.HOST_FENCED.id, findings.HOST_HELD_OFF.id)
+"""The reasons which say that a host is down, and not only its agent."""
 
 
-def _addon(name: str) -> tuple[Kind, ...]:
-    broken = (Reason.ADDON_MISSING, Reason.ADDON_MODIFIED, Reason.ADDON_CRASH_LOOP, Reason.ADDON_CANNOT_START)
-    return tuple((each, name) for each in (*broken, Reason.ADDON_NOT_READY, Reason.PERMISSION_MISSING))
+class FindingPattern(NamedTuple):
+    """Matches the findings that have this reason and, unless it is None, this subject."""
+
+    reason: str
+    subject: str | None = None
 
 
-_AWAY = _any(*DOWN, Reason.HOST_REBOOTING)
-_RUNTIME = tuple((Reason.COMPONENT_UNHEALTHY, each) for each in ("kubelet", "containerd"))
-_NETWORK = _any(Reason.TUNNEL_BLOCKED, Reason.TUNNEL_MTU, Reason.POD_UNREACHABLE)
-_PROXY = (*_addon("kube-proxy"), (Reason.PROXY_UNHEALTHY, ""), (Reason.COMPONENT_UNHEALTHY, "kube-proxy"))
-_HOST_DNS = (*_addon("coredns"), *_NETWORK, *_any(Reason.POD_DNS_FAILED, Reason.NEW_SERVICE_UNREACHABLE))
+def _with_subject(declared: FindingType, subject: str) -> FindingPattern:
+    return FindingPattern(declared.id, subject)
 
-CAUSES: Mapping[Kind, Sequence[Kind]] = {
-    (Reason.NODE_NOT_READY, ""): (*_AWAY, *_RUNTIME),
-    (Reason.NODE_CONDITION, ""): _AWAY,
-    (Reason.COMPONENT_UNHEALTHY, ""): _AWAY,
-    (Reason.NOT_CONVERGED, ""): _AWAY,
-    (Reason.UNKNOWN, ""): _AWAY,
-    (Reason.POD_NOT_CREATED, ""): _any(Reason.WEBHOOK_UNAVAILABLE),
-    (Reason.POD_NOT_REPLACEABLE, "webhook"): _any(Reason.WEBHOOK_UNAVAILABLE, Reason.POD_NOT_CREATED),
-    (Reason.POD_NOT_REPLACEABLE, "policy"): _any(Reason.PERMISSION_MISSING),
-    (Reason.POD_CANNOT_START, ""): (*_RUNTIME, (Reason.NODE_CONDITION, "")),
-    (Reason.KUBELET_UNREACHABLE, ""): ((Reason.COMPONENT_UNHEALTHY, "kubelet"),),
-    (Reason.POD_UNREACHABLE, ""): _any(Reason.TUNNEL_BLOCKED, Reason.TUNNEL_MTU),
-    (Reason.NEW_SERVICE_UNREACHABLE, ""): _PROXY,
-    (Reason.POD_DNS_FAILED, ""): (*_addon("coredns"), (Reason.LOCAL_DNS_FAILED, "")),
-    (Reason.DNS_TIMEOUT, ""): _HOST_DNS,
-    (Reason.DNS_FAILED, ""): _HOST_DNS,
-    (Reason.SERVICE_UNREACHABLE, ""): (*_PROXY, (Reason.NEW_SERVICE_UNREACHABLE, "")),
-    (Reason.CONNECTIVITY_NOT_CHECKED, ""): (
-        *_RUNTIME,
-        *_PROXY,
-        *_any(Reason.API_NOT_CHECKED, Reason.WEBHOOK_UNAVAILABLE),
+
+def _any(declared: FindingType) -> FindingPattern:
+    return FindingPattern(declared.id)
+
+
+def _broken_addon(name: str) -> tuple[FindingPattern, ...]:
+    faults = (
+        findings.ADDON_MISSING,
+        findings.ADDON_MODIFIED,
+        findings.ADDON_CRASH_LOOP,
+        findings.ADDON_CANNOT_START,
+        findings.ADDON_NOT_READY,
+        findings.PERMISSION_MISSING,
+    )
+    return tuple(_with_subject(fault, name) for fault in faults)
+
+
+_HOST_AWAY = tuple(FindingPattern(reason) for reason in (*DOWN, findings.HOST_REBOOTING.id))
+_BROKEN_KUBELET = _with_subject(findings.COMPONENT_UNHEALTHY, "kubelet")
+_BROKEN_RUNTIME = (_BROKEN_KUBELET, _with_subject(findings.COMPONENT_UNHEALTHY, "containerd"))
+_BROKEN_TUNNEL = (_any(findings.TUNNEL_BLOCKED), _any(findings.TUNNEL_MTU))
+_BROKEN_PROXY = (
+    *_broken_addon("kube-proxy"),
+    _any(findings.PROXY_UNHEALTHY),
+    _with_subject(findings.COMPONENT_UNHEALTHY, "kube-proxy"),
+)
+_BROKEN_DNS = (
+    *_broken_addon("coredns"),
+    *_BROKEN_TUNNEL,
+    _any(findings.POD_UNREACHABLE),
+    _any(findings.POD_DNS_FAILED),
+    _any(findings.NEW_SERVICE_UNREACHABLE),
+)
+_BROKEN_WEBHOOK = _any(findings.WEBHOOK_UNAVAILABLE)
+_BROKEN_API = (_any(findings.API_NOT_CHECKED), _BROKEN_WEBHOOK)
+_NO_QUORUM = (_any(findings.ETCD_QUORUM_LOST),)
+
+CAUSES: Mapping[FindingPattern, Sequence[FindingPattern]] = {
+    _any(findings.NODE_NOT_READY): (*_HOST_AWAY, *_BROKEN_RUNTIME),
+    _any(findings.NODE_CONDITION): _HOST_AWAY,
+    _any(findings.COMPONENT_UNHEALTHY): _HOST_AWAY,
+    _any(findings.NOT_CONVERGED): _HOST_AWAY,
+    _any(findings.HEALTH_UNKNOWN): _HOST_AWAY,
+    _any(findings.POD_NOT_CREATED): (_BROKEN_WEBHOOK,),
+    _with_subject(findings.POD_NOT_REPLACEABLE, "webhook"): (_BROKEN_WEBHOOK, _any(findings.POD_NOT_CREATED)),
+    _with_subject(findings.POD_NOT_REPLACEABLE, "policy"): (_any(findings.PERMISSION_MISSING),),
+    _any(findings.POD_CANNOT_START): (*_BROKEN_RUNTIME, _any(findings.NODE_CONDITION)),
+    _any(findings.KUBELET_UNREACHABLE): (_BROKEN_KUBELET,),
+    _any(findings.POD_UNREACHABLE): _BROKEN_TUNNEL,
+    _any(findings.NEW_SERVICE_UNREACHABLE): _BROKEN_PROXY,
+    _any(findings.POD_DNS_FAILED): (*_broken_addon("coredns"), _any(findings.LOCAL_DNS_FAILED)),
+    _any(findings.DNS_TIMEOUT): _BROKEN_DNS,
+    _any(findings.DNS_FAILED): _BROKEN_DNS,
+    _any(findings.SERVICE_UNREACHABLE): (*_BROKEN_PROXY, _any(findings.NEW_SERVICE_UNREACHABLE)),
+    _any(findings.CONNECTIVITY_NOT_CHECKED): (*_BROKEN_RUNTIME, *_BROKEN_PROXY, *_BROKEN_API),
+    _any(findings.ETCD_MEMBER_STOPPED): _NO_QUORUM,
+    _with_subject(findings.OPERATION_FAILED, "etcd-snapshot"): _NO_QUORUM,
+    _any(findings.WORKLOADS_NOT_CHECKED): _BROKEN_API,
+    _with_subject(findings.HOST_CHECK_FAILED, findings.DISK_SPACE.id): (
+        _with_subject(findings.NODE_CONDITION, "DiskPressure"),
     ),
-    (Reason.ETCD_MEMBER_STOPPED, ""): _any(Reason.ETCD_QUORUM_LOST),
-    (Reason.OPERATION_FAILED, "etcd-snapshot"): _any(Reason.ETCD_QUORUM_LOST),
-    (Reason.WORKLOADS_NOT_CHECKED, ""): _any(Reason.API_NOT_CHECKED, Reason.WEBHOOK_UNAVAILABLE),
-    (Reason.HOST_CHECK_FAILED, findings.DISK_SPACE.id): ((Reason.NODE_CONDITION, "DiskPressure"),),
-    (Reason.HOST_CHECK_FAILED, findings.FREE_MEMORY.id): ((Reason.NODE_CONDITION, "MemoryPressure"),),
+    _with_subject(findings.HOST_CHECK_FAILED, findings.FREE_MEMORY.id): (
+        _with_subject(findings.NODE_CONDITION, "MemoryPressure"),
+    ),
 }
 """A symptom → the errors that explain it on their hosts. It has no cycle, so one error always remains."""
 
-_QUOTED = (Reason.HOST_CHECK_FAILED,)
-"""Symptoms that say more than their cause, which therefore quotes them."""
+
+def without_symptoms(problems: Sequence[Finding]) -> tuple[Finding, ...]:
+    """Return the findings, in order, except for those that errors explain on all of their hosts."""
+    errors_by_reason: dict[str, dict[int, Finding]] = {}
+    for position, finding in enumerate(problems):
+        if finding.severity == "error":
+            errors_by_reason.setdefault(finding.reason, {})[position] = finding
+
+    kept_by_position = dict(enumerate(problems))
+    for position, finding in enumerate(problems):
+        cause_positions = _find_causes(finding, errors_by_reason)
+        if not _is_explained(finding, [problems[index] for index in cause_positions]):
+            continue
+        del kept_by_position[position]
+
+        # An agent's warning says more than its cause, such as which disk is full, so the cause quotes it.
+        cause = kept_by_position.get(cause_positions[0])
+        if finding.reason == findings.HOST_CHECK_FAILED.id and cause is not None and cause.hosts == finding.hosts:
+            detail = join_nonempty("; ", cause.detail, finding.message, finding.detail)
+            kept_by_position[cause_positions[0]] = replace(cause, detail=detail)
+    return tuple(kept_by_position.values())
 
 
-def without_symptoms(found: Sequence[Problem]) -> tuple[Problem, ...]:
-    """Return the findings that no other explains on all of their hosts."""
-    errors: dict[Reason, list[int]] = {}
-    for index, each in enumerate(found):
-        if each.severity == "error":
-            errors.setdefault(each.reason, []).append(index)
-    kept = dict(enumerate(found))
-    for index, each in enumerate(found):
-        kinds = CAUSES.get((each.reason, each.subject)) or CAUSES.get((each.reason, ""), ())
-        causes = [
-            at for reason, subject in kinds for at in errors.get(reason, ()) if subject in ("", found[at].subject)
-        ]
-        causes = [at for at in causes if not found[at].hosts or not set(each.hosts).isdisjoint(found[at].hosts)]
-        covered = {host for at in causes for host in found[at].hosts or each.hosts}
-        if causes and covered.issuperset(each.hosts):
-            del kept[index]
-            if each.reason in _QUOTED and (cause := kept.get(causes[0])) and cause.hosts == each.hosts:
-                detail = "; ".join(filter(None, (cause.detail, each.message, each.detail)))
-                kept[causes[0]] = replace(cause, detail=detail)
-    return tuple(kept.values())
+def _find_causes(symptom: Finding, errors_by_reason: Mapping[str, Mapping[int, Finding]]) -> list[int]:
+    """Return the positions of the errors that explain a symptom on at least one of its hosts.
+
+    `errors_by_reason` maps a reason to its errors, by their position in the list of findings.
+    """
+    patterns = CAUSES.get(FindingPattern(symptom.reason, symptom.subject))
+    if patterns is None:
+        patterns = CAUSES.get(FindingPattern(symptom.reason), ())
+    positions = []
+    for pattern in patterns:
+        for position, error in errors_by_reason.get(pattern.reason, {}).items():
+            has_subject = pattern.subject is None or pattern.subject == error.subject
+            is_cluster_wide = not error.hosts
+            if has_subject and (is_cluster_wide or set(error.hosts).intersection(symptom.hosts)):
+                positions.append(position)
+    return positions
+
+
+def _is_explained(symptom: Finding, causes: Sequence[Finding]) -> bool:
+    """Return whether the causes together cover all hosts of a symptom. A cause without hosts covers the cluster."""
+    if not causes:
+        return False
+    unexplained_hosts = set(symptom.hosts)
+    for cause in causes:
+        if not cause.hosts:
+            return True
+        unexplained_hosts.difference_update(cause.hosts)
+    return not unexplained_hosts

@@ -1,327 +1,399 @@
-"""Put the concerns of hosts into words. The same concern on many hosts is one finding."""
+"""Examine one host, from what the coordinator knows about it. Each check yields complete findings."""
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+
+from msgspec.structs import replace
 
 from kubefort import findings
 from kubefort.diagnosis import bgp, power
 from kubefort.diagnosis.causes import DOWN
 from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.kubeadm.names import unit_name
+from kubefort.model.hosts import reasons
 from kubefort.model.hosts.disks import MissingData
-from kubefort.model.hosts.status import BgpSession, CertificateState, Check, Condition, Facts
-from kubefort.model.network.bgp import UNIT as BGP_UNIT
-from kubefort.model.reports import concerns, fixes, fleet
-from kubefort.model.reports.concerns import Concern, Evidence
+from kubefort.model.hosts.status import Check, Condition, Facts, NodeStatus
+from kubefort.model.reports import fixes
 from kubefort.model.reports.crash_signatures import explain
-from kubefort.model.reports.fixes import Fixes
-from kubefort.model.reports.health import Problem, Reason
-from kubefort.model.reports.overview import HostGroup, HostOverview, Overview
+from kubefort.model.reports.fixes import Fix, Fixes
+from kubefort.model.reports.health import Finding
+from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import duration
 
-_Words = tuple[str, str, Fixes]
-"""The message, the detail and the fixes of a Problem."""
-_ROTATING = (Reason.CERTIFICATE_EXPIRING, Reason.SERVED_CERTIFICATE_EXPIRING, Reason.CA_ROTATION_UNFINISHED)
-_BY_NAME: dict[Reason, Fixes] = {
-    # The fixes that need only a host's name. The overview has no more than that of most hosts in a large group.
-    Reason.HOST_PAUSED: (fixes.kfctl("node", "unpause", "{host}"),),
-    Reason.HOST_DIVERGED: (fixes.kfctl("restore", "--sync", "{host}", destructive=True),),
-    Reason.SERVED_CERTIFICATE_EXPIRING: (fixes.kfctl("certs", "renew", "--host", "{host}"),),
-    Reason.HOST_OFF: (fixes.power_on("{host}", "power {host} on"),),
-    Reason.AGENT_DISCONNECTED: (fixes.power_on("{host}", "power {host} on, if it is off"),),
-}
+EXPIRES_SOON_S = 30 * 86400.0
+"""A certificate is reported this long before it expires. The alert KubefortCertificateExpiring has the same limit."""
+MAX_CLOCK_SKEW_S = 30.0
+"""The maximum clock skew, which is also the limit for a host that joins."""
+DELIVERY_S = 60.0
+"""How long a host may take to report that it has received a new spec."""
+_PENDING_CHANGES_SHOWN = 3
+_END_OF_YEAR_9999 = 253402300799.0
 
 
-def _by_name(reason: Reason, host: str) -> Fixes:
-    return fixes.filled(_BY_NAME.get(reason, ()), host=host)
+def examine(host: HostOverview, overview: Overview) -> Iterator[Finding]:
+    """Yield the findings about a host.
+
+    Which findings it has must depend only on the host and on the overview's time and version, because the coordinator
+    groups hosts with no more than that. The rest of the overview can refine the details and the fixes.
+    """
+    if host.contested:
+        detail = f"{host.contested}; the key was stolen or the host was cloned, so its reports are ignored"
+        yield findings.IDENTITY_CONTESTED.report(detail=detail, hosts=(host.name,))
+        return
+    for finding in _check_connection(host, overview):
+        yield _with_removal_fix(finding, overview)
+    if host.status is not None:
+        yield from _check_status(host, host.status, overview)
+    elif host.connected:
+        yield findings.NO_STATUS.report(hosts=(host.name,))
+
+
+def _check_status(host: HostOverview, status: NodeStatus, overview: Overview) -> Iterator[Finding]:
+    for missing in status.missing_data:
+        yield missing_data(host.name, missing)
+    if status.missing_data and status.pending_with(reasons.DATA_MISSING):
+        return  # the components wait, and the fixes for their symptoms would mislead
+    for check in status.preflight or ():
+        yield _from_preflight(check, host.name)
+    yield from _check_address(host, status.facts, overview.cluster)
+    for check in status.warnings:
+        yield _from_warning(check, host.name)
+    yield from _check_clock(host, status, overview)
+    yield from _check_components(host, status, overview)
+    yield from _check_certificates(host.name, status, overview.time)
+    if host.connected:
+        yield from bgp.examine(host.name, status)
+    yield from _check_convergence(host, status, overview.time)
+    yield from _check_version(host.name, status.version, overview.version)
+    yield from _check_reboot(host, status)
+
+
+def next_change(host: HostOverview, now: float) -> float:
+    """Return the Unix time at which the passing of time alone changes the host's findings or state, or infinity."""
+    deadlines = [host.paused_until, host.published + DELIVERY_S]
+    if host.status:
+        for certificate in host.status.certificates:
+            deadlines.append(certificate.not_after - EXPIRES_SOON_S)
+            deadlines.append(certificate.served_not_after - EXPIRES_SOON_S)
+    return min((deadline for deadline in deadlines if deadline >= now), default=math.inf)
+
+
+def _check_connection(host: HostOverview, overview: Overview) -> Iterator[Finding]:
+    """Report why the agent is rejected or not connected, and the state of the host's fencing."""
+    if host.refusal:
+        hint = fixes.hinted(host.refused_hint) or None
+        yield findings.HOST_REFUSED.report(detail=host.refusal, fixes=hint, hosts=(host.name,), variant=host.refusal)
+    if host.identity != "valid":
+        state = "has expired" if host.identity == "expired" else "was revoked"
+        message = f"the agent's client certificate {state}"
+        yield findings.IDENTITY_INVALID.report(message, hosts=(host.name,), subject=host.identity)
+    elif not host.connected:
+        yield power.explain_absence(host, overview.time) or _disconnected(host, overview)
+    yield from power.check_fencing(host, overview.time)
+
+
+def _disconnected(host: HostOverview, overview: Overview) -> Finding:
+    """Return the finding for an agent that is not connected, if the host's power does not explain that."""
+    name = host.name
+    if host.last_seen:
+        evidence = [f"last seen {duration(overview.time - host.last_seen)} ago"]
+    else:
+        evidence = ["not seen since the coordinator started"]
+    if host.power:
+        evidence += power.evidence(host.power, overview.time)
+
+    reconnect: Fixes = ()
+    if overview.moved and not host.last_seen:
+        when = "the coordinator has a new address"
+        reconnect = (fixes.kfctl("address", "reconnect", overview.address, when=when, host=name),)
+
+    if not host.unreachable:
+        todo = (*reconnect, *fixes.of_silent_agent(name))
+        return findings.AGENT_DISCONNECTED.report(detail="; ".join(evidence), fixes=todo, hosts=(name,))
+
+    evidence.append(f"connections from the coordinator to {host.address} are neither accepted nor refused")
+    advice = f"power {name} on, or check its network interface and cable, and any firewall between the hosts"
+    todo = (fixes.power_on(name, advice), *reconnect)
+    if host.power:
+        todo += (power.fence_fix(name, host.power, "if it hangs: powers it off, and moves its pods and volumes"),)
+    detail = "; ".join(evidence)
+    return findings.HOST_UNREACHABLE.report(detail=detail, fixes=todo, hosts=(name,), variant="unreachable")
+
+
+def _with_removal_fix(finding: Finding, overview: Overview) -> Finding:
+    """Offer to remove a host that is down, as the last resort. A removal needs a working API server."""
+    if finding.reason not in DOWN or not _is_healthy_anywhere(overview, "kube-apiserver"):
+        return finding
+    when = "only if the host can never start again"
+    remove = fixes.kfctl("node", "remove", finding.host, "--force", "--no-drain", when=when, destructive=True)
+    return replace(finding, fixes=(*finding.fixes, remove))
+
+
+def _is_healthy_anywhere(overview: Overview, component: str) -> bool:
+    """Return whether a component of the control plane is healthy on any connected host."""
+    for host in overview.control_planes:
+        if host.connected and host.status:
+            condition = host.status.condition(component)
+            if condition is not None and condition.ok:
+                return True
+    return False
+
+
+def missing_data(host: str, missing: MissingData) -> Finding:
+    """Return the finding for a directory whose disk is missing."""
+    when_lost = "only if the data is lost"
+    if missing.blocker:
+        when_lost += f": {missing.blocker}"
+    return findings.DATA_MISSING.report(
+        missing.summary,
+        "the services that use the directory wait, and continue by themselves when the data is back",
+        fixes=(
+            fixes.shell("lsblk --fs; systemctl --failed", "find the disk", host),
+            fixes.run("mount", "--all", when="brings the disk back", host=host),
+            fixes.kfctl("accept-data", host, when=when_lost, destructive=True),
+        ),
+        hosts=(host,),
+        subject=missing.directory,
+        variant=missing.summary,
+    )
+
+
+def _from_preflight(check: Check, host: str) -> Finding:
+    declared = findings.of(check)
+    if check.hint or declared is findings.UNKNOWN_FINDING:
+        declared = findings.PREFLIGHT_FAILED
+    message = f"preflight {check.name}: {check.message}"
+    return _from_check(findings.PREFLIGHT_FAILED, check, host, message, declared.fixes_for(host, check.parameter))
+
+
+def _from_warning(check: Check, host: str) -> Finding:
+    declared = findings.of(check)
+    todo = declared.fixes_for(host, check.parameter)
+    if declared is findings.UNKNOWN_FINDING:
+        return _from_check(declared, check, host, f"unknown finding {check.name}: {check.message}", todo)
+    return _from_check(findings.HOST_CHECK_FAILED, check, host, check.message, todo)
+
+
+def _from_check(shown_as: findings.FindingType, check: Check, host: str, message: str, todo: Fixes) -> Finding:
+    """Return the finding for what an agent has reported. The host's hint is only quoted, and never becomes a fix."""
+    detail = f'the host suggests: "{check.hint}"' if check.hint else ""
+    return shown_as.report(
+        message, detail, fixes=todo, hosts=(host,), severity=check.severity, subject=check.name, variant=check.message
+    )
+
+
+def _check_address(host: HostOverview, facts: Facts, cluster: Cluster | None) -> Iterator[Finding]:
+    """Report that a host no longer has the address with which it has joined, and suggest the new one."""
+    if not host.connected or not facts.addresses or host.address in facts.addresses:
+        return
+    addresses = [address for address in facts.addresses if cluster is None or is_host_address(cluster, address)]
+    old_subnet = network_of(host.address, facts.networks)
+    is_ipv6 = ":" in host.address
+    candidates = [address for address in addresses if (":" in address) == is_ipv6]
+    if old_subnet:
+        candidates = [address for address in candidates if network_of(address, [old_subnet])]
+
+    if len(candidates) == 1:
+        # This is safe in a command: the coordinator has checked that a host's addresses are IP addresses.
+        todo = [fixes.kfctl("address", "set", host.name, candidates[0])]
+    else:
+        todo = [fixes.by_hand("", "kfctl", "address", "set", host.name, "ADDRESS")]
+    if not old_subnet:
+        todo.append(fixes.by_hand("if all hosts were moved to another network", "kfctl", "address", "relocate"))
+    yield findings.ADDRESS_LOST.report(
+        f"the host no longer has its address {host.address}",
+        f"the host has {', '.join(addresses) or 'no other address'}; assign the old one again, or switch to a new one",
+        fixes=tuple(todo),
+        hosts=(host.name,),
+    )
+
+
+def clock_ahead(host: HostOverview) -> float:
+    """Return the host's clock minus the coordinator's in seconds, or 0 if that is unknown."""
+    if host.status is None or not host.status.facts.time:
+        return 0.0
+    return host.status.facts.time - host.last_seen
+
+
+def _check_clock(host: HostOverview, status: NodeStatus, overview: Overview) -> Iterator[Finding]:
+    if not host.connected:
+        return
+    now = overview.time
+    ahead_s = clock_ahead(host)
+    if abs(ahead_s) > MAX_CLOCK_SKEW_S:
+        direction = "ahead of" if ahead_s > 0 else "behind"
+        advice = f"compare it with {overview.address or 'the coordinator'}, and correct the clock that is wrong"
+        yield findings.CLOCK_SKEW.report(
+            f"the clock is {duration(abs(ahead_s))} {direction} the coordinator's",
+            f"the coordinator's clock shows {_format_utc(now)}; certificates and leases need equal clocks",
+            fixes=(fixes.shell("timedatectl", advice, host.name),),
+            hosts=(host.name,),
+        )
+        return
+
+    # All clocks can be equally wrong. The CA shows that, if it is not valid yet.
+    ca = next((certificate for certificate in status.certificates if certificate.name == "ca"), None)
+    if ca is not None and 0 < status.facts.time < ca.not_before:
+        valid_from = _format_utc(ca.not_before)
+        yield findings.CLOCK_SKEW.report(
+            f"the clock shows {_format_utc(now)}, but the cluster's CA is not valid before {valid_from}",
+            "the clock is behind, or was ahead when the CA was created",
+            hosts=(host.name,),
+            subject=ca.name,
+        )
+
+
+def _format_utc(seconds: float) -> str:
+    """Format a Unix time. It is limited to the years that have four digits, because it may come from a host."""
+    seconds = min(max(seconds, 0.0), _END_OF_YEAR_9999)
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))
+
+
+def _check_components(host: HostOverview, status: NodeStatus, overview: Overview) -> Iterator[Finding]:
+    for condition in status.conditions:
+        if condition.failed or condition.unknown:
+            run_mode = host.run_modes.get(condition.name)
+            has_quorum = _is_healthy_anywhere(overview, "etcd")
+            yield unhealthy(
+                host.name, condition, run_mode, overview.time, connected=host.connected, has_quorum=has_quorum
+            )
 
 
 def unhealthy(
-    host: str, condition: Condition, run_mode: str, now: float, *, connected: bool, has_quorum: bool = True
-) -> Problem:
+    host: str, condition: Condition, run_mode: str | None, now: float, *, connected: bool, has_quorum: bool = True
+) -> Finding:
     """Return the finding for a component that is not ok: duration, cause, and the command that shows its logs.
 
     If the agent is not `connected`, the command is one to run on the host itself.
     """
     component = condition.name
+    crash = explain(component, condition.log)
+    variant = crash.summary if crash else " ".join((condition.message, *condition.log[-1:]))
     if condition.unknown:
-        what = f"the health of {component} is unknown"
-        why = f"the host is busy; {condition.message}"
-        return Problem(Reason.UNKNOWN, what, why, findings.TIMED_OUT.fixes_for(host), (host,), "warning", component)
-    logs = {
-        "static-pod": f"crictl logs --tail 50 $(crictl ps --all --latest --quiet --name {component})",
-        "docker": f"docker logs --tail 50 kubefort-{component}",
-    }
-    since = f" for {duration(now - condition.since)}" if condition.since else ""
-    on_host = fixes.shell(logs[run_mode], host=host) if run_mode in logs else fixes.journal(unit_name(component), host)
-    todo: Fixes = (fixes.logs(component, host) if connected and component != "docker" else on_host,)
-    why = condition.message
-    cause = explain(component, condition.log)
-    if cause is not None:
-        why = f"{cause.summary}; {why}"
-        todo = (
-            fixes.ordered((*fixes.filled(cause.fixes, host=host), *todo)) if has_quorum or not cause.unusable else todo
-        )
+        message = f"the health of {component} is unknown"
+        detail = f"the host is busy; {condition.message}"
+        return findings.HEALTH_UNKNOWN.report(message, detail, hosts=(host,), subject=component, variant=variant)
+
+    message = f"{component} is unhealthy"
+    if condition.since:
+        message += f" for {duration(now - condition.since)}"
+    detail = condition.message
+    todo: Fixes = (_show_logs(host, component, run_mode, connected=connected),)
+    if crash is not None:
+        detail = f"{crash.summary}; {detail}"
+        # Unusable data is repaired by rebuilding the etcd member from the others, which needs a quorum.
+        if has_quorum or not crash.unusable:
+            todo = fixes.ordered((*fixes.filled(crash.fixes, host=host), *todo))
     if condition.log:
-        why = f"{why}; last log line: {condition.log[-1]}"
-    what = f"{component} is unhealthy{since}"
-    return Problem(Reason.COMPONENT_UNHEALTHY, what, why, todo, (host,), subject=component)
-
-
-def missing_data(host: str, missing: MissingData) -> Problem:
-    """Return the finding for a directory whose disk is missing."""
-    why = "the services that use the directory wait, and continue by themselves when the data is back"
-    lost = f"only if the data is lost{missing.blocker and f': {missing.blocker}'}"
-    todo = (
-        fixes.shell("lsblk --fs; systemctl --failed", "find the disk", host),
-        fixes.run("mount", "--all", when="brings the disk back", host=host),
-        fixes.kfctl("accept-data", host, when=lost, destructive=True),
+        detail += f"; last log line: {condition.log[-1]}"
+    return findings.COMPONENT_UNHEALTHY.report(
+        message, detail, fixes=todo, hosts=(host,), subject=component, variant=variant
     )
-    return Problem(Reason.DATA_MISSING, missing.summary, why, todo, (host,), subject=missing.directory)
 
 
-def groups(overview: Overview) -> tuple[HostGroup, ...]:
-    """Return the coordinator's groups of hosts. Without any, derive them from the hosts that the overview has."""
-    rows = (fleet.row_of(host, overview.time, overview.version) for host in overview.known_hosts)
-    return overview.groups or concerns.grouped((row.name, row.concerns) for row in rows)
+def _show_logs(host: str, component: str, run_mode: str | None, *, connected: bool) -> Fix:
+    """Return the command that shows a component's log: through kfctl if it can, or else on the host itself."""
+    if connected and component != "docker":
+        return fixes.logs(component, host)
+    if run_mode == "static-pod":
+        return fixes.shell(f"crictl logs --tail 50 $(crictl ps --all --latest --quiet --name {component})", host=host)
+    if run_mode == "docker":
+        return fixes.shell(f"docker logs --tail 50 kubefort-{component}", host=host)
+    return fixes.journal(unit_name(component), host)
 
 
-def problems(overview: Overview) -> Iterator[Problem]:
-    """Yield a finding for each large group of hosts, then those of single hosts."""
-    # The cluster's judgement reports required reboots, and an operation may be replacing certificates.
-    ignored = (Reason.REBOOT_REQUIRED, *(_ROTATING if overview.running else ()))
-    single: dict[Concern, list[Problem]] = {}
-    by_cause: dict[Concern, dict[str, Problem]] = {}
-    by_concern = {Concern(each.reason, each.subject, each.severity): each for each in groups(overview)}
-    for host in overview.known_hosts:
-        for concern, evidence in concerns.of_host(host, overview.time, overview.version):
-            merged = concern._replace(subject="")
-            key = merged if concern not in by_concern and merged in by_concern else concern
-            if concern.reason not in ignored:
-                single.setdefault(key, []).append(problem := _finding(concern, evidence, host, overview))
-                by_cause.setdefault(key, {}).setdefault(concerns.cause(concern, evidence, host), problem)
-    for concern, group in by_concern.items():
-        described = {each.host for each in single.get(concern, ())}
-        if group.reason not in ignored and (len(group.hosts) > fleet.EXAMPLES or not described >= set(group.hosts)):
-            yield _of_group(group, single.pop(concern, []), list(by_cause.get(concern, {}).values()))
-    order = {host.name: position for position, host in enumerate(overview.known_hosts)}
-    yield from sorted((each for found in single.values() for each in found), key=lambda each: order[each.host])
+def _check_certificates(host: str, status: NodeStatus, now: float) -> Iterator[Finding]:
+    soon = now + EXPIRES_SOON_S
+    for certificate in status.certificates:
+        name = certificate.name
+        if 0 < certificate.not_after < soon:
+            seconds_left = certificate.not_after - now
+            time_left = f"{duration(seconds_left)} left" if seconds_left > 0 else "already expired"
+            yield findings.CERTIFICATE_EXPIRING.report(
+                f"certificate {name} expires soon",
+                f"{time_left}; it should have been renewed automatically in the last third of its lifetime",
+                hosts=(host,),
+                subject=name,
+            )
+        if certificate.served == "another" and 0 < certificate.served_not_after < soon:
+            yield findings.SERVED_CERTIFICATE_EXPIRING.report(
+                f"the served certificate {name} is outdated and expires soon",
+                "the component has not loaded the newer certificate from disk",
+                hosts=(host,),
+                subject=name,
+            )
+        if certificate.bundled_with:
+            yield findings.CA_ROTATION_UNFINISHED.report(
+                f"two CAs are trusted for {certificate.bundled_with}",
+                "the CA rotation is not finished",
+                hosts=(host,),
+                subject=certificate.bundled_with,
+            )
 
 
-def _of_group(group: HostGroup, examples: list[Problem], differing: list[Problem]) -> Problem:
-    """Join the findings of the `examples`. `differing` has the first of them for each cause."""
-    names = group.hosts[: fleet.EXAMPLES]
-    more = len(group.hosts) - fleet.EXAMPLES
-    where = f"{len(group.hosts)} host(s) ({', '.join(names)}{f' and {more} more' if more > 0 else ''})"
-    if examples:
-        first = examples[0]
-        what = "the agent is not connected" if group.reason == Reason.AGENT_DISCONNECTED else first.message
-        why = f"on {first.host}: {first.detail}" if first.detail else ""
-        reported = [(each.host, "; ".join(filter(None, (each.message, each.detail)))) for each in differing]
-        why = "\n".join(filter(None, (why, *_other_messages(reported))))
+def _check_convergence(host: HostOverview, status: NodeStatus, now: float) -> Iterator[Finding]:
+    """Report why a host does not match its spec, or is kept from doing so."""
+    hosts = (host.name,)
+    pending = "; ".join(change.message for change in status.pending[:_PENDING_CHANGES_SHOWN])
+    has_current_spec = status.observed_generation == host.generation
+    if host.paused_until > now:
+        message = f"the host is paused for another {duration(host.paused_until - now)}"
+        detail = f"pending changes: {pending}" if pending else ""
+        yield findings.HOST_PAUSED.report(message, detail, hosts=hosts)
+    elif host.diverged:
+        detail = f"the host changed after the backup was made, and keeps its own {', '.join(host.diverged)}"
+        yield findings.HOST_DIVERGED.report(detail=detail, hosts=hosts, variant=detail)
+    elif status.converged and has_current_spec:
+        return
+    elif _is_applying_change(host, status, now):
+        detail = pending or f"the agent has not reported generation {host.generation} yet"
+        yield findings.CONVERGING.report(detail=detail, hosts=hosts)
     else:
-        what = f"{group.reason} {group.subject}".strip()
-        why = ""
-    described = {example.host for example in examples}
-    others = (_by_name(group.reason, name) for name in group.hosts[: fixes.MAX_HOSTS] if name not in described)
-    todo = fixes.merged([*(example.fixes for example in examples), *others]) or _details(names[0])
-    is_unknown = examples and all(example.reason == Reason.UNKNOWN_FINDING for example in examples)
-    reason = Reason.UNKNOWN_FINDING if is_unknown else group.reason
-    return Problem(reason, f"{where}: {what}", why, todo, group.hosts, group.severity, group.subject)
+        detail = pending or "the agent reports no pending changes"
+        if not has_current_spec:
+            detail = f"generation {status.observed_generation}, want {host.generation}"
+        variant = status.pending[0].message if status.pending else ""
+        yield findings.NOT_CONVERGED.report(detail=detail, hosts=hosts, variant=variant)
 
 
-def each_cause(reported: Sequence[tuple[str, str]]) -> str:
-    """Return the one message in these pairs of a host and a message, or a line with a host for each different one."""
-    (host, first), others = reported[0], _other_messages(reported)
-    return "\n".join((f"on {host}: {first}", *others)) if others else first
+def _is_applying_change(host: HostOverview, status: NodeStatus, now: float) -> bool:
+    """Return whether a host that has not converged is making progress, for example by copying a bundle.
+
+    This cannot last, because each step of an agent has a timeout, and a download fails if it receives no data.
+    """
+    if not host.connected or any(condition.failed for condition in status.conditions):
+        return False
+    step = status.pending[0].reason if status.pending else None
+    if step == reasons.APPLYING and status.observed_generation <= host.generation:
+        return True  # the agent takes a newer spec only after this step
+    if host.stage == "node" and not status.conditions:
+        return False
+    if status.observed_generation != host.generation:
+        was_just_published = 0 <= now - host.published < DELIVERY_S
+        is_spec_on_its_way = status.observed_generation < host.generation and was_just_published
+        if not is_spec_on_its_way:
+            return False
+        if status.converged:
+            return True
+    return step == reasons.COMPARING
 
 
-def _other_messages(reported: Sequence[tuple[str, str]]) -> list[str]:
-    """Return a line for each message that differs from the first."""
-    hosts = {message: host for host, message in reported}
-    lines = [f"on {host}: {message}" for message, host in hosts.items()][1:]
-    more = "other hosts report other details; see `kfctl nodes HOST -o json`"
-    return lines if len(lines) < fleet.MAX_MESSAGES else [*lines[: fleet.MAX_MESSAGES - 1], more]
+def _check_version(host: str, agent_version: str, coordinator_version: str) -> Iterator[Finding]:
+    if agent_version and coordinator_version and agent_version != coordinator_version:
+        detail = f"the agent has {agent_version}, the coordinator {coordinator_version}"
+        yield findings.VERSION_MISMATCH.report(detail=detail, hosts=(host,), variant=agent_version)
 
 
-def _details(name: str) -> Fixes:
-    return (fixes.inspect("kfctl", "nodes", name, "-o", "json"),)
-
-
-def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview: Overview) -> Problem:
-    name = host.name
-    now = overview.time
-    if isinstance(evidence, Condition):
-        mode = host.run_modes.get(evidence.name, "")
-        has_quorum = _works(overview, "etcd")
-        return unhealthy(name, evidence, mode, now, connected=host.connected, has_quorum=has_quorum)
-    if isinstance(evidence, MissingData):
-        return missing_data(name, evidence)
-    if isinstance(evidence, Check):
-        return _check(concern.reason, evidence, name)
-    if isinstance(evidence, BgpSession):
-        words = bgp.words(evidence, name)
-    elif isinstance(evidence, CertificateState):
-        words = _certificate(concern.reason, evidence, name, now)
+def _check_reboot(host: HostOverview, status: NodeStatus) -> Iterator[Finding]:
+    if not host.connected or not status.reboot_required:
+        return
+    causes = ", ".join(status.reboot_required)
+    if host.reboot_unresolved:
+        detail = f"{causes}; check the boot loader's default entry; the schedule does not reboot for this again"
+        yield findings.REBOOT_UNRESOLVED.report(detail=detail, hosts=(host.name,))
     else:
-        words = (
-            power.words(concern.reason, host, now)
-            or _connection(concern.reason, host, overview)
-            or _state(concern.reason, host, overview)
-        )
-    reason = Reason.HOST_UNREACHABLE if concern == concerns.DISCONNECTED and host.unreachable else concern.reason
-    what, why, todo = words
-    if reason in DOWN and _works(overview, "kube-apiserver"):  # a removal needs the API
-        when = "only if the host can never start again"
-        todo = (*todo, fixes.kfctl("node", "remove", name, "--force", "--no-drain", when=when, destructive=True))
-    return Problem(reason, what, why, todo, (name,), concern.severity, concern.subject)
-
-
-def _works(overview: Overview, component: str) -> bool:
-    """Return whether a component of the control plane is healthy on any host."""
-    statuses = (plane.status for plane in overview.control_planes if plane.connected and plane.status)
-    return any((found := status.condition(component)) is not None and found.ok for status in statuses)
-
-
-def _check(reason: Reason, check: Check, host: str) -> Problem:
-    finding = findings.of(check)
-    what = check.message
-    if reason == Reason.PREFLIGHT_FAILED:
-        what = f"preflight {check.name}: {what}"
-        finding = findings.PREFLIGHT_FAILED if check.hint or finding is findings.UNDECLARED else finding
-    elif finding is findings.UNDECLARED:
-        reason = finding.reason
-        what = f"unknown finding {check.name}: {what}"
-    why = f'the host suggests: "{check.hint}"' if check.hint else ""
-    return Problem(reason, what, why, finding.fixes_for(host, check.parameter), (host,), check.severity, check.name)
-
-
-def _utc(seconds: float) -> str:
-    """Format a Unix time. It is limited to the years that have four digits, because it may come from a host."""
-    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(min(max(seconds, 0.0), 253402300799.0)))
-
-
-def _certificate(reason: Reason, each: CertificateState, name: str, now: float) -> _Words:
-    if reason == Reason.CLOCK_SKEW:
-        what = f"the clock shows {_utc(now)}, but the cluster's CA is not valid before {_utc(each.not_before)}"
-        why = "the clock is behind, or was ahead when the CA was created"
-        return what, why, (fixes.shell("timedatectl", "correct the clock", name),)
-    if reason == Reason.CERTIFICATE_EXPIRING:
-        left = f"{duration(each.not_after - now)} left" if each.not_after > now else "already expired"
-        why = f"{left}; it should have been renewed automatically in the last third of its lifetime"
-        return f"certificate {each.name} expires soon", why, (fixes.journal("kubefort-agent", name),)
-    if reason == Reason.SERVED_CERTIFICATE_EXPIRING:
-        what = f"the served certificate {each.name} is outdated and expires soon"
-        why = "the component has not loaded the newer certificate from disk"
-        return what, why, _by_name(reason, name)
-    what = f"two CAs are trusted for {each.bundled_with}"
-    return what, "the CA rotation is not finished", (fixes.kfctl("certs", "rotate", "ca"),)
-
-
-def _connection(reason: Reason, host: HostOverview, overview: Overview) -> _Words | None:
-    name = host.name
-    now = overview.time
-    if reason == Reason.IDENTITY_CONTESTED:
-        why = f"{host.contested}; the key was stolen or the host was cloned, so its reports are ignored"
-        when = "readmit the host afterwards only if it is not compromised itself"
-        revoke = fixes.kfctl("node", "revoke", name, when=when, destructive=True)
-        return "two machines use this host's client certificate", why, (revoke,)
-    if reason == Reason.HOST_REFUSED:
-        what = "a machine that uses this host's client certificate was rejected"
-        return what, host.refusal, fixes.hinted(host.refused_hint) or _details(name)
-    if reason == Reason.IDENTITY_INVALID:
-        state = "has expired" if host.identity == "expired" else "was revoked"
-        return f"the agent's client certificate {state}", "", (fixes.readmit(name),)
-    if reason == Reason.NO_STATUS:
-        return "the agent has not reported yet", "", fixes.of_silent_agent(name)
-    if reason != Reason.AGENT_DISCONNECTED:
-        return None
-    ago = (
-        f"last seen {duration(now - host.last_seen)} ago"
-        if host.last_seen
-        else "not seen since the coordinator started"
-    )
-    ago = "; ".join((ago, *(power.evidence(host.power, now) if host.power else ())))
-    reconnect: Fixes = ()
-    if overview.moved and not host.last_seen:
-        when = "the coordinator has a new address"
-        reconnect = (fixes.kfctl("address", "reconnect", overview.address, when=when, host=name),)
-    if not host.unreachable:
-        return "the agent is not connected", ago, (*reconnect, *fixes.of_silent_agent(name))
-    why = f"{ago}; connections from the coordinator to {host.address} are neither accepted nor refused"
-    on = f"power {name} on, or check its network interface and cable, and any firewall between the hosts"
-    todo = (fixes.power_on(name, on), *reconnect)
-    if host.power:
-        todo += (power.fence_fix(name, host.power, "if it hangs: powers it off, and moves its pods and volumes"),)
-    return "the host is unreachable", why, todo
-
-
-def _address_lost(host: HostOverview, facts: Facts, cluster: Cluster | None) -> _Words:
-    subnet = network_of(host.address, facts.networks)
-    own = [address for address in facts.addresses if cluster is None or is_host_address(cluster, address)]
-    likely = [
-        each for each in own if (":" in each) == (":" in host.address) and (not subnet or network_of(each, [subnet]))
-    ]
-    fix = fixes.by_hand("", "kfctl", "address", "set", host.name, "ADDRESS")
-    if len(likely) == 1:  # the coordinator has checked that a host's addresses are IP addresses
-        fix = fixes.kfctl("address", "set", host.name, likely[0])
-    relocate = fixes.by_hand("if all hosts were moved to another network", "kfctl", "address", "relocate")
-    return (
-        f"the host no longer has its address {host.address}",
-        f"the host has {', '.join(own) or 'no other address'}; assign the old one again, or switch to a new one",
-        (fix,) if subnet else (fix, relocate),
-    )
-
-
-def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
-    name = host.name
-    status = host.status
-    assert status is not None
-    pending = "; ".join(each.message for each in status.pending[:3])
-    plan = fixes.inspect("kfctl", "plan")
-    match reason:
-        case Reason.ADDRESS_LOST:
-            return _address_lost(host, status.facts, overview.cluster)
-        case Reason.CLOCK_SKEW:
-            ahead = concerns.clock_ahead(host)
-            what = f"the clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the coordinator's"
-            why = f"the coordinator's clock shows {_utc(overview.time)}; certificates and leases need equal clocks"
-            other = f"compare it with {overview.address or 'the coordinator'}, and correct the clock that is wrong"
-            return what, why, (fixes.shell("timedatectl", other, name),)
-        case Reason.UNKNOWN:
-            return "the state of BGP is unknown", "BIRD did not answer in time", findings.TIMED_OUT.fixes_for(name)
-        case Reason.BGP_NOT_RESPONDING:
-            return "BIRD is not responding, or has no peers", "", (fixes.journal(BGP_UNIT, name),)
-        case Reason.BGP_UNREADABLE:
-            what = "the agent cannot parse BIRD's reply, so what the host announces is unknown"
-            todo = (fixes.shell("bird --version", host=name), fixes.by_hand("install BIRD 2.0.8 to 3.1"))
-            return what, status.bgp.unreadable if status.bgp else "", todo
-        case Reason.HOST_PAUSED:
-            what = f"the host is paused for another {duration(host.paused_until - overview.time)}"
-            return what, f"pending changes: {pending}" if pending else "", _by_name(reason, name)
-        case Reason.HOST_DIVERGED:
-            what = "the host has diverged from the restored coordinator state"
-            kept = ", ".join(host.diverged)
-            why = f"the host changed after the backup was made, and keeps its own {kept}"
-            return what, why, _by_name(reason, name)
-        case Reason.CONVERGING:
-            why = pending or f"the agent has not reported generation {host.generation} yet"
-            return "the host is applying a change", why, (fixes.wait("wait for the agent to finish"), plan)
-        case Reason.NOT_CONVERGED:
-            why = pending or "the agent reports no pending changes"
-            if status.observed_generation != host.generation:
-                why = f"generation {status.observed_generation}, want {host.generation}"
-            return "the host has not converged", why, (plan,)
-        case Reason.VERSION_MISMATCH:
-            why = f"the agent has {status.version}, the coordinator {overview.version}"
-            install = fixes.by_hand("install the same version on both hosts")
-            return "the agent runs a different Kubefort version", why, (install,)
-        case Reason.REBOOT_UNRESOLVED:
-            why = "check the boot loader's default entry; the schedule does not reboot for this again"
-            what = "a reboot is still required after the last one"
-            look = fixes.shell("uname -r; ls /boot", host=name)
-            return what, f"{', '.join(status.reboot_required or ())}; {why}", (look,)
-    return reason, "", _details(name)
+        yield findings.REBOOT_REQUIRED.report(detail=causes, hosts=(host.name,))

@@ -4,162 +4,204 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kubefort.diagnosis import hosts
+from kubefort import findings
+from kubefort.diagnosis import groups
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.operations.phases import GATE
 from kubefort.model.operations.reboot import suspends_schedule
 from kubefort.model.reports import fixes
-from kubefort.model.reports.fixes import Fix
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.fixes import Fix, Fixes
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview
 from kubefort.model.text import duration
 
 MAX_FAILED = 5
+"""This many failed operations get a finding each. Older ones are only counted."""
 
 LONG_WAIT_S = 300.0
 """A phase that has waited this long is reported, unless the wait is planned."""
 
 _RESTORES = ("etcd-restore", "restore")
-_REBOOT = ("node", "reboot", "--all", "--if-required")
 
 
-def problems(overview: Overview) -> Iterator[Problem]:
-    """Report the operations that do not get on."""
+def problems(overview: Overview) -> Iterator[Finding]:
+    """Report the operations that make no progress."""
     yield from _failed(overview)
     yield from _paused(overview)
     yield from _waiting(overview)
     yield from _blocked(overview)
 
 
-def _failed(overview: Overview) -> Iterator[Problem]:
-    failed = overview.failed
+def _failed(overview: Overview) -> Iterator[Finding]:
+    failed = sorted(overview.failed, key=lambda operation: operation.created)
     if len(failed) > MAX_FAILED:
-        what = f"{len(failed) - MAX_FAILED} earlier operations failed"
-        listed = fixes.inspect("kfctl", "operation", "list")
-        yield Problem(Reason.OPERATION_FAILED, what, fixes=(listed,))
-    for each in sorted(failed, key=lambda o: o.created)[-MAX_FAILED:]:
-        todo = _ways_on(each, overview)
-        yield Problem(Reason.OPERATION_FAILED, f"{each.title} failed", _why(each), todo, subject=each.kind)
+        yield findings.OPERATION_FAILED.report(f"{len(failed) - MAX_FAILED} earlier operations failed")
+    for operation in failed[-MAX_FAILED:]:
+        yield findings.OPERATION_FAILED.report(
+            f"{operation.title} failed",
+            _describe_error(operation),
+            fixes=_fixes_for_stopped(operation, overview),
+            subject=operation.kind,
+        )
 
 
-def _paused(overview: Overview) -> Iterator[Problem]:
-    for each in overview.operations:
-        if each.status == "paused" and not each.superseded_by:
-            what = f"{each.title} ({each.id}) has been paused for {duration(max(0.0, overview.time - each.ended))}"
-            why = _why(each) or "an operator paused it"
-            todo = _ways_on(each, overview)
-            yield Problem(Reason.OPERATION_PAUSED, what, why, severity="warning", fixes=todo)
+def _paused(overview: Overview) -> Iterator[Finding]:
+    for operation in overview.operations:
+        if operation.status == "paused" and not operation.superseded_by:
+            yield findings.OPERATION_PAUSED.report(
+                f"{operation.title} ({operation.id}) has been paused for {duration(overview.time - operation.ended)}",
+                _describe_error(operation) or "an operator paused it",
+                fixes=_fixes_for_stopped(operation, overview),
+            )
 
 
-def _why(stopped: OperationState) -> str:
-    where = next((phase.title for phase in stopped.phases if phase.status == "failed"), "")
-    return f"{where}: {stopped.error.removeprefix(f'{where}: ')}" if where else stopped.error
+def _describe_error(stopped: OperationState) -> str:
+    """Return the operation's error, after the title of the phase that failed, if one did."""
+    title = next((phase.title for phase in stopped.phases if phase.status == "failed"), None)
+    if not title:
+        return stopped.error
+    prefix = f"{title}: "
+    return prefix + stopped.error.removeprefix(prefix)
 
 
-def _ways_on(stopped: OperationState, overview: Overview) -> tuple[Fix, ...]:
+def _fixes_for_stopped(stopped: OperationState, overview: Overview) -> Fixes:
     """Return the fixes for a failed or paused operation."""
     abort = fixes.kfctl("operation", "abort", stopped.id, when="to leave things as they are")
-    hint = fixes.hinted("\n".join(line for line in stopped.hint.splitlines() if stopped.id not in line))
+    resume = _resume_fixes(stopped)
+    # Lines that name the operation say how to resume or abort it, and those are fixes of their own.
+    hint_lines = [line for line in stopped.hint.splitlines() if stopped.id not in line]
+    hint = fixes.hinted("\n".join(hint_lines))
+
     if stopped.destructive:
-        return (abort, *hint, *_resume(stopped))
+        return (abort, *hint, *resume)
     if stopped.kind == "upgrade" and overview.upgrading_to:
-        finish, *other = _end_upgrade(overview)
-        return (*hint, *(_resume(stopped) or (finish,)), *other, *_without_pods(stopped, finish), abort)
-    again = fixes.by_hand("run the command that started it again; this operation can no longer be resumed")
-    return (*hint, *_resume(stopped), abort) if stopped.resumable else (abort, again)
+        finish, reverse = _finish_or_reverse_upgrade(overview)
+        todo = list(hint)
+        todo += resume or (finish,)
+        todo.append(reverse)
+        if any(phase.name == GATE and phase.status == "failed" for phase in stopped.phases):
+            when = "if it waits for pods that cannot run any more"
+            todo.append(fixes.run(*finish.arguments, "--ignore-gates=pods", when=when))
+        return (*todo, abort)
+    if stopped.resumable:
+        return (*hint, *resume, abort)
+    return (abort, fixes.by_hand("run the command that started it again; this operation can no longer be resumed"))
 
 
-def _without_pods(stopped: OperationState, finish: Fix) -> tuple[Fix, ...]:
-    """Return how to pass a gate that waits for pods which cannot return, for example because their hosts are gone."""
-    if not any((phase.name, phase.status) == (GATE, "failed") for phase in stopped.phases):
+def _resume_fixes(stopped: OperationState) -> Fixes:
+    """Return the command that resumes an operation, or () if it cannot be resumed."""
+    if not stopped.resumable:
         return ()
-    return (fixes.run(*finish.arguments, "--ignore-gates=pods", when="if it waits for pods that cannot run any more"),)
+    when = ""
+    if stopped.destructive:
+        when = "if it is still needed"
+    elif stopped.error:
+        when = "after you have fixed the cause"
+    return (fixes.kfctl("operation", "resume", stopped.id, when=when, destructive=stopped.destructive),)
 
 
-def _resume(stopped: OperationState) -> tuple[Fix, ...]:
-    when = "if it is still needed" if stopped.destructive else "after you have fixed the cause" * bool(stopped.error)
-    resume = fixes.kfctl("operation", "resume", stopped.id, when=when, destructive=stopped.destructive)
-    return (resume,) if stopped.resumable else ()
+def _finish_or_reverse_upgrade(overview: Overview) -> tuple[Fix, Fix]:
+    """Return the command that finishes an unfinished upgrade or rollback, and the one that goes the other way."""
+    upgrade = fixes.kfctl("upgrade", "apply", overview.upgrading_to, when="to finish the upgrade")
+    rollback = fixes.kfctl("upgrade", "rollback", when=f"to return every host to {overview.previous_version}")
+    return (rollback, upgrade) if overview.rolling_back else (upgrade, rollback)
 
 
-def _end_upgrade(overview: Overview) -> tuple[Fix, ...]:
-    """Return the two ends of an unfinished upgrade, the one that it was heading for first."""
-    forward = fixes.kfctl("upgrade", "apply", overview.upgrading_to, when="to finish the upgrade")
-    back = fixes.kfctl("upgrade", "rollback", when=f"to return every host to {overview.previous_version}")
-    return (back, forward) if overview.rolling_back else (forward, back)
-
-
-def _waiting(overview: Overview) -> Iterator[Problem]:
-    for each in overview.running:
-        phase = next((phase for phase in each.phases if phase.waiting_for), None)
-        if phase is None or not each.waiting_since or overview.time - each.waiting_since < LONG_WAIT_S:
+def _waiting(overview: Overview) -> Iterator[Finding]:
+    for operation in overview.running:
+        phase = next((phase for phase in operation.phases if phase.waiting_for), None)
+        if phase is None or not operation.waiting_since:
+            continue
+        waited_s = overview.time - operation.waiting_since
+        if waited_s < LONG_WAIT_S:
             continue
         todo = [fixes.wait("it continues by itself once the cause is fixed")]
-        if each.kind not in _RESTORES:  # an abort would leave etcd stopped
-            todo.append(fixes.kfctl("operation", "abort", each.id, when="to stop waiting; you can resume it later"))
-        yield Problem(
-            Reason.OPERATION_WAITING,
-            f"{each.title} ({each.id}) has been waiting for {duration(overview.time - each.waiting_since)}",
+        if operation.kind not in _RESTORES:  # an abort would leave etcd stopped
+            when = "to stop waiting; you can resume it later"
+            todo.append(fixes.kfctl("operation", "abort", operation.id, when=when))
+        yield findings.OPERATION_WAITING.report(
+            f"{operation.title} ({operation.id}) has been waiting for {duration(waited_s)}",
             f"{phase.title}: waiting for {phase.waiting_for}",
-            severity="warning",
             fixes=tuple(todo),
         )
 
 
-def _blocked(overview: Overview) -> Iterator[Problem]:
+def _blocked(overview: Overview) -> Iterator[Finding]:
     """Report queued operations that wait for one that has stopped."""
-    stopped = {
+    stopped_by_id = {
         operation.id: operation
         for operation in overview.operations
         if operation.status in ("failed", "paused", "aborted")
     }
-    for each in overview.operations:
-        if each.status == "queued" and (before := stopped.get(each.after)):
-            yield Problem(
-                Reason.OPERATION_BLOCKED,
-                f"{each.title} ({each.id}) is queued and cannot start",
-                f"it waits for {before.id}, whose status is {before.status}",
-                severity="warning",
-                fixes=(*_resume(before), fixes.kfctl("operation", "abort", each.id, when="to cancel it")),
+    for operation in overview.operations:
+        blocker = stopped_by_id.get(operation.after)
+        if operation.status == "queued" and blocker is not None:
+            yield findings.OPERATION_BLOCKED.report(
+                f"{operation.title} ({operation.id}) is queued and cannot start",
+                f"it waits for {blocker.id}, whose status is {blocker.status}",
+                fixes=(*_resume_fixes(blocker), fixes.kfctl("operation", "abort", operation.id, when="to cancel it")),
             )
 
 
 def _is_open(operation: OperationState) -> bool:
-    """Return whether an operation is going to run, or has a finding of its own."""
+    """Return whether an operation is queued, running, paused or failed, and has not been replaced by another."""
     return operation.status not in ("succeeded", "aborted") and not operation.superseded_by
 
 
-def unfinished(overview: Overview) -> Iterator[Problem]:
+def unfinished(overview: Overview) -> Iterator[Finding]:
     """Report an upgrade that no operation is going to finish: one that was aborted, or that skipped hosts."""
-    if overview.cluster is None or any(
-        operation.kind == "upgrade" and _is_open(operation) for operation in overview.operations
-    ):
+    if overview.cluster is None:
         return
-    version = overview.cluster.kubernetes_version
-    counts = overview.summary.kubernetes_versions
+    if any(operation.kind == "upgrade" and _is_open(operation) for operation in overview.operations):
+        return  # it is going to run, or has a finding of its own
     if overview.upgrading_to:
-        what = f"the {'rollback of the ' * overview.rolling_back}upgrade to {overview.upgrading_to} is not finished"
-        why = "until it is, hosts are not rebooted, keys are not rotated, and no other upgrade can start"
-        yield Problem(Reason.UPGRADE_UNFINISHED, what, why, severity="warning", fixes=_end_upgrade(overview))
-    elif behind := sum(count for each, count in counts.items() if each not in ("", version)):
-        what = f"{behind} host(s) were not upgraded to {version}"
-        why = "an upgrade has skipped them"
-        finish = fixes.kfctl("upgrade", "apply", version, when="when they are reachable")
-        yield Problem(Reason.UPGRADE_UNFINISHED, what, why, severity="warning", fixes=(finish,))
+        change = "the rollback of the upgrade" if overview.rolling_back else "the upgrade"
+        yield findings.UPGRADE_UNFINISHED.report(
+            f"{change} to {overview.upgrading_to} is not finished",
+            "until it is, hosts are not rebooted, keys are not rotated, and no other upgrade can start",
+            fixes=_finish_or_reverse_upgrade(overview),
+        )
+        return
+
+    cluster_version = overview.cluster.kubernetes_version
+    hosts_by_version = overview.summary.kubernetes_versions
+    skipped = sum(count for version, count in hosts_by_version.items() if version and version != cluster_version)
+    if skipped:
+        yield findings.UPGRADE_UNFINISHED.report(
+            f"{skipped} host(s) were not upgraded to {cluster_version}",
+            "an upgrade has skipped them",
+            fixes=(fixes.kfctl("upgrade", "apply", cluster_version, when="when they are reachable"),),
+        )
 
 
-def reboots(overview: Overview) -> Iterator[Problem]:
-    """Report a suspended schedule, and the hosts that require a reboot which no schedule is going to give them."""
-    scheduled = overview.cluster is not None and bool(overview.cluster.reboot_schedule.windows)
-    last = suspends_schedule(overview.operations)
-    again = fixes.kfctl(*_REBOOT)
-    if last and scheduled:
-        why = f"{last.title} ({last.id}) has the status {last.status}" + (f": {last.error}" if last.error else "")
-        todo = (*_resume(last), again) if _is_open(last) else (again,)
-        yield Problem(Reason.REBOOT_STOPPED, "the reboot schedule is suspended", why, severity="warning", fixes=todo)
-    names = next((group.hosts for group in hosts.groups(overview) if group.reason == Reason.REBOOT_REQUIRED), ())
-    if names and not scheduled and not overview.running:
-        causes = {host.name: host.status.reboot_required for host in overview.known_hosts if host.status}
-        why = "; ".join(f"{name}: {', '.join(causes[name] or ())}" for name in names[:3] if name in causes)
-        what = f"{len(names)} host(s) require a reboot"
-        yield Problem(Reason.REBOOT_REQUIRED, what, why, hosts=names, severity="warning", fixes=(again,))
+def reboots(overview: Overview) -> Iterator[Finding]:
+    """Report a suspended reboot schedule. Without a schedule, report the hosts that require a reboot."""
+    if overview.cluster is not None and overview.cluster.reboot_schedule.windows:
+        yield from _suspended_schedule(overview)
+    elif not overview.running:
+        yield from _required_reboots(overview)
+
+
+def _suspended_schedule(overview: Overview) -> Iterator[Finding]:
+    stopped = suspends_schedule(overview.operations)
+    if stopped is None:
+        return
+    detail = f"{stopped.title} ({stopped.id}) has the status {stopped.status}"
+    if stopped.error:
+        detail += f": {stopped.error}"
+    resume = _resume_fixes(stopped) if _is_open(stopped) else ()
+    yield findings.REBOOT_STOPPED.report(detail=detail, fixes=(*resume, *findings.REBOOT_REQUIRED.fixes))
+
+
+def _required_reboots(overview: Overview) -> Iterator[Finding]:
+    """Report all hosts that require a reboot in one finding, with the causes on the first few."""
+    statuses = {host.name: host.status for host in overview.known_hosts if host.status}
+    for group in groups.of_overview(overview):
+        if group.reason != findings.REBOOT_REQUIRED.id:
+            continue
+        causes = []
+        for name in group.hosts[: groups.EXAMPLES]:
+            if name in statuses:
+                causes.append(f"{name}: {', '.join(statuses[name].reboot_required or ())}")
+        message = f"{len(group.hosts)} host(s) require a reboot"
+        yield findings.REBOOT_REQUIRED.report(message, "; ".join(causes), hosts=group.hosts)

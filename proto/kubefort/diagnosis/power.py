@@ -1,69 +1,108 @@
-"""Put into words why a host is away. Each function returns the message, the detail and the fixes of a Problem."""
+"""Explain the absence of a host by its power: it is off, fenced, held off or rebooting."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec.structs import replace
 
+from kubefort import findings
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix, Fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, HostPower, Overview
 from kubefort.model.text import duration
 
+_EXPECTED_REFUSALS = ("SwitchedOff", "HeldOff", "Rebooting", "Revoked")
+"""Refusals to fence that only repeat why the host is away."""
 
-def words(reason: Reason, host: HostOverview, now: float) -> tuple[str, str, Fixes] | None:
-    """Describe a concern about power, or return None for any other."""
-    if (power := host.power) is None:
+
+def explain_absence(host: HostOverview, now: float) -> Finding | None:
+    """Return the finding for a disconnected host whose power explains its absence, or None if it does not."""
+    power = host.power
+    if power is None:
         return None
     name = host.name
-    why = "; ".join(evidence(power, now))
-    match reason:
-        case Reason.HOST_OFF:
+    detail = "; ".join(evidence(power, now))
+    match power.absence:
+        case "Off":
             fence = fence_fix(name, power, "to move its pods and volumes while it stays off")
-            return "the host is powered off", why, (*_switch_on(name, power), fence)
-        case Reason.HOST_HELD_OFF:
-            what = "the host is held off: it failed again after it was powered on, or someone may have switched it off"
-            return what, why, _switch_on(name, power, " after you have repaired it")
-        case Reason.HOST_REBOOTING:
-            cycle = fixes.kfctl("node", "power", "cycle", name, when="only if the reboot hangs", destructive=True)
-            return "the host is rebooting", why, (fixes.wait("wait for the host to start"), cycle)
-        case Reason.HOST_FENCED if host.connected:
-            pods = fixes.inspect("kubectl", "get", "pods", "-A", "--field-selector", f"spec.nodeName={name}")
-            wait = fixes.wait("the taint is removed when the old pods are gone")
-            return "the host is back, but still has the out-of-service taint", why, (wait, pods)
-        case Reason.HOST_FENCED:
-            todo = _switch_on(name, power, "; the taint is removed when the host is back")
-            if power.record.fence and not power.record.fence.pods_gone:
-                todo = (fence_fix(name, power, "unless it is running; leave the host off until it has finished"),)
-            elif power.reading.host_state == "on":
-                todo = (fixes.wait("wait for the host to start, or look at its console"),)
-            return "the host is fenced", why, todo
-        case Reason.HOST_NOT_FENCED if power.refusal:
-            todo = fixes.hinted(power.refusal.hint) or (fixes.wait("wait; the coordinator keeps checking"),)
-            return "the host is not fenced or powered on unattended", power.refusal.message, todo
+            return findings.HOST_OFF.report(detail=detail, fixes=(*_switch_on(name, power), fence), hosts=(name,))
+        case "HeldOff":
+            todo = _switch_on(name, power, " after you have repaired it")
+            return findings.HOST_HELD_OFF.report(detail=detail, fixes=todo, hosts=(name,))
+        case "Rebooting":
+            return findings.HOST_REBOOTING.report(detail=detail, hosts=(name,))
+        case "Fenced":
+            return findings.HOST_FENCED.report(detail=detail, fixes=_fixes_for_fenced_host(name, power), hosts=(name,))
     return None
 
 
-def _switch_on(name: str, power: HostPower, note: str = "") -> Fixes:
-    by_bmc = (fixes.kfctl("node", "power", "on", name, when="through its BMC"),) if power.has_bmc else ()
-    return fixes.power_on(name, f"power {name} on{note}"), *by_bmc
+def _fixes_for_fenced_host(name: str, power: HostPower) -> Fixes:
+    fence = power.record.fence
+    if fence and not fence.pods_gone:
+        return (fence_fix(name, power, "unless it is running; leave the host off until it has finished"),)
+    if power.reading.host_state == "on":
+        return (fixes.wait("wait for the host to start, or look at its console"),)
+    return _switch_on(name, power, "; the taint is removed when the host is back")
 
 
-def without_unsafe_power_on(problem: Problem, overview: Overview) -> Problem:
-    """Leave it to a person to power on a host that a restore has left out; see docs/recovery/restore.md."""
-    left_out = {host.name for host in overview.known_hosts if host.left_out}
-
-    def safe(fix: Fix) -> Fix:
-        by_bmc = fix.arguments[:4] == ("kfctl", "node", "power", "on")
-        name = fix.arguments[4] if by_bmc else fix.host if fix.kind == "power-on" else ""
-        if name not in left_out:
-            return fix
-        return fixes.by_hand(
-            f"{name} can form a second cluster: power it on only after the restore has finished, and never if it ran "
-            "the coordinator that was restored from a backup, or if the cluster was restored on a new host"
+def check_fencing(host: HostOverview, now: float) -> Iterator[Finding]:
+    """Report a host that is back but still fenced, or a missing one that the coordinator refuses to fence."""
+    power = host.power
+    if power is None:
+        return
+    if host.connected:
+        # A connected host has a `power` only while it is fenced.
+        list_pods = fixes.inspect("kubectl", "get", "pods", "-A", "--field-selector", f"spec.nodeName={host.name}")
+        yield findings.HOST_FENCED.report(
+            "the host is back, but still has the out-of-service taint",
+            "; ".join(evidence(power, now)),
+            fixes=(fixes.wait("the taint is removed when the old pods are gone"), list_pods),
+            hosts=(host.name,),
+            severity="warning",
+        )
+    elif power.refusal and power.refusal.reason not in _EXPECTED_REFUSALS:
+        yield findings.HOST_NOT_FENCED.report(
+            detail=power.refusal.message,
+            fixes=fixes.hinted(power.refusal.hint) or None,
+            hosts=(host.name,),
+            subject=power.refusal.reason,
         )
 
-    return replace(problem, fixes=tuple(dict.fromkeys(map(safe, problem.fixes))))
+
+def _switch_on(name: str, power: HostPower, note: str = "") -> Fixes:
+    """Return the ways to power a host on. `note` is appended to the advice."""
+    todo = [fixes.power_on(name, f"power {name} on{note}")]
+    if power.has_bmc:
+        todo.append(fixes.kfctl("node", "power", "on", name, when="through its BMC"))
+    return tuple(todo)
+
+
+def without_unsafe_power_on(finding: Finding, overview: Overview) -> Finding:
+    """Leave it to a person to power on a host that a restore has left out; see docs/recovery/restore.md."""
+    left_out = {host.name for host in overview.known_hosts if host.left_out}
+    safe_fixes = []
+    for fix in finding.fixes:
+        name = _host_powered_on_by(fix)
+        if name in left_out:
+            warning = (
+                f"{name} can form a second cluster: power it on only after the restore has finished, and never if it "
+                "ran the coordinator that was restored from a backup, or if the cluster was restored on a new host"
+            )
+            safe_fixes.append(fixes.by_hand(warning))
+        else:
+            safe_fixes.append(fix)
+    without_duplicates = tuple(dict.fromkeys(safe_fixes))
+    return replace(finding, fixes=without_duplicates)
+
+
+def _host_powered_on_by(fix: Fix) -> str | None:
+    """Return the host that a fix powers on, by hand or through its BMC, or None if the fix does something else."""
+    match fix.arguments:
+        case ("kfctl", "node", "power", "on", name, *_):
+            return name
+    return fix.host if fix.kind == "power-on" else None
 
 
 def fence_fix(name: str, power: HostPower, when: str) -> Fix:
@@ -77,15 +116,15 @@ def evidence(power: HostPower, now: float) -> list[str]:
     """Return what the BMC, the host and the coordinator state say about the host's power."""
     record = power.record
     reading = power.reading
-    found = []
+    statements = []
     if reading.host_state != "unknown":
-        found.append(f"its BMC reported power {reading.host_state} {duration(now - reading.time)} ago")
+        statements.append(f"its BMC reported power {reading.host_state} {duration(now - reading.time)} ago")
     elif reading.message:
-        found.append(reading.message)
+        statements.append(reading.message)
     if record.fence is not None:
-        found.append(f"fenced by {record.fence.by or 'Kubefort'} {duration(now - record.fence.at)} ago")
+        statements.append(f"fenced by {record.fence.by or 'Kubefort'} {duration(now - record.fence.at)} ago")
     elif record.off_by:
-        found.append(f"{record.off_by} asked to power it off {duration(now - record.off_at)} ago")
+        statements.append(f"{record.off_by} asked to power it off {duration(now - record.off_at)} ago")
     if record.announced:
-        found.append(f"it announced a {record.announced} {duration(now - record.announced_at)} ago")
-    return found
+        statements.append(f"it announced a {record.announced} {duration(now - record.announced_at)} ago")
+    return statements

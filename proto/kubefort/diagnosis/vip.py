@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from kubefort import findings
 from kubefort.model.hosts.status import BgpStatus, Severity
 from kubefort.model.network.vip import VipStatus, status_of
 from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.fixes import Fixes
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, Overview
 
-_LOGS = "journalctl -u kubefort-vip -n 50"
-_UNIT = f"systemctl status kubefort-vip; {_LOGS}"
-_STATUS = (fixes.inspect("kfctl", "vip", "status"),)
+_SHOW_LOG = "journalctl -u kubefort-vip -n 50"
+_HAS_NOT_ANSWERED = (findings.AGENT_TIMEOUT.id, findings.CHECK_PENDING.id)
 
 
 @dataclass(frozen=True)
@@ -43,34 +44,53 @@ class VipCandidate:
 
 def members(overview: Overview) -> tuple[VipCandidate, ...]:
     """Return the control-plane hosts of the cluster, sorted by name."""
-    planes = overview.control_planes
-    found = overview.health.problems if overview.health else ()
-    late = {name for each in found if each.reason in (Reason.AGENT_TIMEOUT, Reason.PENDING) for name in each.hosts}
+    late_hosts: set[str] = set()
+    if overview.health:
+        for finding in overview.health.problems:
+            if finding.reason in _HAS_NOT_ANSWERED:
+                late_hosts.update(finding.hosts)
     vip = overview.cluster.vip if overview.cluster else None
-    announced = vip.address if vip and vip.mode == "bgp" else ""
-    ordered = sorted(planes, key=lambda host: host.name)
-    return tuple(_member(host, announced, late=host.name in late) for host in ordered)
+    bgp_address = vip.address if vip and vip.mode == "bgp" else None
+    hosts = sorted(overview.control_planes, key=lambda host: host.name)
+    return tuple(_candidate(host, bgp_address, is_late=host.name in late_hosts) for host in hosts)
 
 
-def _member(host: HostOverview, announced: str, *, late: bool) -> VipCandidate:
+def _candidate(host: HostOverview, bgp_address: str | None, *, is_late: bool) -> VipCandidate:
+    """Describe a host. `bgp_address` is the virtual IP if it is announced over BGP, and None with VRRP.
+
+    `is_late` says that the host has not answered the health check, so its status may be old.
+    """
     status = host.status
-    clock = status.facts.time - host.last_seen if status is not None and status.facts.time and host.last_seen else None
-    raw = status.vip if status is not None else {}
-    etcd = status.condition("etcd") if status is not None else None
-    bgp = status.bgp if status is not None else None
-    holds = bgp is not None and bgp.announces(announced) if announced else bool(raw.get("holder"))
-    slow = late or bool(announced and bgp and bgp.unknown)
+    anycast = bgp_address is not None
+    if status is None:
+        return VipCandidate(
+            host.name, host.connected, known=False, answers=False, holds=False, status=None, clock=None, anycast=anycast
+        )
+
+    is_current = host.connected and not is_late and not status.vip_unknown
+    if bgp_address is None:
+        holds = bool(status.vip.get("holder"))
+    elif status.bgp is None:
+        holds = False
+    else:
+        holds = status.bgp.announces(bgp_address)
+        is_current = is_current and not status.bgp.unknown
+
+    clock_ahead_s = None
+    if status.facts.time and host.last_seen:
+        clock_ahead_s = round(status.facts.time - host.last_seen, 3)
+    etcd = status.condition("etcd")
     return VipCandidate(
         host.name,
         host.connected,
-        known=host.connected and status is not None and not status.vip_unknown and not slow,
-        answers=bool(raw),
+        known=is_current,
+        answers=bool(status.vip),
         holds=host.connected and holds,
-        status=status_of(raw),
-        clock=None if clock is None else round(clock, 3),
+        status=status_of(status.vip),
+        clock=clock_ahead_s,
         etcd=etcd.message if etcd is not None and etcd.failed else "",
-        anycast=bool(announced),
-        bgp=bgp,
+        anycast=anycast,
+        bgp=status.bgp,
     )
 
 
@@ -79,13 +99,21 @@ def holders(overview: Overview) -> tuple[str, ...]:
     return tuple(member.name for member in members(overview) if member.holds)
 
 
-def holder_fault(seen: tuple[VipCandidate, ...]) -> Reason | None:
-    """Return None if the virtual IP is served. UNKNOWN means that only a host that could not be asked may serve it."""
-    anycast = any(each.anycast for each in seen)
-    if not any(each.holds for each in seen):
-        absent = Reason.VIP_NOT_ANNOUNCED if anycast else Reason.VIP_NOT_HELD
-        return absent if all(each.known for each in seen) else Reason.UNKNOWN
-    return Reason.VIP_HELD_TWICE if not anycast and sum(each.holds and each.known for each in seen) > 1 else None
+def holder_fault(candidates: tuple[VipCandidate, ...]) -> str | None:
+    """Return the reason of the finding if the virtual IP has no holder or too many, and otherwise None.
+
+    HealthUnknown means that no host reports holding it, but that a host without a current report might.
+    """
+    is_anycast = any(candidate.anycast for candidate in candidates)
+    holding = [candidate for candidate in candidates if candidate.holds]
+    if not holding:
+        if not all(candidate.known for candidate in candidates):
+            return findings.HEALTH_UNKNOWN.id
+        return findings.VIP_NOT_ANNOUNCED.id if is_anycast else findings.VIP_NOT_HELD.id
+    confirmed_holders = [candidate for candidate in holding if candidate.known]
+    if len(confirmed_holders) > 1 and not is_anycast:
+        return findings.VIP_HELD_TWICE.id
+    return None
 
 
 def why_not_announced(member: VipCandidate) -> str:
@@ -106,41 +134,66 @@ def conflicting_routers(status: VipStatus) -> tuple[str, ...]:
     return tuple(f"{router.address}: {router.message}" for router in status.foreign_routers if router.cause != "vrid")
 
 
-def problems(overview: Overview) -> Iterator[Problem]:
-    """Yield the problems. An operation may move the address or restart kubefort-vip, so none is an error meanwhile."""
+def problems(overview: Overview) -> Iterator[Finding]:
+    """Yield the findings about the virtual IP."""
     cluster = overview.cluster
-    seen = members(overview)
-    if cluster is None or cluster.vip is None or not seen:
+    candidates = members(overview)
+    if cluster is None or cluster.vip is None or not candidates:
         return
-    changing = any(each.kind != "etcd-snapshot" for each in overview.running)
-    severity: Severity = "warning" if changing else "error"
-    address = cluster.vip.address
-    held = [member.name for member in seen if member.holds and member.known]
-    for member in () if changing else seen:
-        if member.known and not member.answers:
-            todo = (fixes.shell(_UNIT, host=member.name),)
-            yield Problem(Reason.VIP_NOT_RESPONDING, "kubefort-vip is not responding", "", todo, (member.name,))
-        elif member.status is not None and (why := "; ".join(conflicting_routers(member.status))):
-            what = "foreign VRRP routers conflict with the virtual IP"
-            yield Problem(Reason.VIP_ROUTER_CONFLICT, what, why, _STATUS, (member.name,), "warning")
-        elif member.known and member.anycast and member.bgp is None and held:
-            what = f"the host cannot announce the virtual IP {address}"
-            why = why_not_announced(member)
-            todo = (fixes.by_hand("add a peer for the host to bgp.peers in cluster.yaml, and run `kfctl apply`"),)
-            yield Problem(Reason.VIP_NOT_ANNOUNCED, what, why, todo, (member.name,), "warning")
-    fault = holder_fault(seen)
-    if fault == Reason.UNKNOWN:
-        why = f"no current report from {', '.join(member.name for member in seen if not member.known)}"
-        what = f"the holder of the virtual IP {address} is unknown"
-        yield Problem(Reason.UNKNOWN, what, why, _STATUS, severity="warning")
-    elif fault == Reason.VIP_NOT_HELD:
-        todo = (fixes.shell(_UNIT, "or on another control-plane host", seen[0].name),)
-        yield Problem(Reason.VIP_NOT_HELD, f"no host holds the virtual IP {address}", "", todo, (), severity)
-    elif fault == Reason.VIP_NOT_ANNOUNCED:
-        why = "; ".join(f"{member.name}: {why_not_announced(member)}" for member in seen)
-        yield Problem(fault, f"no host announces the virtual IP {address}", why, _STATUS, (), severity)
-    elif fault == Reason.VIP_HELD_TWICE:
-        what = f"more than one host holds the virtual IP {address}"
-        why = f"{', '.join(held)} each reported holding it; check that VRRP advertisements pass between them"
-        looks = tuple(fixes.shell(f"ip address show to {address}; {_LOGS}", host=name) for name in held)
-        yield Problem(Reason.VIP_HELD_TWICE, what, why, looks, (), severity)
+    # An operation may move the address or restart kubefort-vip, so nothing is an error meanwhile.
+    if any(operation.kind != "etcd-snapshot" for operation in overview.running):
+        yield from _check_holders(candidates, cluster.vip.address, "warning")
+    else:
+        yield from _check_candidates(candidates, cluster.vip.address)
+        yield from _check_holders(candidates, cluster.vip.address, "error")
+
+
+def _check_candidates(candidates: tuple[VipCandidate, ...], address: str) -> Iterator[Finding]:
+    """Report the hosts that could not take the virtual IP, or that see a foreign router."""
+    is_served = any(candidate.holds and candidate.known for candidate in candidates)
+    for candidate in candidates:
+        hosts = (candidate.name,)
+        conflicts = conflicting_routers(candidate.status) if candidate.status else ()
+        lacks_bgp_peer = candidate.known and candidate.anycast and candidate.bgp is None
+        if candidate.known and not candidate.answers:
+            yield findings.VIP_NOT_RESPONDING.report(hosts=hosts)
+        elif conflicts:
+            yield findings.VIP_ROUTER_CONFLICT.report(detail="; ".join(conflicts), hosts=hosts)
+        elif lacks_bgp_peer and is_served:  # if no host serves it, _check_holders gives the reason for each
+            yield findings.VIP_NOT_ANNOUNCED.report(
+                f"the host cannot announce the virtual IP {address}",
+                why_not_announced(candidate),
+                fixes=(fixes.by_hand("add a peer for the host to bgp.peers in cluster.yaml, and run `kfctl apply`"),),
+                hosts=hosts,
+                severity="warning",
+            )
+
+
+def _check_holders(candidates: tuple[VipCandidate, ...], address: str, severity: Severity) -> Iterator[Finding]:
+    """Report a virtual IP that has no holder, or too many."""
+    fault = holder_fault(candidates)
+    if fault == findings.HEALTH_UNKNOWN.id:
+        silent_hosts = [candidate.name for candidate in candidates if not candidate.known]
+        yield findings.HEALTH_UNKNOWN.report(
+            f"the holder of the virtual IP {address} is unknown",
+            f"no current report from {', '.join(silent_hosts)}",
+            fixes=(fixes.inspect("kfctl", "vip", "status"),),
+        )
+    elif fault == findings.VIP_NOT_HELD.id:
+        line = f"systemctl status kubefort-vip; {_SHOW_LOG}"
+        todo: Fixes = (fixes.shell(line, "or on another control-plane host", candidates[0].name),)
+        yield findings.VIP_NOT_HELD.report(f"no host holds the virtual IP {address}", fixes=todo, severity=severity)
+    elif fault == findings.VIP_NOT_ANNOUNCED.id:
+        detail = "; ".join(f"{candidate.name}: {why_not_announced(candidate)}" for candidate in candidates)
+        yield findings.VIP_NOT_ANNOUNCED.report(
+            f"no host announces the virtual IP {address}", detail, severity=severity
+        )
+    elif fault == findings.VIP_HELD_TWICE.id:
+        names = [candidate.name for candidate in candidates if candidate.holds and candidate.known]
+        todo = tuple(fixes.shell(f"ip address show to {address}; {_SHOW_LOG}", host=name) for name in names)
+        yield findings.VIP_HELD_TWICE.report(
+            f"more than one host holds the virtual IP {address}",
+            f"{', '.join(names)} each reported holding it; check that VRRP advertisements pass between them",
+            fixes=todo,
+            severity=severity,
+        )

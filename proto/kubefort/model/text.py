@@ -35,6 +35,11 @@ def one_line(text: str, limit: int = 1000) -> str:
     return printable(text[: 2 * limit].rstrip("\r\n").replace("\n", "; ").replace("\t", " "), limit)
 
 
+def join_nonempty(separator: str, *parts: str) -> str:
+    """Join the parts that are not empty."""
+    return separator.join(part for part in parts if part)
+
+
 def abridged(text: str, limit: int) -> str:
     """Return at most `limit` characters of an error. The middle is left out, because the cause comes last.
 

@@ -7,7 +7,6 @@ import json
 from typing import Any
 
 import pytest
-from kubefort.model.reports.health import Reason
 
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
@@ -87,7 +86,7 @@ def test_restore_on_the_only_remaining_host(operator: Operator, lab: Lab, source
     doctor = ("kfctl", "doctor", "-o", "json")
     operator.retry(
         "doctor names the lost quorum",
-        lambda: Reason.ETCD_QUORUM_LOST.value in operator.first.run(*doctor, check=False, timeout=120),
+        lambda: "EtcdQuorumLost" in operator.first.run(*doctor, check=False, timeout=120),
         180,
     )
     code, output = operator.first.run_coded("kfctl", "restore", *source, "--yes", check=False, timeout=120)

@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from kubefort.model.reports.health import Reason
 
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT
@@ -97,8 +96,8 @@ def test_a_requested_address_goes_to_the_first_service_that_asks(operator: Opera
     assert services.address_of(operator, "requested") == wanted
     services.wait_for_page(operator, wanted)
     services.apply(operator, service("second", loadBalancerIP=wanted))
-    operator.retry("an event on the second Service", lambda: Reason.ADDRESS_IN_USE in warnings(operator, "second"), 30)
-    operator.retry("a finding of kfctl doctor", lambda: Reason.ADDRESS_IN_USE in findings(operator, "second"), 30)
+    operator.retry("an event on the second Service", lambda: "AddressInUse" in warnings(operator, "second"), 30)
+    operator.retry("a finding of kfctl doctor", lambda: "AddressInUse" in findings(operator, "second"), 30)
     assert "second" not in services.assigned(operator)
     operator.kubectl("delete", "service", "second")
 
@@ -154,8 +153,8 @@ def test_vip_status_shows_that_the_addresses_are_spread(operator: Operator) -> N
 def test_an_exhausted_pool_is_reported_until_an_address_is_free(operator: Operator) -> None:
     freed = services.address_of(operator, "classy")
     services.apply(operator, service("late"))
-    operator.retry("an event on the Service", lambda: Reason.POOL_EXHAUSTED in warnings(operator, "late"), 30)
-    operator.retry("a finding of kfctl doctor", lambda: Reason.POOL_EXHAUSTED in findings(operator, "late"), 30)
+    operator.retry("an event on the Service", lambda: "AddressPoolExhausted" in warnings(operator, "late"), 30)
+    operator.retry("a finding of kfctl doctor", lambda: "AddressPoolExhausted" in findings(operator, "late"), 30)
     assert "late" not in services.assigned(operator)
     operator.kubectl("delete", "service", "classy")
     assert services.address_of(operator, "late") == freed
@@ -175,7 +174,7 @@ def test_the_local_policy_follows_the_pod_and_keeps_the_client_address(operator:
     operator.retry("the old pod is gone", lambda: len(operator.get("pods", "--selector=app=local")["items"]) == 1, 60)
     # The only pod fails its readiness probe. No node is better, so the address stays.
     operator.kubectl("exec", "deployment/local", "--", "rm", "/tmp/www/index.html")
-    operator.retry("a finding of kfctl doctor", lambda: Reason.NO_ELIGIBLE_NODE in findings(operator, "local"), 60)
+    operator.retry("a finding of kfctl doctor", lambda: "NoEligibleNode" in findings(operator, "local"), 60)
     assert reported_holders(operator)[address] == [operator.workers[-1].name]
     operator.kubectl("delete", "deployment/local", "service/local")
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import pytest
 from kubefort.model.hosts.status import BgpFailure
-from kubefort.model.reports.health import Reason
 
 from tests.lab import Host, Lab, LabError, bundle, debian, network
 from tests.lab.artifacts import CURRENT
@@ -39,8 +38,8 @@ ExecStart=/etc/uplinks
 WantedBy=sysinit.target
 """
 ON_ANY_NETWORK = (
-    *(Reason.ENDPOINT_ON_ONE_HOST, Reason.BACKUP_MISSING, Reason.SNAPSHOT_MISSING),
-    *(Reason.KUBERNETES_OUTDATED, Reason.CONTAINERD_OUTDATED),
+    *("EndpointOnOneHost", "BackupMissing", "SnapshotMissing"),
+    *("KubernetesOutdated", "ContainerdOutdated"),
 )
 """The warnings about a new cluster with one control-plane host, and about the lab's versions."""
 
@@ -153,7 +152,7 @@ def test_a_host_keeps_working_without_its_first_uplink(operator: Operator) -> No
 
         def is_named() -> bool:
             seen = racks.findings(operator)
-            down = [each for each in seen if each["reason"] == Reason.BGP_SESSION_DOWN and lost in each["detail"]]
+            down = [each for each in seen if each["reason"] == "BgpSessionDown" and lost in each["detail"]]
             if not down or any(each["severity"] == "error" for each in seen):
                 raise LabError(str(seen))
             return True
@@ -167,7 +166,7 @@ def test_a_host_keeps_working_without_its_first_uplink(operator: Operator) -> No
 def test_the_cluster_returns_after_a_power_cut_with_an_uplink_that_is_down_at_boot(operator: Operator) -> None:
     blackout.survive(operator)
     assert_served(operator)
-    wait_for_findings(operator, (Reason.BGP_SESSION_DOWN, BgpFailure.NOT_ADJACENT))
+    wait_for_findings(operator, ("BgpSessionDown", BgpFailure.NOT_ADJACENT))
     for host in operator.hosts:
         plug_second_uplink(operator.lab, host)
     assert_both_uplinks_are_used(operator)

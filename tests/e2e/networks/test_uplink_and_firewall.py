@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from kubefort.model.reports.health import Reason
 
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
@@ -69,7 +68,7 @@ def test_doctor_names_the_rule_that_blocks_the_kubelet_port(operator: Operator) 
     operator.workers[0].run("nft", FIREWALL)
     errors = [each for each in racks.findings(operator) if each["severity"] == "error"]
     print(errors)
-    assert [(each["reason"], each["hosts"]) for each in errors] == [(Reason.KUBELET_UNREACHABLE, ["w1"])]
+    assert [(each["reason"], each["hosts"]) for each in errors] == [("KubeletUnreachable", ["w1"])]
     assert "inet site input" in errors[0]["detail"]
 
     operator.workers[0].run("nft", "delete", "table", "inet", "site")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from kubefort.model.hosts.status import BgpFailure
 from kubefort.model.network import tunnel
-from kubefort.model.reports.health import Reason
 
 from tests.lab import Lab, each
 from tests.lab.artifacts import CURRENT
@@ -105,7 +104,7 @@ def test_doctor_names_what_the_router_disagrees_with(operator: Operator, failure
 
         operator.retry(f"vip status shows {failure}", named, 180)
         print(operator.first.run("kfctl", "doctor", check=False))
-        assert Reason.BGP_SESSION_DOWN in {each["reason"] for each in racks.findings(operator)}
+        assert "BgpSessionDown" in {each["reason"] for each in racks.findings(operator)}
     finally:
         router.kill()
         router.start()

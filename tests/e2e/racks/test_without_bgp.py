@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import yaml
 from kubefort.model.network import tunnel
-from kubefort.model.reports.health import Reason
 
 from tests.lab import CommandError, Lab
 from tests.lab.artifacts import CURRENT
@@ -60,7 +59,7 @@ def test_doctor_names_a_blocked_tunnel_port(operator: Operator) -> None:
     try:
         operator.retry(
             "doctor names the port",
-            lambda: Reason.TUNNEL_BLOCKED in {each["reason"] for each in racks.findings(operator)},
+            lambda: "TunnelBlocked" in {each["reason"] for each in racks.findings(operator)},
             180,
         )
         print(operator.first.run("kfctl", "doctor", check=False))

@@ -6,8 +6,6 @@ import json
 import tempfile
 from pathlib import Path
 
-from kubefort.model.reports.health import Reason
-
 from tests.support.cluster import checks, restores
 from tests.support.cluster.operator import Operator
 
@@ -46,9 +44,7 @@ def a_snapshot_brings_back_a_lost_quorum(operator: Operator) -> None:
     operator.lab.cut_power(*lost)
     operator.retry(
         "doctor names the lost quorum",
-        lambda: (
-            Reason.ETCD_QUORUM_LOST.value in operator.first.run("kfctl", "doctor", "-ojson", check=False, timeout=120)
-        ),
+        lambda: "EtcdQuorumLost" in operator.first.run("kfctl", "doctor", "-ojson", check=False, timeout=120),
         180,
     )
     names = ",".join(host.name for host in lost)

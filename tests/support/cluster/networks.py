@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 
 from kubefort.model.network import tunnel
-from kubefort.model.reports.health import Reason
 
 from tests.lab import LabError
 from tests.support.cluster import checks, racks
@@ -30,7 +29,7 @@ def tunnel_carries_pods(operator: Operator, mtu: int) -> None:
     checks.nothing_to_change(operator)
 
     def is_clean() -> bool:
-        doubts = (Reason.TUNNEL_BLOCKED, Reason.TUNNEL_MTU, Reason.TUNNEL_NOT_CHECKED)
+        doubts = ("TunnelBlocked", "TunnelMTUTooSmall", "TunnelNotChecked")
         if found := [
             each for each in racks.findings(operator) if each["severity"] == "error" or each["reason"] in doubts
         ]:

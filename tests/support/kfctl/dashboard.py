@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from kubefort.diagnosis import host_rows
 from kubefort.model import document
 from kubefort.model.hosts.status import CertificateState, Condition, Facts, NodeStatus
 from kubefort.model.operations.operation import OperationState, PhaseState
@@ -67,7 +68,7 @@ class FakeFleet(FakeCoordinator):
         health, operations = self.health if request.check_health else None, map(summarized, self.overview.operations)
         overview = replace(self.overview, health=health, operations=tuple(operations))
         query = document.decode(request.query, fleet.HostQuery, "the query")
-        return control_pb2.GetOverviewResponse(overview=document.encode(fleet.queried(overview, query)))
+        return control_pb2.GetOverviewResponse(overview=document.encode(host_rows.queried(overview, query)))
 
     def change(self, name: str, /, **changes: Any) -> None:
         hosts = (replace(each, **changes) if each.name == name else each for each in self.overview.hosts)

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from kfctl.api.credentials import Operator
+from kubefort.diagnosis import host_rows
 from kubefort.errors import KubefortError
 from kubefort.model import document
 from kubefort.model.access import AuditEntry
@@ -143,7 +144,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         await self._note("GetOverview", request, context)
         overview = msgspec.structs.replace(self.overview, health=self.health) if request.check_health else self.overview
         query = document.decode(request.query, fleet.HostQuery, "the query")
-        return control_pb2.GetOverviewResponse(overview=document.encode(fleet.queried(overview, query)))
+        return control_pb2.GetOverviewResponse(overview=document.encode(host_rows.queried(overview, query)))
 
     async def ShutDownCluster(self, request: Any, context: Any) -> AsyncIterator[control_pb2.ShutDownClusterResponse]:
         await self._note("ShutDownCluster", request, context)

@@ -10,7 +10,7 @@ from typing import Any
 import click
 from kfctl.main import cli
 from kubefort.diagnosis import cluster
-from kubefort.model.reports.health import Problem
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview
 
 
@@ -26,7 +26,7 @@ def parse(words: Sequence[str]) -> None:
     context.command.make_context(context.info_name, rest, parent=context.parent).close()
 
 
-def faults(problem: Problem) -> Iterator[str]:
+def faults(problem: Finding) -> Iterator[str]:
     """Yield the rules that the fixes of a finding break."""
     if not problem.fixes:
         yield "no fix"
@@ -45,9 +45,9 @@ def faults(problem: Problem) -> Iterator[str]:
                 yield f"{each}: {error.format_message()}"
 
 
-def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]:
+def findings(overview: Overview, *, advice: bool = False) -> tuple[Finding, ...]:
     """Return the findings for an overview, and assert that their fixes follow the rules."""
-    found = cluster.findings(overview, advice=advice)
+    found = cluster.diagnose(overview, advice=advice)
     assert [(each.reason, fault) for each in found for fault in faults(each)] == []
     return found
 

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 from kfctl.dashboard import rows
 from kfctl.output import status, vip
+from kubefort.diagnosis import host_rows
 from kubefort.model.hosts.status import BgpFailure, BgpSession, BgpStatus
 from kubefort.model.network.service_addresses import AddressPool, ServiceLoadBalancer
 from kubefort.model.reports import fleet
-from kubefort.model.reports.health import Reason
 from kubefort.model.reports.overview import HostOverview, Overview, ServiceAddressOverview
 from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort_coordinator.features.metrics.hosts import bgp_samples
@@ -30,7 +30,7 @@ ANNOUNCING, IDLE = BgpStatus((UP,), (API,)), BgpStatus((UP,))
 def cluster(*planes: BgpStatus | None, workers: tuple[HostOverview, ...] = (), **changes: object) -> Overview:
     hosts = (host(f"cp{number}", holder=True, bgp=each) for number, each in enumerate(planes, 1))
     settings = Cluster("v1.36.2", vip=VirtualIP("192.0.2.10", mode="bgp"))
-    return fleet.queried(overview(*hosts, *workers, vip=False, cluster=settings, **changes), fleet.CONTROL_PLANES)
+    return host_rows.queried(overview(*hosts, *workers, vip=False, cluster=settings, **changes), fleet.CONTROL_PLANES)
 
 
 def judged(seen: Overview) -> list[tuple[str, str, tuple[str, ...]]]:
@@ -45,24 +45,24 @@ def test_any_number_of_hosts_may_announce_the_virtual_ip() -> None:
 
 
 def test_no_host_announces_the_virtual_ip() -> None:
-    assert judged(cluster(IDLE, IDLE, None)) == [(Reason.VIP_NOT_ANNOUNCED, "error", ())]
-    assert judged(cluster(IDLE, operations=(operation(),))) == [(Reason.VIP_NOT_ANNOUNCED, "warning", ())]
-    assert judged(cluster(ANNOUNCING, IDLE, None)) == [(Reason.VIP_NOT_ANNOUNCED, "warning", ("cp3",))]
+    assert judged(cluster(IDLE, IDLE, None)) == [("VipNotAnnounced", "error", ())]
+    assert judged(cluster(IDLE, operations=(operation(),))) == [("VipNotAnnounced", "warning", ())]
+    assert judged(cluster(ANNOUNCING, IDLE, None)) == [("VipNotAnnounced", "warning", ("cp3",))]
 
 
 def test_a_slow_bird_is_unknown_and_one_that_is_gone_is_an_error() -> None:
     slow = cluster(BgpStatus((DOWN,), unknown=True), IDLE, IDLE)
-    assert judged(slow) == [(Reason.UNKNOWN, "warning", ("cp1",)), (Reason.UNKNOWN, "warning", ())]
+    assert judged(slow) == [("HealthUnknown", "warning", ("cp1",)), ("HealthUnknown", "warning", ())]
     assert list(bgp_samples(slow.hosts[0], {DOWN.peer})) == []
-    assert judged(cluster(BgpStatus(), ANNOUNCING, IDLE)) == [(Reason.BGP_NOT_RESPONDING, "error", ("cp1",))]
+    assert judged(cluster(BgpStatus(), ANNOUNCING, IDLE)) == [("BgpNotResponding", "error", ("cp1",))]
 
 
 @pytest.mark.parametrize(
     ("sessions", "expected"),
     [
-        ((UP, DOWN), [(Reason.BGP_SESSION_DOWN, "warning", ("w1",))]),
-        ((DOWN,), [(Reason.BGP_SESSION_DOWN, "error", ("w1",))]),
-        ((replace(UP, bfd="down"),), [(Reason.BFD_SESSION_DOWN, "warning", ("w1",))]),
+        ((UP, DOWN), [("BgpSessionDown", "warning", ("w1",))]),
+        ((DOWN,), [("BgpSessionDown", "error", ("w1",))]),
+        ((replace(UP, bfd="down"),), [("BfdSessionDown", "warning", ("w1",))]),
         ((replace(UP, bfd="starting"), BgpSession("10.0.0.254", "connecting")), []),
     ],
 )
@@ -70,13 +70,13 @@ def test_severity_of_sessions(sessions: tuple[BgpSession, ...], expected: object
     worker = host("w1", role="worker", bgp=BgpStatus(sessions))
     assert judged(cluster(ANNOUNCING, workers=(worker,))) == expected
     away = cluster(ANNOUNCING, workers=(replace(worker, connected=False),))
-    assert [each.reason for each in findings(away)] == [Reason.AGENT_DISCONNECTED]
+    assert [each.reason for each in findings(away)] == ["AgentDisconnected"]
 
 
 def test_a_reply_that_the_agent_cannot_parse_is_an_error() -> None:
     worker = host("w1", role="worker", bgp=BgpStatus(unknown=True, unreadable="found 'nonsense'"))
     (found,) = findings(cluster(ANNOUNCING, workers=(worker,)))
-    assert (found.reason, found.severity, "nonsense" in found.detail) == (Reason.BGP_UNREADABLE, "error", True)
+    assert (found.reason, found.severity, "nonsense" in found.detail) == ("BgpStatusUnreadable", "error", True)
 
 
 @pytest.mark.parametrize("source", ["10.0.2.77", ""])

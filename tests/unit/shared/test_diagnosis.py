@@ -4,13 +4,13 @@ import msgspec
 import pytest
 from kfctl.dashboard import rows
 from kfctl.output.status import page
+from kubefort.diagnosis.host_rows import host_state, queried
 from kubefort.diagnosis.hosts import unhealthy
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.disks import MissingData
 from kubefort.model.hosts.status import CertificateState, Check, Condition, Facts, Pending
 from kubefort.model.reports import fixes
-from kubefort.model.reports.fleet import host_state, queried
-from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import BackupOverview, Overview, SnapshotOverview
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
 
@@ -47,7 +47,7 @@ def test_nothing_is_concluded_from_a_host_whose_vip_status_is_unknown() -> None:
 
 
 def test_the_old_report_of_a_late_host_does_not_make_a_second_holder() -> None:
-    late = ClusterHealth((Problem(Reason.PENDING, "late", "", (fixes.wait("wait"),), ("cp1",), "warning"),))
+    late = ClusterHealth((Finding("HealthCheckPending", "late", "", (fixes.wait("wait"),), ("cp1",), "warning"),))
     seen = msgspec.structs.replace(overview(host("cp1", True), host("cp2", True), host("cp3")), health=late)
     assert [each.reason for each in findings(seen)] == ["HealthCheckPending"]
 
@@ -82,7 +82,7 @@ def test_missing_disk_is_named_and_nothing_suggests_a_restore() -> None:
 def test_failed_preflight_check_quotes_its_hint() -> None:
     check = Check("Swap", "error", "swap is on", "swapoff -a")
     (found,) = findings(overview(host("w1", role="worker", preflight=(check,)), vip=False))
-    assert (found.host, found.reason, found.subject) == ("w1", Reason.PREFLIGHT_FAILED, "Swap")
+    assert (found.host, found.reason, found.subject) == ("w1", "PreflightFailed", "Swap")
     assert [each.arguments for each in found.fixes] == [()]
     assert '"swapoff -a"' in found.detail
 
@@ -168,7 +168,7 @@ def test_a_healthy_host_that_takes_a_change_is_no_error(
     conditions = (Condition("kubelet", healthy),)
     one = host("w1", role="worker", converged=not pending, pending=lines, conditions=conditions)
     one = msgspec.structs.replace(one, generation=one.generation + behind, published=overview().time - age)
-    found = {each.reason.value: each.severity for each in findings(overview(one, vip=False))}
+    found = {each.reason: each.severity for each in findings(overview(one, vip=False))}
     assert found[expected] == ("warning" if expected == "Converging" else "error")
     assert len(found) == (1 if healthy else 2)
     assert all(each.detail for each in findings(overview(one, vip=False)) if each.reason == expected)
@@ -321,7 +321,7 @@ def test_diverged_host_suggests_force_sync() -> None:
 def test_snapshot_and_backup_are_due_also_without_a_bootstrap_in_the_journal(kind: str, age: float, late: bool) -> None:
     created = msgspec.structs.replace(operation("succeeded"), kind=kind, ended=10_000.0 - age)
     seen = overview(host("cp1", True), operations=(created,), time=10_000.0)
-    assert [each.reason for each in findings(seen)] == [Reason.SNAPSHOT_MISSING, Reason.BACKUP_MISSING] * late
+    assert [each.reason for each in findings(seen)] == ["SnapshotMissing", "BackupMissing"] * late
 
 
 def certificate(name: str, days: int) -> CertificateState:
@@ -330,7 +330,7 @@ def certificate(name: str, days: int) -> CertificateState:
 
 def test_an_unfinished_rotation_does_not_hide_that_the_old_fleet_ca_expires() -> None:
     seen = overview(host("cp1"), vip=False, fleet_cas=(certificate("old", 100), certificate("new", 3650)))
-    assert [each.reason for each in findings(seen)] == [Reason.FLEET_CA_ROTATION_UNFINISHED, Reason.FLEET_CA_EXPIRING]
+    assert [each.reason for each in findings(seen)] == ["FleetCARotationUnfinished", "FleetCAExpiring"]
 
 
 @pytest.mark.parametrize(("days", "warnings"), [(20, 2), (100, 1), (400, 0)])
@@ -354,7 +354,7 @@ def test_lost_address_names_the_command(addresses: tuple[str, ...], network: str
     assert lost.status is not None
     facts = msgspec.structs.replace(lost.status.facts, addresses=addresses, networks=(network,))
     lost = msgspec.structs.replace(lost, status=msgspec.structs.replace(lost.status, facts=facts))
-    (found,) = (each for each in findings(overview(host("cp1", True), lost)) if each.reason == Reason.ADDRESS_LOST)
+    (found,) = (each for each in findings(overview(host("cp1", True), lost)) if each.reason == "AddressLost")
     assert (str(found.fixes[0]), found.fixes[0].kind) == (command, "by-hand" if "ADDRESS" in command else "run")
     assert ("kfctl address relocate" in found.command) == (network == "10.1.0.0/24")
 
@@ -370,4 +370,4 @@ def test_the_member_of_a_host_that_is_being_reset_does_not_count_in_the_quorum()
     removed = host("cp2", conditions=(Condition("etcd", False, log=("the member has been permanently removed",)),))
     remaining = host("cp1", conditions=(Condition("etcd", True),))
     seen = overview(remaining, msgspec.structs.replace(removed, stage="absent"), vip=False)
-    assert Reason.ETCD_QUORUM_LOST not in [each.reason for each in findings(seen)]
+    assert "EtcdQuorumLost" not in [each.reason for each in findings(seen)]

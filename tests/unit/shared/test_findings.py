@@ -1,4 +1,4 @@
-"""The catalogue gives each report of an agent its fixes, and `kfctl doctor` hides none."""
+"""A finding is declared once. The declaration gives it its fixes, whichever side reports it, and doctor hides none."""
 
 from __future__ import annotations
 
@@ -7,10 +7,22 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from kubefort.findings import CATALOGUE, CONTAINERD_DAMAGED, DISK_SPACE, TIMED_OUT, WATCHER_FAILED, describe
+from kubefort.diagnosis.groups import MAX_MESSAGES
+from kubefort.diagnosis.host_rows import queried
+from kubefort.findings import (
+    CATALOGUE,
+    CONTAINERD_DAMAGED,
+    DISK_SPACE,
+    HEALTH_UNKNOWN,
+    HOST_DIVERGED,
+    WATCHER_FAILED,
+    declare,
+    describe,
+)
 from kubefort.model.hosts.status import Check, Condition, Pending
-from kubefort.model.reports.fleet import MAX_MESSAGES, NO_HOSTS, queried
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports import fixes
+from kubefort.model.reports.fleet import NO_HOSTS
+from kubefort.model.reports.health import Finding
 from kubefort_coordinator.features.health.hosts import failed_checks
 
 from tests.support.kfctl.fixes import findings
@@ -18,7 +30,7 @@ from tests.support.kfctl.overviews import host, overview
 from tests.support.paths import REPOSITORY
 
 
-def doctor(*by_host: tuple[Check, ...]) -> tuple[Problem, ...]:
+def doctor(*by_host: tuple[Check, ...]) -> tuple[Finding, ...]:
     hosts = (host(f"w{number}", role="worker", warnings=each) for number, each in enumerate(by_host))
     return findings(queried(overview(*hosts, vip=False), NO_HOSTS))
 
@@ -28,11 +40,11 @@ def test_every_different_message_is_shown(others: int) -> None:
     a, b, c = (WATCHER_FAILED.check(f"<{each}>") for each in "abc")
     found = doctor(*[(a,)] * others, (a, b, c))
     assert {*re.findall("<(.)>", " ".join(each.message + each.detail for each in found))} == {*"abc"}
-    assert {(each.reason, each.subject) for each in found} == {(Reason.HOST_CHECK_FAILED, "WatcherFailed")}
+    assert {(each.reason, each.subject) for each in found} == {("HostCheckFailed", "WatcherFailed")}
 
 
 def test_every_different_message_of_a_health_check_is_shown() -> None:
-    a, b, c = (TIMED_OUT.check(f"<{each}>") for each in "abc")
+    a, b, c = (HEALTH_UNKNOWN.check(f"<{each}>") for each in "abc")
     (found,) = failed_checks({"w1": (a, b), "w2": (a, c)})
     assert (found.hosts, re.findall("<(.)>", found.detail)) == (("w1", "w2"), [*"abc"])
 
@@ -46,7 +58,7 @@ def test_the_messages_of_a_large_fleet_are_bounded() -> None:
 def test_an_unknown_id_is_shown_as_unknown(count: int) -> None:
     check = Check("DiskSpace-New", "error", "<a>")
     found = (*doctor(*[(check,)] * count), *failed_checks({"w1": (check,)}))
-    assert [(each.reason, each.severity) for each in found] == [(Reason.UNKNOWN_FINDING, "error")] * 2
+    assert [(each.reason, each.severity) for each in found] == [("UnknownFinding", "error")] * 2
     assert all(check.name in each.message and check.message in each.message + each.detail for each in found)
 
 
@@ -62,12 +74,32 @@ def test_a_preflight_report_has_the_fixes_from_the_catalogue() -> None:
     assert lines[1:] == [*map(str, DISK_SPACE.fixes_for("w1", "/var/lib"))]
 
 
-def test_the_documented_warnings_match_the_catalogue() -> None:
-    section = (REPOSITORY / "docs/concepts/health.md").read_text().partition("\n## Early warnings\n")[2]
-    rows = re.findall(r"^\| (`[^|]*)\|.*\| (\w+) \|$", section, re.MULTILINE)
-    listed = {id: severity.lower() for ids, severity in rows for id in re.findall(r"\w+", ids)}
-    elsewhere = {*Reason, "NumCPU", "Mem", "CRI"}  # in the tables of reasons and of preflight checks
-    assert listed == {id: each.severity for id, each in CATALOGUE.items() if id not in elsewhere}
+def test_the_documentation_lists_exactly_the_declared_findings() -> None:
+    reasons, _, warnings = (REPOSITORY / "docs/concepts/health.md").read_text().partition("\n## Early warnings\n")
+    reasons = reasons.partition("\n## Reasons\n")[2].partition("\n## ")[0]
+    listed = re.findall(r"`(\w+)`", "".join(re.findall(r"^\| ([^|]*)\|", reasons, re.MULTILINE)))
+    for ids, severity in re.findall(r"^\| (`[^|]*)\|.*\| (\w+) \|$", warnings, re.MULTILINE):
+        for id in re.findall(r"\w+", ids):
+            assert (CATALOGUE[id].severity, CATALOGUE[id].from_agent) == (severity.lower(), True)
+            listed.append(id)
+    only_in_preflight = ["NumCPU", "Mem", "CRI"]  # in the table of preflight checks
+    assert sorted(listed + only_in_preflight) == sorted(CATALOGUE)
+
+
+def test_a_host_cannot_claim_a_finding_of_the_coordinator() -> None:
+    claim = Check(HOST_DIVERGED.id, "error", "restore me")
+    for finding in (*doctor((claim,)), *failed_checks({"w1": (claim,)})):
+        assert finding.reason == "UnknownFinding"
+        assert not any(fix.destructive for fix in finding.fixes)
+
+
+@pytest.mark.parametrize("count", [1, 40])
+def test_a_new_warning_of_an_agent_needs_only_its_declaration(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kubefort.findings.CATALOGUE", dict(CATALOGUE))
+    fan_stopped = declare("FanStopped", "warning", "a fan has stopped", fixes.by_hand("open {host}"), from_agent=True)
+    (finding,) = doctor(*[(fan_stopped.check("0 rpm"),)] * count)
+    assert (finding.subject, len(finding.hosts), finding.command) == ("FanStopped", count, "open w0")
+    assert finding.message.endswith("0 rpm")
 
 
 @pytest.mark.parametrize(

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 
 import click
 import pytest
+from kubefort import findings as catalogue
+from kubefort.diagnosis.host_rows import queried
 from kubefort.findings import CATALOGUE
 from kubefort.model.hosts.status import Condition
 from kubefort.model.operations.power_record import Fence, PowerRecord
 from kubefort.model.reports import fixes
 from kubefort.model.reports.crash_signatures import SIGNATURES
 from kubefort.model.reports.fixes import Fixes
-from kubefort.model.reports.fleet import NO_HOSTS, queried
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.fleet import NO_HOSTS
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Absence, HostOverview, HostPower, SnapshotOverview
 from kubefort.model.settings.cluster import ComponentSettings
 from msgspec.structs import replace
@@ -29,17 +32,17 @@ GONE = replace(WORKER, connected=False, unreachable=True)
 
 
 def faults_of(found: Fixes) -> list[str]:
-    return [*faults(Problem(Reason.UNKNOWN, "", "", found))]
+    return [*faults(Finding("HealthUnknown", "", "", found))]
 
 
 def source_faults(source: str) -> Iterator[str]:
     """Check each kfctl command that the source gives to a function of `fixes`, and that each finding has fixes."""
-    is_of_health = "kubefort.model.reports.health import" in source
     for call in (each for each in ast.walk(ast.parse(source)) if isinstance(each, ast.Call)):
         name = ast.unparse(call.func) if isinstance(call.func, (ast.Name, ast.Attribute)) else ""
-        has_fixes = len(call.args) > 3 or any(isinstance(each, ast.Starred) for each in call.args)
-        if is_of_health and name == "Problem" and not has_fixes and "fixes" not in (k.arg for k in call.keywords):
-            yield f"line {call.lineno}: no fix"
+        if reported := re.fullmatch(r"findings\.([A-Z_]+)\.report", name):
+            has_fixes = getattr(catalogue, reported[1]).fixes or "fixes" in (keyword.arg for keyword in call.keywords)
+            if not has_fixes:
+                yield f"line {call.lineno}: no fix"
         words = [str(each.value) if isinstance(each, ast.Constant) else "value" for each in call.args]
         words = {"fixes.kfctl": ["kfctl", *words], "fixes.by_hand": words[1:]}.get(name, words)
         if name.startswith("fixes.") and words[:1] == ["kfctl"]:
@@ -54,7 +57,7 @@ def source_faults(source: str) -> Iterator[str]:
 
 def test_kfctl_accepts_every_fix_in_the_source() -> None:
     paths = (each for top in ("coordinator", "proto") for each in (REPOSITORY / top).rglob("*.py"))
-    sources = {path: text for path in paths if "fixes." in (text := path.read_text()) or "Problem(" in text}
+    sources = {path: text for path in paths if "fixes." in (text := path.read_text()) or ".report(" in text}
     assert len(sources) > 20
     assert [f"{path}: {each}" for path, text in sources.items() for each in source_faults(text)] == []
 
@@ -67,7 +70,8 @@ def test_kfctl_accepts_every_fix_in_the_source() -> None:
         ("fixes.kfctl('backup', %s)", "path", "'FILE'"),
         ("fixes.inspect('kfctl', 'restore', %s)", "'--dry-run'", "'--dry'"),
         ("fixes.by_hand('why', 'kfctl', %s, 'FILE')", "'backup'", "'back-up'"),
-        ("from kubefort.model.reports.health import Problem\nProblem(reason, what, why, %s)", "todo", ""),
+        ("findings.BACKUP_MISSING.report(%s)", "fixes=todo", ""),
+        ("findings.%s.report()", "SNAPSHOT_MISSING", "BACKUP_MISSING"),
     ],
 )
 def test_a_wrong_fix_in_the_source_is_found(template: str, right: str, wrong: str) -> None:
@@ -90,7 +94,8 @@ def test_a_broken_rule_is_found(wrong: Fixes) -> None:
 
 def test_the_fixes_of_crashes_and_checks_follow_the_rules() -> None:
     of_crashes = (fixes.filled(each.fixes, host="w1") for each in SIGNATURES)
-    of_checks = (each.fixes_for("w1", parameter) for each in CATALOGUE.values() for parameter in ("/var", "a;b"))
+    with_fixes = [declared for declared in CATALOGUE.values() if declared.fixes or declared.from_agent]
+    of_checks = (declared.fixes_for("w1", parameter) for declared in with_fixes for parameter in ("/var", "a;b"))
     assert [fault for each in (*of_crashes, *of_checks) for fault in faults_of(each)] == []
 
 
@@ -141,7 +146,7 @@ def test_any_setting_may_be_what_stops_etcd(etcd: ComponentSettings) -> None:
     seen = overview(host("cp1", conditions=(Condition("etcd", False, log=("exit",)),)), vip=False)
     assert seen.cluster is not None
     found = findings(replace(seen, cluster=replace(seen.cluster, components={"etcd": etcd})))
-    commands = [fix.arguments for each in found if each.reason == Reason.ETCD_QUORUM_LOST for fix in each.fixes]
+    commands = [fix.arguments for each in found if each.reason == "EtcdQuorumLost" for fix in each.fixes]
     assert (("kfctl", "config", "edit") in commands) == (etcd != ComponentSettings())
 
 
@@ -149,7 +154,7 @@ def test_what_loses_etcd_data_is_destructive() -> None:
     lost = host("cp1", conditions=(Condition("etcd", False, log=("wal: file not found",)),))
     saved = SnapshotOverview("a", 99.0, 99.0, 1, 1, 1, "v1.36.2")
     found = findings(overview(lost, vip=False, snapshots=(saved,), data_problem="older data"), advice=True)
-    of_data = (each for each in found if each.reason in (Reason.ETCD_DATA_UNEXPECTED, Reason.ETCD_QUORUM_LOST))
+    of_data = (each for each in found if each.reason in ("EtcdDataUnexpected", "EtcdQuorumLost"))
     assert [(fix.arguments[1:], fix.destructive) for each in of_data for fix in each.fixes if fix.kind == "run"] == [
         (("restore", "--snapshot", "a", "--discard-current-data"), True),
         (("accept-data", "--etcd"), True),

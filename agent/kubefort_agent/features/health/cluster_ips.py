@@ -47,7 +47,7 @@ async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -
     )
     if not local:
         found = [dns_check, api_check]
-    elif (failed := local_checks[0]) and failed.name == findings.TIMED_OUT.id:
+    elif (failed := local_checks[0]) and failed.name == findings.HEALTH_UNKNOWN.id:
         found = [failed, api_check]
     elif failed:
         found = [dns_check, findings.LOCAL_DNS_FAILED.check(failed.message), api_check]
@@ -83,12 +83,12 @@ async def _check_api(address: str, ca_file: Path, grace: GracePeriods) -> Check 
     return _result(findings.SERVICE_UNREACHABLE, f"https://{host_port(address, HTTPS_PORT)}", error, grace)
 
 
-def _result(finding: findings.Finding, subject: str, error: Exception | None, grace: GracePeriods) -> Check | None:
+def _result(finding: findings.FindingType, subject: str, error: Exception | None, grace: GracePeriods) -> Check | None:
     unknown = grace.is_unknown(subject, ok=error is None, timed_out=isinstance(error, TimeoutError))
     if error is None:
         return None
     message = f"{subject}: {describe_error(error)}"
-    return findings.TIMED_OUT.check(message) if unknown else finding.check(message)
+    return findings.HEALTH_UNKNOWN.check(message) if unknown else finding.check(message)
 
 
 async def failure(attempt: Callable[[], Awaitable[None]], seconds: float = 0.0) -> Exception | None:

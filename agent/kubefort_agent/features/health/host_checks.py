@@ -21,7 +21,7 @@ from kubefort.kubeadm.proxy import proxy_address, proxy_healthz_url, proxy_mode
 from kubefort.kubeadm.run_modes import run_modes, runs_proxy
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check, Condition
-from kubefort.model.reports.health import HostHealth, Reason
+from kubefort.model.reports.health import HostHealth
 from kubefort.system.paths import PKI
 from kubefort.system.retry import within
 
@@ -85,7 +85,7 @@ async def check_cheaply(
         _runtimes(spec, probes, root, grace), _proxy_pod(spec, root, grace), _services(spec, root, grace)
     )
     again = any(
-        each.name in (Reason.CONTAINERD_CONFIG, Reason.CONTAINERD_DROP_IN, Reason.CONTAINERD_NOT_CHECKED)
+        each.name in (findings.CONTAINERD_CONFIG.id, findings.CONTAINERD_DROP_IN.id, findings.CONTAINERD_NOT_CHECKED.id)
         for each in before or ()
     )
     return runtimes, (
@@ -168,7 +168,7 @@ async def _proxy_pod(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[C
         return ()
     (found,) = await _probe((Probe(PROXY, proxy_healthz_url(spec.cluster)),), root, grace)
     if found.unknown:
-        return (findings.TIMED_OUT.check(f"{PROXY}: {found.message}"),)
+        return (findings.HEALTH_UNKNOWN.check(f"{PROXY}: {found.message}"),)
     return () if found.ok else (findings.PROXY_UNHEALTHY.check(found.message),)
 
 

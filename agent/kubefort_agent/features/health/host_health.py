@@ -93,7 +93,7 @@ class HealthWatcher(HostWatcher):
         if began < self._began or not spec.reaches("node"):  # a slow check must not replace a later one
             return
         bad = [condition for condition in conditions if not condition.ok and condition.name in host_checks.RUNTIMES]
-        runtimes = [findings.TIMED_OUT.check(f"{each.name}: {each.message}") for each in bad if each.unknown]
+        runtimes = [findings.HEALTH_UNKNOWN.check(f"{each.name}: {each.message}") for each in bad if each.unknown]
         if failed := [f"{each.name}: {each.message}" for each in bad if each.failed]:
             runtimes.append(findings.RUNTIME_UNHEALTHY.check("; ".join(failed)))
         self._began = began

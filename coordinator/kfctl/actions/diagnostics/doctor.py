@@ -8,17 +8,17 @@ import time
 from pathlib import Path
 
 import click
-from kubefort.diagnosis.cluster import findings
-from kubefort.diagnosis.hosts import unhealthy
+from kubefort import findings
+from kubefort.diagnosis.cluster import diagnose
+from kubefort.diagnosis.hosts import MAX_CLOCK_SKEW_S, clock_ahead, unhealthy
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Condition
 from kubefort.model.reports import fixes
-from kubefort.model.reports.concerns import MAX_CLOCK_SKEW_S, clock_ahead
 from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
-from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import Overview
 from kubefort.model.text import duration
 from kubefort.pki.identity import Identity
@@ -42,23 +42,22 @@ _PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
 async def examine(
     config: Path, query: HostQuery = NO_HOSTS, *, redact: bool = False, quiet: bool = False
-) -> tuple[Problem, ...]:
+) -> tuple[Finding, ...]:
     """Return all findings. An unavailable coordinator is reported as a finding. `quiet` prints nothing."""
     try:
         async with connect(config, redact=redact, wait_s=ELECTION_WAIT_S) as client:
             asked = time.time()
             overview = await client.checked_overview(query, thorough=True)
             found = [
-                *with_local_missing_data(findings(overview, advice=True)),
+                *with_local_missing_data(diagnose(overview, advice=True)),
                 *_own_clock(overview, asked, time.time()),
             ]
             if not await client.bundles():
-                add = fixes.by_hand("", "kfctl", "bundle", "add", "DIR")
-                found.append(Problem(Reason.NO_BUNDLE, "the coordinator has no bundle", "", (add,)))
+                found.append(findings.NO_BUNDLE.report())
     except KubefortError as error:
         view = await cluster_view.gather(await probes.own_state())
-        found = leaderless.findings(view, error, await _why_not_leading())
-        has_quorum = not any(each.reason == Reason.ETCD_QUORUM_LOST for each in found)
+        found = leaderless.diagnose(view, error, await _why_not_leading())
+        has_quorum = not any(each.reason == findings.ETCD_QUORUM_LOST.id for each in found)
         found += (*(local_missing_data() or await _components(has_quorum=has_quorum)), *await _own_address())
     else:
         require_found(overview)
@@ -67,11 +66,11 @@ async def examine(
         if overview.health and overview.cluster and not quiet:
             click.echo(_with_pods(overview.health), err=True)
     local = await examine_host(config)
-    damage = [each for each in local if each.reason == Reason.FILE_DAMAGED]  # it may be the cause of all others
+    damage = [each for each in local if each.reason == findings.FILE_DAMAGED.id]  # it may be the cause of all others
     return (*damage, *found, *(each for each in local if each not in damage))
 
 
-async def examine_host(config: Path, *, components: bool = False) -> tuple[Problem, ...]:
+async def examine_host(config: Path, *, components: bool = False) -> tuple[Finding, ...]:
     """Return the findings that need no coordinator. With `components`, also check this host's components."""
     found = (local_missing_data() or await _components()) if components else []
     spec = stored_spec()
@@ -87,7 +86,7 @@ def _with_pods(health: ClusterHealth) -> str:
     return f"Checked connectivity with pods on {health.with_pods} node(s) {when}."
 
 
-def _own_clock(overview: Overview, asked: float, answered: float) -> list[Problem]:
+def _own_clock(overview: Overview, asked: float, answered: float) -> list[Finding]:
     """Compare this machine's clock with a time on which hosts and the coordinator agree: they may all be wrong."""
     ahead = overview.time - min(max(overview.time, asked), answered)
     timed = (host for host in overview.known_hosts if host.connected and host.status and host.status.facts.time)
@@ -95,10 +94,10 @@ def _own_clock(overview: Overview, asked: float, answered: float) -> list[Proble
         return []
     what = f"the cluster's clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} this machine's"
     todo = (fixes.by_hand("here and on the control-plane hosts; correct the clock that is wrong", "timedatectl"),)
-    return [Problem(Reason.CLOCK_SKEW, what, "", todo, severity="warning")]
+    return [findings.CLOCK_SKEW.report(what, fixes=todo, severity="warning")]
 
 
-async def _components(*, has_quorum: bool = True) -> list[Problem]:
+async def _components(*, has_quorum: bool = True) -> list[Finding]:
     """Return the unhealthy components of this host, from `kubefort-agent health`, which needs no coordinator.
 
     Without a quorum, no API server is healthy, and no etcd member can be rebuilt.
@@ -135,7 +134,7 @@ async def _why_not_leading() -> str:
     return result.stdout.strip() and f"the coordinator on this host says: {result.stdout.strip()}"
 
 
-async def _own_address() -> list[Problem]:
+async def _own_address() -> list[Finding]:
     """Report that this host no longer has its address, which may be why the coordinator is unavailable."""
     if not (old := await lost_address()):
         return []
@@ -145,12 +144,12 @@ async def _own_address() -> list[Problem]:
         ),
         fixes.by_hand("on each other host, with the coordinator's address", "kfctl", "address", "reconnect", "ADDRESS"),
     )
-    return [Problem(Reason.ADDRESS_LOST, f"this host no longer has its address {old}", "", todo)]
+    return [findings.ADDRESS_LOST.report(f"this host no longer has its address {old}", fixes=todo)]
 
 
-async def _services() -> list[Problem]:
+async def _services() -> list[Finding]:
     """Report this host's Kubefort services that are enabled and meet their unit's condition, but are not running."""
-    found: list[Problem] = []
+    found: list[Finding] = []
     for unit in _UNITS:
         try:
             result = await run("systemctl", "show", unit, f"--property={_PROPERTIES}", check=False, timeout=10)
@@ -163,22 +162,22 @@ async def _services() -> list[Problem]:
             why = f"the unit is {state.get('ActiveState')}"
             host = spec.node.name if (spec := stored_spec()) else ""
             todo = (fixes.journal(unit, host), fixes.run("systemctl", "start", unit, host=host))
-            found.append(Problem(Reason.UNIT_NOT_RUNNING, what, why, todo, subject=unit))
+            found.append(findings.UNIT_NOT_RUNNING.report(what, why, fixes=todo, subject=unit))
     return found
 
 
-def _host_certificate() -> list[Problem]:
+def _host_certificate() -> list[Finding]:
     """Report this host's client certificate if it has expired."""
     try:
         check_valid(Identity.load(paths.IDENTITY))
     except Refused as error:
-        return [Problem(Reason.IDENTITY_INVALID, error.message, "", (fixes.by_hand(error.hint),))]
+        return [findings.IDENTITY_INVALID.report(error.message, fixes=(fixes.by_hand(error.hint),))]
     except (KubefortError, OSError):
         return []  # not a member, or not root
     return []
 
 
-def _operator_certificate(config: Path) -> list[Problem]:
+def _operator_certificate(config: Path) -> list[Finding]:
     """Report the operator certificate if it expires within 14 days."""
     try:
         expires = credentials.load(config).identity.expires
@@ -191,4 +190,4 @@ def _operator_certificate(config: Path) -> list[Problem]:
     why = f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
     line = fixes.script(f"rm {shlex.quote(str(config))} && kfctl init")
     todo = (fixes.by_hand("as root on a host that runs a coordinator", *line, destructive=True),)
-    return [Problem(Reason.OPERATOR_CERTIFICATE_EXPIRING, what, why, todo, severity="warning")]
+    return [findings.OPERATOR_CERTIFICATE_EXPIRING.report(what, why, fixes=todo)]

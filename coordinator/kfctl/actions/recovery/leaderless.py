@@ -9,13 +9,14 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import click
+from kubefort import findings
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import document
 from kubefort.model.hosts import coordinators
 from kubefort.model.operations.etcd_operation import DefragmentEtcdArguments
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fleet import DISCONNECTED, NO_HOSTS, HostQuery
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview, SnapshotOverview
 from kubefort.model.settings.cluster import CONTROL_PLANE
 
@@ -102,7 +103,7 @@ async def snapshots(config: Path) -> tuple[SnapshotOverview, ...]:
     return await _local_snapshots()
 
 
-def findings(view: ClusterView, error: KubefortError, said: str = "") -> list[Problem]:
+def diagnose(view: ClusterView, error: KubefortError, said: str = "") -> list[Finding]:
     """Explain `error`, for which kfctl can use no coordinator. `said` is the status line of this host's coordinator.
 
     Hosts that are down come first. Only if they do not explain the missing leader, etcd is next.
@@ -127,10 +128,10 @@ def findings(view: ClusterView, error: KubefortError, said: str = "") -> list[Pr
         if members and not found:
             todo += (fixes.kfctl("etcd", "defrag", when="if a member has the alarm NOSPACE"),)
         todo += (_take_over(view, "if no leader is elected, as when etcd has older data"),)
-    return [*found, Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, "; ".join(filter(None, why)), todo)]
+    return [*found, findings.COORDINATOR_UNAVAILABLE.report(error.message, "; ".join(filter(None, why)), fixes=todo)]
 
 
-def hosts_down(view: ClusterView) -> Iterator[Problem]:
+def hosts_down(view: ClusterView) -> Iterator[Finding]:
     """Yield the finding for the control-plane hosts that do not answer, and one for what cannot be known about them."""
     if not view.down or view.with_leader or view.rejecting:  # another host can tell more
         return
@@ -160,18 +161,14 @@ def hosts_down(view: ClusterView) -> Iterator[Problem]:
             todo.append(fixes.kfctl("restore", "--lost", ",".join(down), when=when, host=view.newest, destructive=True))
         else:
             todo.append(fixes.by_hand("only if they stay off for good, run `kfctl restore BACKUP`"))
-    yield Problem(Reason.HOST_UNREACHABLE, what, why, fixes.ordered(todo), down)
+    yield findings.HOST_UNREACHABLE.report(what, why, fixes=fixes.ordered(todo), hosts=down)
     if not is_known and len(view.keep_off) < len(down):
-        yield Problem(
-            Reason.STATE_MAY_BE_OUTDATED,
-            "cannot know whether a restore has left out any of the hosts that are down",
-            f"the coordinator state on {', '.join(view.silent)} cannot be read from here, and may be newer",
-            (fixes.by_hand("if anyone has run `kfctl restore`, start only the host that it ran on, and ask it"),),
-            severity="warning",
+        yield findings.STATE_MAY_BE_OUTDATED.report(
+            detail=f"the coordinator state on {', '.join(view.silent)} cannot be read from here, and may be newer",
         )
 
 
-def _lost_quorum(view: ClusterView) -> Problem | None:
+def _lost_quorum(view: ClusterView) -> Finding | None:
     """Return the finding for too few members that respond. A healthy member proves that the others are only slow."""
     voters = [each for each in view.etcd or () if not each.learner]
     silent = [voter for voter in voters if not voter.version]
@@ -181,16 +178,15 @@ def _lost_quorum(view: ClusterView) -> Problem | None:
         return None
     hosts = tuple(each.host for each in silent if each.host)
     shows = "shows why etcd does not respond there"
-    return Problem(
-        Reason.ETCD_QUORUM_LOST,
+    return findings.ETCD_QUORUM_LOST.report(
         f"etcd has no quorum: {running} of {len(voters)} members running, {needed} required",
         "until it has, the API is unavailable and no coordinator leads",
-        (
+        fixes=(
             *(fixes.inspect("kfctl", "doctor", shows=shows, host=name) for name in hosts if name not in view.down),
             *(fix for each in hosts_down(view) for fix in each.fixes if fix.kind == "power-on"),
             _take_over(view, "if the members keep exiting, for example because of a setting"),
         ),
-        hosts,
+        hosts=hosts,
     )
 
 

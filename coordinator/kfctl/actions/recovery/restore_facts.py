@@ -9,7 +9,7 @@ import dataclasses
 import os
 from collections.abc import Callable, Sequence
 
-from kubefort.diagnosis.cluster import newest_snapshot
+from kubefort.diagnosis.backups import newest_snapshot
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import canonical
 from kubefort.model import document

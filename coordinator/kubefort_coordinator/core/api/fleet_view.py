@@ -8,10 +8,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import kubefort
+from kubefort.diagnosis import host_rows
+from kubefort.diagnosis.hosts import next_change
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
 from kubefort.model.operations.operation import OperationState
-from kubefort.model.reports import concerns, fleet
 from kubefort.model.reports.health import HostHealth
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import CONTROL_PLANE, RunMode
@@ -33,7 +34,7 @@ class _CachedRow:
     sources: tuple[object, ...]
     since: float
     until: float
-    row: fleet.Row
+    row: host_rows.Row
 
 
 class FleetView:
@@ -45,9 +46,9 @@ class FleetView:
         self._cluster: ClusterRecord | None = None
         self._holders: frozenset[str] = frozenset()
         self._modes: dict[object, dict[str, RunMode]] = {}
-        self._traits: dict[fleet.Traits, fleet.Traits] = {}
+        self._traits: dict[host_rows.Traits, host_rows.Traits] = {}
 
-    def rows(self, answers: Mapping[str, HostHealth] | None = None) -> list[fleet.Row]:
+    def rows(self, answers: Mapping[str, HostHealth] | None = None) -> list[host_rows.Row]:
         """Return the rows of all hosts in enrolment order. Agents' `answers` replace what they reported earlier."""
         coordinator = self._coordinator
         now = self._coordinator.clock()
@@ -74,7 +75,7 @@ class FleetView:
             if entry is None or entry.sources != sources or not entry.since <= now < entry.until:
                 seen = self._describe(host, now, generation)
                 expiry = host.certificate_not_after if host.certificate_not_after > now else math.inf
-                entry = _CachedRow(sources, now, min(expiry, concerns.next_change(seen, now)), self._row(seen, now))
+                entry = _CachedRow(sources, now, min(expiry, next_change(seen, now)), self._row(seen, now))
             entries[name] = entry
             if answers and name in answers:
                 rows.append(self._row(_with_answer(self._describe(host, now, generation), answers[name]), now))
@@ -90,8 +91,8 @@ class FleetView:
         seen = self._describe(coordinator.records.require_host(name), coordinator.clock(), generation)
         return _with_answer(seen, answer) if answer else seen
 
-    def _row(self, host: HostOverview, now: float) -> fleet.Row:
-        row = fleet.row_of(host, now, kubefort.__version__)
+    def _row(self, host: HostOverview, now: float) -> host_rows.Row:
+        row = host_rows.row_of(host, now, kubefort.__version__)
         return row._replace(traits=self._traits.setdefault(row.traits, row.traits))
 
     def _describe(self, host: HostRecord, now: float, generation: int) -> HostOverview:
@@ -146,7 +147,7 @@ def describe(
 
 
 def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]) -> Overview:
-    """Return what is needed to judge the cluster. `fleet.with_hosts` adds the hosts."""
+    """Return what is needed to judge the cluster. `host_rows.with_hosts` adds the hosts."""
     record = coordinator.records.cluster()
     overview = Overview(
         version=kubefort.__version__,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 
+from kubefort.diagnosis import host_rows
 from kubefort.model import document
 from kubefort.model.operations.phases import summarized
 from kubefort.model.reports import fleet, selector
@@ -36,18 +36,18 @@ class Overviews:
 
     def overview(self) -> Overview:
         """Return the state of the cluster as one document."""
-        return self._build(self._view.rows(), fleet.ALL_HOSTS, self._view.host, math.inf)[0]
+        return self._build(self._view.rows(), fleet.ALL_HOSTS, self._view.host, None)[0]
 
     def _build(
         self,
-        rows: Sequence[fleet.Row],
+        rows: Sequence[host_rows.Row],
         query: fleet.HostQuery,
         host: Callable[[str], HostOverview],
-        page_bytes: float,
+        page_bytes: int | None,
         health: ClusterHealth | None = None,
     ) -> tuple[Overview, list[str]]:
         overview = without_hosts(self._coordinator, map(summarized, self._runner.states()))
-        return fleet.with_hosts(replace(overview, health=health), rows, query, host, page_bytes)
+        return host_rows.with_hosts(replace(overview, health=health), rows, query, host, page_bytes)
 
 
 def parse_query(request: wire.GetOverviewRequest) -> fleet.HostQuery:

@@ -170,7 +170,7 @@ class Redactor:
             and replace(overview.health, problems=tuple(map(self._problem, overview.health.problems))),
         )
 
-    def _problem(self, problem: health.Problem) -> health.Problem:
+    def _problem(self, problem: health.Finding) -> health.Finding:
         fixes = tuple(replace(fix, description=self._text(fix.description)) for fix in problem.fixes)
         return replace(problem, message=self._text(problem.message), detail=self._text(problem.detail), fixes=fixes)
 

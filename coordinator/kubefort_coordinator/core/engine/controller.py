@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import ClassVar
 
+from kubefort import findings
 from kubefort.errors import Refused, Unavailable
-from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.text import format_names, quoted
 from kubefort.system import log
 from kubefort.system.supervisor import Supervisor, Watcher
@@ -84,15 +84,11 @@ async def _tolerating_outage(name: str, work: Callable[[], Awaitable[object]]) -
         LOG.warning("cannot act yet", controller=name, error=error.message)
 
 
-def problems(coordinator: Coordinator) -> list[Problem]:
+def problems(coordinator: Coordinator) -> list[Finding]:
     """Return one warning that names the controllers that keep failing, if any do."""
     failing = coordinator.memory(Supervisor).failing
     if not (names := sorted(failing)):
         return []
     message = f"background work of the coordinator keeps failing: {format_names(names)}"
     detail = "\n".join(f"{name}: {quoted('error of a controller', failing[name])}" for name in names[:3])
-    todo = (
-        fixes.by_hand("read the log on the leader's host", "journalctl", "-u", "kubefort-coordinator", "-n", "50"),
-        fixes.by_hand("if the work hangs, restart the leader", "systemctl", "restart", "kubefort-coordinator"),
-    )
-    return [Problem(Reason.CONTROLLER_FAILING, message, detail, todo, severity="warning", subject=names[0])]
+    return [findings.CONTROLLER_FAILING.report(message, detail, subject=names[0])]

@@ -7,9 +7,10 @@ import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import AddonOverview
 from kubefort.model.settings.addons import Addon, AddonArguments
 from kubefort.model.settings.named_addons import RETRY, is_enforcer
@@ -32,14 +33,13 @@ CORE_TIMEOUT_S = 5.0
 RETRY_AFTER_S = 300.0
 MAX_REPAIRS = 3
 """Within RETRY_AFTER_S. If something keeps deleting an object, repairs do not help."""
-_APPLY = (fixes.by_hand("with your cluster.yaml", "kfctl", "apply", "-f", "FILE"),)
 
 
 @dataclass(frozen=True)
 class Drift:
     """How an installed add-on differs from its record. `missing` is set if deleted objects are the only difference."""
 
-    problem: Problem | None = None
+    problem: Finding | None = None
     missing: tuple[ObjectRef, ...] = ()
 
 
@@ -80,15 +80,15 @@ async def refresh_all(coordinator: Coordinator) -> None:
 async def compare(api: KubernetesClient, record: AddonRecord) -> Drift:
     """Compare an installed add-on with the cluster. Raises the client's errors."""
     name = f"add-on {record.name}"
-    modified = Drift(Problem(Reason.ADDON_MODIFIED, f"{name} was changed outside Kubefort, or restored", "", _APPLY))
+    modified = Drift(findings.ADDON_MODIFIED.report(f"{name} was changed outside Kubefort, or restored"))
     if record.release is not None:
         history = await releases.history(api, record.namespace, record.name)
         if not history:
             detail = "its Helm release does not exist"
-            return Drift(Problem(Reason.ADDON_MISSING, f"{name} is incomplete", detail, _APPLY))
+            return Drift(findings.ADDON_MISSING.report(f"{name} is incomplete", detail))
         if history[-1].status != "deployed":
             detail = f"the status of its Helm release is {history[-1].status}"
-            return Drift(Problem(Reason.ADDON_FAILED, f"{name} is not deployed", detail, _APPLY))
+            return Drift(findings.ADDON_FAILED.report(f"{name} is not deployed", detail))
         if history[-1].uid != record.release.revision:
             return modified
     lives = await inventory.lasting(api, record)
@@ -98,7 +98,7 @@ async def compare(api: KubernetesClient, record: AddonRecord) -> Drift:
         return modified
     if missing := tuple(ref for ref, live in lives.items() if live is None):
         detail = f"missing: {format_names(list(map(str, missing)))}"
-        return Drift(Problem(Reason.ADDON_MISSING, f"{name} is incomplete", detail, _APPLY), missing)
+        return Drift(findings.ADDON_MISSING.report(f"{name} is incomplete", detail), missing)
     return Drift()
 
 
@@ -152,22 +152,21 @@ def overview(coordinator: Coordinator) -> tuple[AddonOverview, ...]:
     return (*listed, *(AddonOverview(each.name, "", "remove") for each in content.removed(coordinator, wanted)))
 
 
-def problems(coordinator: Coordinator) -> Iterator[Problem]:
+def problems(coordinator: Coordinator) -> Iterator[Finding]:
     """Yield a problem for each add-on that is not as cluster.yaml lists it. Uses the result of the last `check`."""
     wanted = {each.name: each for each in _wanted(coordinator)}
     for each in overview(coordinator):
         addon = wanted.get(each.name)
         if addon and (why := content.record_of(coordinator, addon).unfetched):
             effect = ", so it enforces no network policy" * is_enforcer(addon)
-            yield Problem(
-                Reason.ADDON_FAILED,
+            yield findings.ADDON_FAILED.report(
                 f"add-on {addon.name} is not installed{effect}",
                 quoted("cannot fetch it", why),
-                (fixes.run("sh", "-c", RETRY, when="once it can be downloaded, or a bundle has it"),),
+                fixes=(fixes.run("sh", "-c", RETRY, when="once it can be downloaded, or a bundle has it"),),
                 severity="error" if effect else "warning",
             )
         elif each.pending:
-            unfinished = Problem(Reason.ADDON_FAILED, f"add-on {each.name} has pending changes", each.pending, _APPLY)
+            unfinished = findings.ADDON_FAILED.report(f"add-on {each.name} has pending changes", each.pending)
             yield coordinator.memory(LastCheck).by_addon.get(each.name, unfinished)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from kubefort.model.reports.health import Problem
+from kubefort.model.reports.health import Finding
 
 from kubefort_coordinator.features.addons.records import ObjectRef
 
@@ -23,4 +23,4 @@ class CoreObjects:
 class LastCheck:
     """The drift of each add-on that has any."""
 
-    by_addon: dict[str, Problem] = field(default_factory=dict)
+    by_addon: dict[str, Finding] = field(default_factory=dict)

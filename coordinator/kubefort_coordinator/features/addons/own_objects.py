@@ -11,12 +11,13 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from kubefort import findings
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import PROXY, PROXY_PORTS
 from kubefort.model.document import Object
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.settings.addons import Addon
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import format_names
@@ -36,8 +37,8 @@ COREFILE = ObjectRef("v1", "ConfigMap", DNS, "kube-system")
 APPLY = "kfctl config view >current.yaml && kfctl apply -f current.yaml"
 
 _AT_ONCE = 4
-_DNS_FAILURES = (Reason.DNS_TIMEOUT, Reason.DNS_FAILED, Reason.POD_DNS_FAILED)
-_PROXY_FAILURES = (Reason.SERVICE_UNREACHABLE, Reason.NEW_SERVICE_UNREACHABLE, Reason.PROXY_UNHEALTHY)
+_DNS_FAILURES = (findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id, findings.POD_DNS_FAILED.id)
+_PROXY_FAILURES = (findings.SERVICE_UNREACHABLE.id, findings.NEW_SERVICE_UNREACHABLE.id, findings.PROXY_UNHEALTHY.id)
 _OPT_OUT = {DNS: "dns: none", PROXY: "kubeProxy: {mode: none}"}
 _EFFECTS = {
     # the name of a permission → what does not work without it, and whether applications notice
@@ -139,14 +140,14 @@ async def put_back(coordinator: Coordinator, refs: Collection[ObjectRef]) -> Non
     )
 
 
-def problems(missing: Sequence[ObjectRef]) -> Iterator[Problem]:
+def problems(missing: Sequence[ObjectRef]) -> Iterator[Finding]:
     """Yield a finding for each component that lacks objects, and for each effect of missing permissions."""
     for component, setting in _OPT_OUT.items():
         if names := [str(ref) for ref in missing if component_of(ref) == component and not inventory.grants(ref)]:
             why = f"Kubefort puts back what is deleted within a minute, unless cluster.yaml has `{setting}`"
             what = f"{format_names(names)} {'does' if len(names) == 1 else 'do'} not exist"
             apply = fixes.run(*fixes.script(APPLY), when="puts it back now")
-            yield Problem(Reason.ADDON_MISSING, what, why, (apply,), subject=component)
+            yield findings.ADDON_MISSING.report(what, why, fixes=(apply,), subject=component)
     effects: dict[tuple[str, bool], list[ObjectRef]] = {}
     for ref in filter(inventory.grants, missing):
         effects.setdefault(_EFFECTS.get(f"{ref.kind} {ref.name}") or _EFFECTS.get(ref.name, _OF_KUBEADM), []).append(
@@ -160,15 +161,17 @@ def problems(missing: Sequence[ObjectRef]) -> Iterator[Problem]:
         grant = fixes.run(*fixes.script(line), when="grants the permissions again")
         what = f"{effect} without {format_names(list(map(str, refs)))}"
         why = "it was deleted, and Kubefort never grants permissions again by itself"
-        yield Problem(Reason.PERMISSION_MISSING, what, why, (grant,), (), "error" if is_error else "warning", component)
+        yield findings.PERMISSION_MISSING.report(
+            what, why, fixes=(grant,), severity="error" if is_error else "warning", subject=component
+        )
 
 
-async def with_edits(coordinator: Coordinator, api: KubernetesClient, found: Sequence[Problem]) -> list[Problem]:
+async def with_edits(coordinator: Coordinator, api: KubernetesClient, found: Sequence[Finding]) -> list[Finding]:
     """Add to each failure of DNS or Services the edited objects that may explain it. Raises the client's errors."""
     is_alone = len(coordinator.hosts.members()) == 1
     edits = dict[str, dict[ObjectRef, list[str]]]()
 
-    async def explained(problem: Problem) -> Problem:
+    async def explained(problem: Finding) -> Finding:
         is_of_dns = problem.reason in _DNS_FAILURES and (is_alone or len(problem.hosts) > 1)
         component = DNS if is_of_dns else PROXY if problem.reason in _PROXY_FAILURES else ""
         if not component or problem.severity != "error":

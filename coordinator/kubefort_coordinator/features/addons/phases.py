@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from kubefort import findings
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.reports.health import Reason
 from kubefort.model.settings.addons import Addon
 from kubefort.model.settings.named_addons import RETRY, Named
 from kubefort.model.text import abridged, format_names
@@ -161,12 +161,12 @@ class WaitForAddon(_AddonPhase):
         for each in readiness.workloads_of(record, "error"):
             try:
                 problem = (await readiness.check(api, each)).problem
-                if problem and (problem.reason, problem.severity) == (Reason.ADDON_UNSCHEDULABLE, "warning"):
+                if problem and (problem.reason, problem.severity) == (findings.ADDON_UNSCHEDULABLE.id, "warning"):
                     warnings.append(f"{problem.message} ({problem.detail})")
                     continue
                 if problem:
                     why = problem.message + (f" ({problem.detail})" if problem.detail else "")
-                    cannot_start = isinstance(addon, Named) and problem.reason == Reason.ADDON_CANNOT_START
+                    cannot_start = isinstance(addon, Named) and problem.reason == findings.ADDON_CANNOT_START.id
                     if cannot_start and elapsed >= min(PULL_TIMEOUT_S, addon.timeout_seconds):
                         why = content.without_secrets(coordinator, addon, why)
                         warnings.append(f"{why}; fix the cause, then check with `kfctl status`")

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
@@ -14,7 +15,7 @@ from kubefort.model.document import Object
 from kubefort.model.reports import fixes
 from kubefort.model.reports.crash_signatures import termination_log
 from kubefort.model.reports.fixes import argument
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.settings.named_addons import is_enforcer
 from kubefort.model.text import one_line, quoted
 from kubefort.system.retry import within
@@ -32,7 +33,12 @@ _CANNOT_START = (
     *("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"),
     *("CreateContainerConfigError", "CreateContainerError", "RunContainerError"),
 )
-_WORST_FIRST = (Reason.ADDON_CRASH_LOOP, Reason.ADDON_CANNOT_START, Reason.ADDON_NOT_READY, Reason.ADDON_UNSCHEDULABLE)
+_WORST_FIRST = (
+    findings.ADDON_CRASH_LOOP,
+    findings.ADDON_CANNOT_START,
+    findings.ADDON_NOT_READY,
+    findings.ADDON_UNSCHEDULABLE,
+)
 
 
 @dataclass(frozen=True)
@@ -61,14 +67,14 @@ class AddonState:
 
     addon: AddonWorkload
     ready: int | None
-    problem: Problem | None = None
+    problem: Finding | None = None
 
 
 @dataclass(frozen=True)
 class PodFault:
     """Why a pod is not ready. `container` is the one whose log explains it, if any."""
 
-    reason: Reason
+    reason: findings.FindingType
     pod: str
     state: str
     container: str = ""
@@ -110,7 +116,9 @@ async def check(api: KubernetesClient, addon: AddonWorkload, node: str = "", awa
     workload = await api.get(addon.kind, addon.name, addon.namespace, "apps/v1")
     if workload is None:
         todo = (fixes.inspect("kubectl", "-n", addon.namespace, "get", f"{addon.kind.lower()}s"),)
-        missing = Problem(Reason.ADDON_MISSING, f"{addon} does not exist", "", todo, (), addon.if_missing or "warning")
+        missing = findings.ADDON_MISSING.report(
+            f"{addon} does not exist", fixes=todo, severity=addon.if_missing or "warning"
+        )
         return AddonState(addon, None, missing if addon.if_missing else None)
     ready, wanted = workloads.counts(workload)
     wanted = max(wanted, addon.hosts)
@@ -120,12 +128,12 @@ async def check(api: KubernetesClient, addon: AddonWorkload, node: str = "", awa
     if not status.get("observedGeneration"):
         message = f"{addon} has no pods yet"
         todo = (fixes.logs("kube-controller-manager"),)
-        return AddonState(addon, 0, Problem(Reason.ADDON_NOT_READY, message, "", todo))
+        return AddonState(addon, 0, findings.ADDON_NOT_READY.report(message, fixes=todo))
     if addon == COREDNS and not wanted:
         todo = (fixes.run("kubectl", "-n", SYSTEM, "scale", "deployment", "coredns", "--replicas=2"),)
         why = "pods cannot resolve names; if another server answers them, set `dns: none` in cluster.yaml"
         return AddonState(
-            addon, 0, Problem(Reason.ADDON_MODIFIED, f"{addon} has 0 replicas", why, todo, subject=addon.name)
+            addon, 0, findings.ADDON_MODIFIED.report(f"{addon} has 0 replicas", why, fixes=todo, subject=addon.name)
         )
     if (ready >= wanted and not unavailable) or (node and not own and ready):
         return AddonState(addon, ready)
@@ -156,9 +164,9 @@ async def _sample_pods(api: KubernetesClient, namespace: str, labels: str) -> li
     return [pod for pod in await asyncio.gather(*(api.get("Pod", name, namespace) for name in names)) if pod]
 
 
-def _problem(addon: AddonWorkload, ready: int, wanted: int, fault: PodFault | None, others: list[PodFault]) -> Problem:
+def _problem(addon: AddonWorkload, ready: int, wanted: int, fault: PodFault | None, others: list[PodFault]) -> Finding:
     """Pods that fail are an error. Pods that are only starting or pending are a warning while another one is ready."""
-    reason = fault.reason if fault else Reason.ADDON_NOT_READY
+    reason = fault.reason if fault else findings.ADDON_NOT_READY
     kubectl = ("kubectl", "-n", addon.namespace)
     workload = f"{addon.kind.lower()}/{addon.name}"
     steps = [fixes.inspect(*kubectl, "describe", f"pod/{fault.pod}" if fault else workload)]
@@ -167,12 +175,11 @@ def _problem(addon: AddonWorkload, ready: int, wanted: int, fault: PodFault | No
         if addon == COREDNS:
             steps.append(fixes.by_hand("if the Corefile is the cause", *kubectl, "edit", "configmap", "coredns"))
         steps.append(fixes.by_hand("after you have fixed the cause", *kubectl, "rollout", "restart", workload))
-    failing = reason in (Reason.ADDON_CRASH_LOOP, Reason.ADDON_CANNOT_START)
-    return Problem(
-        reason,
+    failing = reason in (findings.ADDON_CRASH_LOOP, findings.ADDON_CANNOT_START.id)
+    return reason.report(
         f"{addon} has {ready} of {wanted} pods ready",
         "\n".join(f"pod {each.pod}: {each.state}" for each in (fault, *others) if each),
-        tuple(steps),
+        fixes=tuple(steps),
         severity="error" if failing or not ready or addon.hosts else "warning",
         subject=addon.name,
     )
@@ -190,7 +197,7 @@ def pod_fault(pod: Object) -> PodFault | None:
         return None
     for condition in status.get("conditions") or ():
         if condition.get("reason") == "Unschedulable":
-            return PodFault(Reason.ADDON_UNSCHEDULABLE, name, one_line(f"Pending: {condition.get('message', '')}"))
+            return PodFault(findings.ADDON_UNSCHEDULABLE, name, one_line(f"Pending: {condition.get('message', '')}"))
     node = pod.get("spec", {}).get("nodeName")
     state = "not ready" if status.get("phase") == "Running" else "Pending"
     where = f" on {node}" if node else ""
@@ -204,12 +211,12 @@ def pod_fault(pod: Object) -> PodFault | None:
             cause = f"{last.get('reason', 'Error')}, exit code {last.get('exitCode')}"
             suffix = f" {quoted('termination message', last['message'])}" if last.get("message") else ""
             text = f"CrashLoopBackOff{where} ({cause}, restarts: {restarts}){suffix}"
-            return PodFault(Reason.ADDON_CRASH_LOOP, name, one_line(text), container["name"])
+            return PodFault(findings.ADDON_CRASH_LOOP, name, one_line(text), container["name"])
         if waiting.get("reason") in _CANNOT_START:
             text = f"{waiting['reason']}{where} {quoted('the kubelet says', waiting.get('message', ''))}"
-            return PodFault(Reason.ADDON_CANNOT_START, name, one_line(text))
+            return PodFault(findings.ADDON_CANNOT_START, name, one_line(text))
         state = waiting.get("reason") or state
-    return PodFault(Reason.ADDON_NOT_READY, name, one_line(state + where))
+    return PodFault(findings.ADDON_NOT_READY, name, one_line(state + where))
 
 
 async def _last_log_line(api: KubernetesClient, namespace: str, fault: PodFault) -> str:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 
+from kubefort import findings
+from kubefort.diagnosis.hosts import MAX_CLOCK_SKEW_S
 from kubefort.model.reports import fixes
-from kubefort.model.reports.concerns import MAX_CLOCK_SKEW_S
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.text import format_names
 from kubefort.pki import identity
 from msgspec.structs import replace
@@ -76,7 +77,7 @@ def correct_records(coordinator: Coordinator) -> None:
         coordinator.events.record("", "ClockSetBack", "recorded times were in the future, and were set to the present")
 
 
-def restarts_due(coordinator: Coordinator) -> Iterator[Problem]:
+def restarts_due(coordinator: Coordinator) -> Iterator[Finding]:
     """Name the restarts that a corrected clock needs. Only its host says that it was ahead, so a person decides."""
     members = coordinator.hosts.members()
     control_planes = coordinator.hosts.control_planes()
@@ -89,7 +90,7 @@ def restarts_due(coordinator: Coordinator) -> Iterator[Problem]:
         if names := tuple(host.name for host in clocks_of if _corrected_at(coordinator, host) > restarted):
             message = f"the clock of {format_names(names)} was set back"
             todo = (fixes.kfctl("restart", component),)
-            yield Problem(Reason.CLOCK_SET_BACK, message, effect, todo, names, "warning", component)
+            yield findings.CLOCK_SET_BACK.report(message, effect, fixes=todo, hosts=names, subject=component)
 
 
 def _corrected_at(coordinator: Coordinator, host: HostRecord) -> float:

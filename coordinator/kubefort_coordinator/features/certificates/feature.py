@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from kubefort.model.reports.health import Problem
+from kubefort.model.reports.health import Finding
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.feature import Feature
@@ -26,5 +26,5 @@ class Certificates(Feature):
     )
     controllers = (clock.Clock,)
 
-    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         return (*rotate.unfinished(coordinator), *clock.restarts_due(coordinator))

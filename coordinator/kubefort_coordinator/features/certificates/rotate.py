@@ -11,11 +11,12 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import msgspec
+from kubefort import findings
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.operations.operation import RotateArguments
 from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.settings.keys import SECRETS, STEPS, KeyStep, restarted_for
 from kubefort.model.text import format_names
@@ -172,7 +173,7 @@ def skip_finished_steps(coordinator: Coordinator) -> None:
         coordinator.publisher.update_cluster(rotation=msgspec.structs.replace(rotation, begun=rotation.finished))
 
 
-def unfinished(coordinator: Coordinator) -> Iterator[Problem]:
+def unfinished(coordinator: Coordinator) -> Iterator[Finding]:
     """Report a rotation that no operation is going to finish, with the command for exactly its keys."""
     record = coordinator.records.cluster()
     operations = coordinator.records.operations()
@@ -188,7 +189,7 @@ def unfinished(coordinator: Coordinator) -> Iterator[Problem]:
     why = "until it is, no other key can be rotated"
     when = "if a workload cannot become ready; pods that you do not restart yourself lose access to the API"
     without = (fixes.run(*finish.arguments, "--no-restart-workloads", when=when),) if "kubernetes" in keys else ()
-    yield Problem(Reason.KEY_ROTATION_UNFINISHED, what, why, (finish, *without), severity="warning")
+    yield findings.KEY_ROTATION_UNFINISHED.report(what, why, fixes=(finish, *without))
 
 
 def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str, ...]:

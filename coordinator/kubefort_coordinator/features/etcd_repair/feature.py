@@ -7,7 +7,7 @@ from typing import Any
 
 from kubefort.model import document
 from kubefort.model.document import Document
-from kubefort.model.reports.health import Problem
+from kubefort.model.reports.health import Finding
 from kubefort.v1 import control_pb2 as wire
 
 from kubefort_coordinator.core.context import Coordinator
@@ -33,6 +33,6 @@ class EtcdRepair(Feature):
 
         return {"GetEtcdStatus": status}
 
-    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         problems = await member_lists.check(coordinator)
         return [problem for problem in problems if not problem.hosts or problem.host in hosts]

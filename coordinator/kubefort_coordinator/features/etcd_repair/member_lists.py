@@ -7,11 +7,12 @@ import contextlib
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.text import one_line
 from kubefort.system.paths import PKI
 from kubefort.system.retry import within
@@ -38,7 +39,7 @@ Lists = Mapping[str, Sequence[EtcdClusterMember]]
 """Host → the members that its etcd lists."""
 
 
-async def check(coordinator: Coordinator) -> list[Problem]:
+async def check(coordinator: Coordinator) -> list[Finding]:
     """Return the problems in etcd's member lists. A member that does not answer is ignored; other checks report it."""
     record = coordinator.records.cluster()
     if record is None or not record.bootstrapped or record.cluster.external_etcd or _is_changing(coordinator):
@@ -66,7 +67,7 @@ def _is_changing(coordinator: Coordinator) -> bool:
     return False
 
 
-def differences(hosts: Sequence[HostRecord], lists: Lists) -> Iterator[Problem]:
+def differences(hosts: Sequence[HostRecord], lists: Lists) -> Iterator[Finding]:
     """Yield the problems in the `lists`, of which there is at least one. `hosts` are all control-plane hosts."""
     majority = _majority_lists(lists)
     for name in lists:
@@ -103,7 +104,7 @@ def _membership(members: Sequence[EtcdClusterMember]) -> frozenset[object]:
     return frozenset((member.id, member.peer_urls, member.is_learner) for member in members)
 
 
-def _disagreement(host: str, *, can_rebuild: bool) -> Problem:
+def _disagreement(host: str, *, can_rebuild: bool) -> Finding:
     steps = [_restart_fix(host)]
     if can_rebuild:
         steps.append(
@@ -112,7 +113,7 @@ def _disagreement(host: str, *, can_rebuild: bool) -> Problem:
     return _problem(f"etcd on {host} lists other members than the rest of the cluster", host, *steps)
 
 
-def _problem_with_member_of(host: HostRecord, lists: Lists) -> Problem | None:
+def _problem_with_member_of(host: HostRecord, lists: Lists) -> Finding | None:
     """Return what is wrong with the way in which the `lists` show the member on a host, or None."""
     entries: dict[str, EtcdClusterMember] = {}  # by the host whose etcd lists it
     for listing_host, members in lists.items():
@@ -145,7 +146,7 @@ def _is_incomplete(member: EtcdClusterMember) -> bool:
     return not member.name or not member.client_urls
 
 
-def _foreign_member(member: EtcdClusterMember, witness: HostRecord) -> Problem:
+def _foreign_member(member: EtcdClusterMember, witness: HostRecord) -> Finding:
     """Return the problem of a member that is on no host. The command that removes it runs on `witness`."""
     member_id = f"{member.id:x}"
     name = one_line(f"{member.name or member_id} ({', '.join(member.peer_urls)})", 200)
@@ -165,6 +166,6 @@ def _etcdctl_command(address: str) -> tuple[str, ...]:
     return ("etcdctl", f"--endpoints=https://{host_port(address, 2379)}", *tls)
 
 
-def _problem(message: str, host: str | None, *steps: Fix) -> Problem:
+def _problem(message: str, host: str | None, *steps: Fix) -> Finding:
     hosts = () if host is None else (host,)
-    return Problem(Reason.ETCD_MEMBERS_DIFFER, message, hosts=hosts, severity="warning", subject="etcd", fixes=steps)
+    return findings.ETCD_MEMBERS_DIFFER.report(message, fixes=steps, hosts=hosts, subject="etcd")

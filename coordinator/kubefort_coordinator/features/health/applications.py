@@ -18,7 +18,7 @@ from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.health import cluster
 from kubefort_coordinator.features.health.cluster import Background
-from kubefort_coordinator.features.health.connectivity import check, findings, objects
+from kubefort_coordinator.features.health.connectivity import check, reporting, objects
 
 POLL_S = 3.0
 READ_S = 45.0
@@ -132,7 +132,7 @@ class Applications(Controller):
         coordinator = self._coordinator
         now = self._coordinator.monotonic()
         names = check.in_service(coordinator)
-        results = findings.current(coordinator)
+        results = reporting.current(coordinator)
         signs = set(self._from_api)
         for name in names:
             if (session := coordinator.sessions.session(name)).connections and (status := session.status):

@@ -11,9 +11,11 @@ import math
 import time
 from collections.abc import Collection, Mapping, Sequence
 
+from kubefort import findings
+from kubefort.diagnosis import host_rows
 from kubefort.model.hosts.status import Check
-from kubefort.model.reports import fixes, fleet, health
-from kubefort.model.reports.health import ClusterHealth, HostHealth, Problem, Reason
+from kubefort.model.reports import fleet, health
+from kubefort.model.reports.health import ClusterHealth, HostHealth
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 from msgspec.structs import replace
@@ -40,7 +42,6 @@ API_REUSE_S = 5.0
 API_MAX_AGE_S = 300.0
 """A large fleet reuses the result of the API check, and falls back on it while the API is slow, for this long."""
 
-_AGAIN = (fixes.inspect("kfctl", "doctor", shows="checks again, and waits for the result"),)
 _FINE = ("Ready", "Paused", "Unknown")
 
 
@@ -55,7 +56,7 @@ class Checker:
         self._api_timeouts: tuple[float, float] | None = None
 
     async def check(
-        self, rows: Sequence[fleet.Row], query: fleet.HostQuery, *, thorough: bool
+        self, rows: Sequence[host_rows.Row], query: fleet.HostQuery, *, thorough: bool
     ) -> tuple[dict[str, HostHealth], ClusterHealth]:
         """Return the agents' answers by host, and the problems. `thorough` asks every host that `query` matches."""
         coordinator = self._coordinator
@@ -95,19 +96,19 @@ class Checker:
         if unchecked:
             message = f"not checked yet: {format_names(unchecked)}"
             detail = "the agent has just started"
-            problems.append(Problem(Reason.PENDING, message, detail, _AGAIN, tuple(unchecked), "warning"))
+            problems.append(findings.CHECK_PENDING.report(message, detail, hosts=tuple(unchecked)))
         if any(row.checks is not None and row.name not in answers.answered for row in rows):
             age = max(age, health.MAX_RESULT_AGE_S)
         return answers.answered, ClusterHealth(tuple(problems), len(answers.answered), round(age))
 
-    def _silence_s(self, rows: Sequence[fleet.Row], answered: Mapping[str, HostHealth]) -> float:
+    def _silence_s(self, rows: Sequence[host_rows.Row], answered: Mapping[str, HostHealth]) -> float:
         """Return how long an agent must be silent to count as failed. Any busy host may be the coordinator's own."""
         reports = (answered.get(row.name) or self._coordinator.sessions.session(row.name).status for row in rows)
         idle = _is_small(rows) and not any(report and report.busy for report in reports)
         return hosts.IDLE_SILENT_ERROR_S if idle else hosts.SILENT_ERROR_S
 
     def _is_api_only_slow(
-        self, api: cluster.ApiResult, rows: Sequence[fleet.Row], answers: hosts.HealthAnswers
+        self, api: cluster.ApiResult, rows: Sequence[host_rows.Row], answers: hosts.HealthAnswers
     ) -> bool:
         """Return whether a busy control-plane host explains that the API timed out, and has not done so for long."""
         if not api.timed_out:
@@ -138,12 +139,12 @@ class Checker:
             return previous, self._api.age
         message = "nodes and add-ons are still being checked through the Kubernetes API"
         detail = f"the result shown is {self._api.age:.0f} s old" if previous else "there is no result yet"
-        pending = Problem(Reason.PENDING, message, detail, _AGAIN, (), "warning")
+        pending = findings.CHECK_PENDING.report(message, detail)
         if previous is None:
             return cluster.ApiResult([], [pending]), 0.0
         return previous._replace(problems=[*previous.problems, pending]), self._api.age
 
-    def _choose(self, rows: Sequence[fleet.Row], query: fleet.HostQuery, *, thorough: bool) -> list[str]:
+    def _choose(self, rows: Sequence[host_rows.Row], query: fleet.HostQuery, *, thorough: bool) -> list[str]:
         """Return the hosts to ask. In a large fleet, workers take turns after those that are selected or suspect."""
         if _is_small(rows):
             return [row.name for row in rows]
@@ -151,7 +152,7 @@ class Checker:
         planes = [row.name for row in connected if row.traits.role == CONTROL_PLANE]
         workers = [row for row in connected if row.traits.role != CONTROL_PLANE]
         # A host's state may change with its answer, so the states do not choose.
-        selected = fleet.matching(workers, replace(query, states=()))
+        selected = host_rows.matching(workers, replace(query, states=()))
         if thorough:
             names = [row.name for row in selected]
             start = names.index(self._first_skipped) if self._first_skipped in names else 0
@@ -163,7 +164,7 @@ class Checker:
         suspects = [row.name for row in selected if row.name in silent][: LIVE_WORKERS // 4]
         return [*planes, *list(dict.fromkeys((*suspects, *(row.name for row in in_turn))))[:LIVE_WORKERS]]
 
-    def _still_silent(self, rows: Sequence[fleet.Row], asked: Collection[str]) -> list[str]:
+    def _still_silent(self, rows: Sequence[host_rows.Row], asked: Collection[str]) -> list[str]:
         """Return the connected hosts that were not asked now, and have not even acknowledged an earlier check."""
         silent = self._coordinator.questions.health.silent
         since = time.monotonic() - STILL_SILENT_S
@@ -171,12 +172,12 @@ class Checker:
         return [name for name in others if name not in asked and silent[name] <= since]
 
     def with_reconnected(
-        self, found: ClusterHealth, rows: Sequence[fleet.Row], answered: Collection[str]
+        self, found: ClusterHealth, rows: Sequence[host_rows.Row], answered: Collection[str]
     ) -> ClusterHealth:
         """Report the nodes of a small fleet that are connected now, but were not when the check reached them."""
         if not _is_small(rows):
             return found
-        reasons = (Reason.AGENT_TIMEOUT, Reason.PENDING)
+        reasons = (findings.AGENT_TIMEOUT.id, findings.CHECK_PENDING.id)
         asked = {*answered, *(name for each in found.problems if each.reason in reasons for name in each.hosts)}
         others = (row.name for row in rows if row.state not in fleet.DISCONNECTED and row.name not in asked)
         names = tuple(name for name in others if self._coordinator.records.require_host(name).stage == "node")
@@ -184,20 +185,20 @@ class Checker:
             return found
         message = f"could not check {format_names(names)}"
         why = "kubefort-agent was disconnected when the check began"
-        problem = Problem(Reason.AGENT_TIMEOUT, message, why, _AGAIN, names, "warning")
+        problem = findings.AGENT_TIMEOUT.report(message, why, hosts=names)
         return replace(found, problems=(problem, *found.problems))
 
 
-def _is_small(rows: Sequence[fleet.Row]) -> bool:
+def _is_small(rows: Sequence[host_rows.Row]) -> bool:
     return sum([row.traits.role != CONTROL_PLANE for row in rows]) <= LIVE_WORKERS
 
 
 def _is_certain(reason: str, severity: str) -> bool:
     """Return whether a problem is an error whatever the API says. Its result can make a DNS failure a warning."""
-    return severity == "error" and reason not in (Reason.DNS_TIMEOUT, Reason.DNS_FAILED)
+    return severity == "error" and reason not in (findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id)
 
 
-def _has_error(row: fleet.Row) -> bool:
+def _has_error(row: host_rows.Row) -> bool:
     """Return whether a host makes the cluster unhealthy, judged by its state and its own last check."""
     if row.state not in _FINE:
         return True
@@ -205,7 +206,7 @@ def _has_error(row: fleet.Row) -> bool:
 
 
 def _host_checks(
-    rows: Sequence[fleet.Row], answers: hosts.HealthAnswers, members: Collection[str]
+    rows: Sequence[host_rows.Row], answers: hosts.HealthAnswers, members: Collection[str]
 ) -> tuple[Mapping[str, Sequence[Check]], list[str]]:
     """Return each node's newest failed checks, and the nodes without any result. A joining host may lack kube-proxy."""
     failed = {}

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 import msgspec
+from kubefort import findings
 from kubefort.errors import KubefortError, TimedOut
-from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.settings.named_addons import is_enforcer
 from kubefort.system.retry import within
 
@@ -39,7 +39,7 @@ STAGGER_S = 0.1
 class Background:
     """What the controllers have last seen: the problems of a background check, and the Nodes with a bad condition."""
 
-    api_problems: Sequence[Problem] = ()
+    api_problems: Sequence[Finding] = ()
     pressured_nodes: set[str] = field(default_factory=set)
 
 
@@ -47,7 +47,7 @@ class ApiResult(NamedTuple):
     """`timed_out` means that the only problem is that the API did not answer in time."""
 
     states: Sequence[AddonState]
-    problems: Sequence[Problem]
+    problems: Sequence[Finding]
     timed_out: bool = False
 
 
@@ -68,7 +68,7 @@ async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResu
     known = {host.name for host in coordinator.records.hosts()}
     away = {name for name in members if not coordinator.sessions.session(name).connections}
 
-    async def of_owner(api: KubernetesClient, network: str) -> list[Problem]:
+    async def of_owner(api: KubernetesClient, network: str) -> list[Finding]:
         if depth == "background":
             return []
         policies, _ = await asyncio.gather(check_policies(api, network), drift.check(coordinator, api))
@@ -105,8 +105,7 @@ async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResu
         return await within(API_TIMEOUT_S, read_or_repeat())
     except (KubefortError, TimeoutError) as error:
         detail = error.message if isinstance(error, KubefortError) else f"no result within {API_TIMEOUT_S:g} s"
-        message = "nodes and add-ons could not be checked through the Kubernetes API"
-        problem = Problem(Reason.API_NOT_CHECKED, message, detail, (fixes.logs("kube-apiserver"),))
+        problem = findings.API_NOT_CHECKED.report(detail=detail)
         return ApiResult([], [problem], timed_out=isinstance(error, (TimedOut, TimeoutError)))
 
 
@@ -130,7 +129,7 @@ async def ready_client(coordinator: Coordinator) -> KubernetesClient:
     return _client(coordinator)
 
 
-async def with_edits(coordinator: Coordinator, problems: Sequence[Problem]) -> Sequence[Problem]:
+async def with_edits(coordinator: Coordinator, problems: Sequence[Finding]) -> Sequence[Finding]:
     """Name the edits that may explain failures of DNS and Services, if the API answers in time."""
     with contextlib.suppress(KubefortError, TimeoutError):
         return await within(EDITS_TIMEOUT_S, core.with_edits(coordinator, _client(coordinator), problems))
@@ -138,8 +137,8 @@ async def with_edits(coordinator: Coordinator, problems: Sequence[Problem]) -> S
 
 
 async def downgrade_dns_failures(
-    coordinator: Coordinator, states: Sequence[AddonState], problems: Sequence[Problem]
-) -> list[Problem]:
+    coordinator: Coordinator, states: Sequence[AddonState], problems: Sequence[Finding]
+) -> list[Finding]:
     """Turn DNS failures into warnings if a failed query from a host does not show that anything is broken."""
     coredns = next((state for state in states if state.addon == COREDNS), None)
     found = []
@@ -151,12 +150,12 @@ async def downgrade_dns_failures(
 
 
 async def _dns_exception(coordinator: Coordinator, coredns: AddonState, reason: str) -> str:
-    if reason not in (Reason.DNS_TIMEOUT, Reason.DNS_FAILED):
+    if reason not in (findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id):
         return ""
     if coredns.ready is None and any(host.adopted for host in coordinator.hosts.members()):
         return "this adopted cluster has no CoreDNS Deployment"
     network = coordinator.records.require_cluster().cluster.pod_network
-    if reason != Reason.DNS_TIMEOUT or not coredns.ready:
+    if reason != findings.DNS_TIMEOUT.id or not coredns.ready:
         return ""
     if network == "external" or await _has_network_policies(coordinator, routed=network == "routed"):
         return "CoreDNS is ready, and a network policy may block queries from hosts, so test DNS from a pod"

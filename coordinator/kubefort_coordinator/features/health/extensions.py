@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
+from kubefort import findings
 from kubefort.model.document import Object
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import argument
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.text import one_line
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
@@ -18,7 +19,7 @@ _WEBHOOKS = ("ValidatingWebhookConfiguration", "MutatingWebhookConfiguration")
 _REMOVED = "only if its server was removed for good"
 
 
-async def check(api: KubernetesClient) -> list[Problem]:
+async def check(api: KubernetesClient) -> list[Finding]:
     """Raises the client's errors."""
     services, *configurations = await asyncio.gather(
         api.list("APIService", "", "apiregistration.k8s.io/v1", labels="!kube-aggregator.kubernetes.io/automanaged"),
@@ -38,16 +39,15 @@ async def check(api: KubernetesClient) -> list[Problem]:
     return found
 
 
-def _api_service(found: Object) -> Iterator[Problem]:
+def _api_service(found: Object) -> Iterator[Finding]:
     name = found["metadata"]["name"]
     namespace = (found["spec"].get("service") or {}).get("namespace", "")
     for condition in (found.get("status") or {}).get("conditions") or ():
         if (condition["type"], condition["status"]) == ("Available", "False"):
-            yield Problem(
-                Reason.API_SERVICE_UNAVAILABLE,
+            yield findings.API_SERVICE_UNAVAILABLE.report(
                 f"APIService {name} is unavailable, so discovery fails and namespaces cannot be deleted",
                 one_line(condition.get("message", ""), 400),
-                (
+                fixes=(
                     fixes.inspect("kubectl", "-n", argument(namespace), "get", "pods", shows="repair its server"),
                     fixes.run("kubectl", "delete", "apiservice", argument(name), when=_REMOVED, destructive=True),
                 ),
@@ -66,7 +66,7 @@ async def _unavailable(api: KubernetesClient, namespace: str, name: str) -> str:
     return "" if service["spec"].get("type") == "ExternalName" or any(ready) else "has no ready pod"
 
 
-def _webhooks(namespace: str, name: str, why: str, users: dict[tuple[str, str], bool]) -> Problem:
+def _webhooks(namespace: str, name: str, why: str, users: dict[tuple[str, str], bool]) -> Finding:
     """`users` are the configurations that call the Service, and whether they reject requests without it."""
     rejects = any(users.values())
     names = ", ".join(f"{kind} {each}" for kind, each in users)
@@ -78,11 +78,10 @@ def _webhooks(namespace: str, name: str, why: str, users: dict[tuple[str, str], 
         fixes.run("kubectl", "delete", kind.lower(), argument(each), when=_REMOVED, destructive=True)
         for kind, each in users
     )
-    return Problem(
-        Reason.WEBHOOK_UNAVAILABLE,
+    return findings.WEBHOOK_UNAVAILABLE.report(
         f"the webhooks of {names} are unavailable",
         f"the Service {namespace}/{name} {why}, so {effect}",
-        (look, *deletions),
+        fixes=(look, *deletions),
         severity="error" if rejects else "warning",
         subject=f"{namespace}/{name}",
     )

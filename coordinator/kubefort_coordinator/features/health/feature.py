@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from kubefort.model.reports.health import Problem
+from kubefort.model.reports.health import Finding
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
@@ -43,6 +43,6 @@ class Health(Feature):
     async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:
         return await gate.release_in_batch(coordinator, step.host) if isinstance(step, hooks.ReturnToService) else ""
 
-    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         refused, single = await asyncio.gather(replacements.check(coordinator), single_points.check(coordinator))
         return (*unfinished.problems(coordinator), *refused, *single)

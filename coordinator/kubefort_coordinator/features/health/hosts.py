@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kubefort import findings
-from kubefort.diagnosis.hosts import each_cause
+from kubefort.diagnosis.groups import each_cause
 from kubefort.model.hosts.status import Check
 from kubefort.model.reports import fixes, health
 from kubefort.model.reports.fixes import Fixes
-from kubefort.model.reports.health import HostHealth, Problem, Reason
+from kubefort.model.reports.health import Finding, HostHealth
 from kubefort.model.text import format_names, one_line
 
 from kubefort_coordinator.core.context import Coordinator
@@ -112,7 +112,7 @@ async def ask_and_wait(coordinator: Coordinator, names: Sequence[str]) -> Health
     return HealthAnswers(answered=found.results, timed_out=list(found.failures))
 
 
-def unchecked(coordinator: Coordinator, answers: HealthAnswers, silent_s: float) -> list[Problem]:
+def unchecked(coordinator: Coordinator, answers: HealthAnswers, silent_s: float) -> list[Finding]:
     """Report the hosts whose current health is unknown. Silence is an error only if it has lasted for `silent_s`."""
     found = []
     checks = coordinator.questions.health
@@ -127,26 +127,26 @@ def unchecked(coordinator: Coordinator, answers: HealthAnswers, silent_s: float)
         message = f"kubefort-agent has not answered in time on {format_names(hosts)}"
         detail = "the host may be busy; the previous result is shown"
         todo: Fixes = (fixes.inspect("kfctl", "doctor", hosts[0]),)
-        found.append(Problem(Reason.AGENT_TIMEOUT, message, detail, todo, hosts, "warning"))
+        found.append(findings.AGENT_TIMEOUT.report(message, detail, fixes=todo, hosts=hosts))
     if hosts := tuple(sorted(stuck)):
         message = f"kubefort-agent does not respond on {format_names(hosts)}"
         detail = "no answer to a health check, so the reported state may be out of date"
         todo = fixes.merged([fixes.of_silent_agent(name) for name in hosts[: fixes.MAX_HOSTS]])
-        found.append(Problem(Reason.AGENT_TIMEOUT, message, detail, todo, hosts))
+        found.append(findings.AGENT_TIMEOUT.report(message, detail, fixes=todo, hosts=hosts, severity="error"))
     if hosts := tuple(sorted(answers.checking)):
         message = f"the health check has not finished on {format_names(hosts)}"
         todo = (fixes.inspect("kfctl", "doctor", hosts[0]),)
         detail = "a check is slow if something does not respond; the previous result is shown"
-        found.append(Problem(Reason.PENDING, message, detail, todo, hosts, "warning"))
+        found.append(findings.CHECK_PENDING.report(message, detail, fixes=todo, hosts=hosts))
     if hosts := tuple(sorted(answers.skipped)):
         message = f"there was no time to check {format_names(hosts)}"
         detail = "the previous results are shown"
         todo = (fixes.inspect("kfctl", "doctor", shows="continues with these hosts"),)
-        found.append(Problem(Reason.PENDING, message, detail, todo, hosts, "warning"))
+        found.append(findings.CHECK_PENDING.report(message, detail, fixes=todo, hosts=hosts))
     return found
 
 
-def failed_checks(failed: Mapping[str, Sequence[Check]]) -> list[Problem]:
+def failed_checks(failed: Mapping[str, Sequence[Check]]) -> list[Finding]:
     """Report each finding once, with all hosts that have it and their different messages, errors before warnings."""
     by_id: dict[str, list[tuple[str, Check]]] = {}
     for name in sorted(failed):
@@ -157,10 +157,10 @@ def failed_checks(failed: Mapping[str, Sequence[Check]]) -> list[Problem]:
         checks.sort(key=lambda each: each[1].severity != "error")
         hosts = tuple(dict(checks))
         first = checks[0][1]
-        finding = findings.of(first)
-        messages = [(name, one_line(each.message, 400)) for name, each in checks]
-        what = f"unknown finding {id}" if finding is findings.UNDECLARED else finding.summary or id
-        why = each_cause(messages)
-        todo = finding.fixes_for(hosts[0], first.parameter)
-        found.append(Problem(finding.reason, f"{what} on {format_names(hosts)}", why, todo, hosts, first.severity))
+        declared = findings.of(first)
+        summary = f"unknown finding {id}" if declared is findings.UNKNOWN_FINDING else declared.summary
+        message = f"{summary} on {format_names(hosts)}"
+        detail = each_cause([(name, one_line(check.message, 400)) for name, check in checks])
+        todo = declared.fixes_for(hosts[0], first.parameter)
+        found.append(declared.report(message, detail, fixes=todo, hosts=hosts, severity=first.severity))
     return found

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import format_names
 
@@ -30,42 +31,21 @@ FULL_RATIO = 0.8
 """The share of a pod subnet from which its use is reported."""
 
 
-def plugin_missing(hosts: Sequence[str]) -> Problem:
-    return Problem(
-        Reason.NETWORK_PLUGIN_MISSING,
+def plugin_missing(hosts: Sequence[str]) -> Finding:
+    return findings.NETWORK_PLUGIN_MISSING.report(
         f"no network plugin runs on {format_names(hosts)}",
         "with `podNetwork: external`, a node is not Ready until you install one, such as Calico, Cilium or flannel",
-        (
-            fixes.by_hand(
-                "configure it with the pod subnet that `kfctl status` shows", "kubectl", "apply", "-f", "PLUGIN.yaml"
-            ),
-            fixes.inspect(
-                "kubectl",
-                "get",
-                "pods",
-                "--all-namespaces",
-                "-o",
-                "wide",
-                shows="if you have installed one, check its pods",
-            ),
-        ),
-        tuple(hosts),
+        hosts=tuple(hosts),
     )
 
 
-def check_pod_subnets(cluster: Cluster, hosts: int) -> list[Problem]:
+def check_pod_subnets(cluster: Cluster, hosts: int) -> list[Finding]:
     """Report each pod subnet that has few or no parts left for further hosts."""
     effect = "no host can join" if cluster.pod_network == "routed" else NO_POD_CIDR
     return [
-        Problem(
-            Reason.POD_SUBNET_LOW,
+        findings.POD_SUBNET_LOW.report(
             f"pod subnet {subnet} holds {capacity} hosts, and {hosts} are enrolled",
             f"podSubnets cannot be changed, and once the subnet is full, {effect}",
-            (
-                fixes.by_hand("plan a new cluster with a larger subnet"),
-                fixes.by_hand("for a host that you do not need", "kfctl", "node", "remove", "NAME", destructive=True),
-            ),
-            severity="warning",
         )
         for subnet, capacity in capacities(cluster).items()
         if hosts >= FULL_RATIO * capacity
@@ -88,7 +68,7 @@ async def has_enforcer(api: KubernetesClient) -> bool:
     return False
 
 
-async def check_policies(api: KubernetesClient, pod_network: str) -> list[Problem]:
+async def check_policies(api: KubernetesClient, pod_network: str) -> list[Finding]:
     """Report network policies that nothing enforces. Tenants can make this slow, which must fail no other check."""
     try:
         async with asyncio.timeout(POLICIES_S):
@@ -102,13 +82,12 @@ async def check_policies(api: KubernetesClient, pod_network: str) -> list[Proble
         cause = "`podNetwork: routed` allows all traffic between pods"
     else:
         cause = "no ready DaemonSet runs a known implementation, such as Calico or Cilium; flannel alone has none"
-    add = fixes.by_hand("add kube-network-policies to `addons`; see docs/tasks/addons.md#enforce-network-policies")
     message = f"network policies are not enforced: {format_names(names)}"
-    return [Problem(Reason.POLICY_NOT_ENFORCED, message, cause, (add,), severity="warning")]
+    return [findings.POLICY_NOT_ENFORCED.report(message, cause)]
 
 
-def unchecked(question: str, resources: str) -> Problem:
+def unchecked(question: str, resources: str) -> Finding:
     """Return the warning that a check has left out some of these resources."""
     todo = (fixes.inspect("kubectl", "get", resources, "--all-namespaces"),)
     why = "the objects are too many or too large, or the API server did not answer in time"
-    return Problem(Reason.WORKLOADS_NOT_CHECKED, f"not checked: {question}", why, todo, (), "warning", resources)
+    return findings.WORKLOADS_NOT_CHECKED.report(f"not checked: {question}", why, fixes=todo, subject=resources)

@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
 
-from kubefort.diagnosis.hosts import each_cause
+from kubefort import findings
+from kubefort.diagnosis.groups import each_cause
 from kubefort.model.document import Object
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix, Fixes, argument
-from kubefort.model.reports.health import ALLOW_WORKLOADS, Problem, Reason
+from kubefort.model.reports.health import ALLOW_WORKLOADS, Finding
 from kubefort.model.text import format_names, one_line
 
 from kubefort_coordinator.core.clients.kubernetes.client import MANY, SAMPLES, KubernetesClient, lacks_plugin, readiness
@@ -62,7 +63,7 @@ async def check_nodes(
     external: bool = False,
     pressured: Collection[str] = (),
     away: Collection[str] = (),
-) -> list[Problem]:
+) -> list[Finding]:
     """Report the nodes that are not Ready, for example because they have no pod network.
 
     `known` are all hosts, including those that are still joining. Other nodes joined with kubeadm: they get a warning.
@@ -106,7 +107,11 @@ async def check_nodes(
         todo: Fixes = (fixes.journal("kubelet", first) if first in away else fixes.logs("kubelet", first),)
         if first in states:
             todo = (_describe(first), *todo)
-        found.append(Problem(Reason.NODE_NOT_READY, f"nodes are not Ready: {format_names(hosts)}", detail, todo, hosts))
+        found.append(
+            findings.NODE_NOT_READY.report(
+                f"nodes are not Ready: {format_names(hosts)}", detail, fixes=todo, hosts=hosts
+            )
+        )
     found += _conditions(conditions)
     if hosts := tuple(name for name, (ready, _) in states.items() if not ready and name not in known):
         message = f"nodes that Kubefort does not manage are not Ready: {format_names(hosts)}"
@@ -114,7 +119,7 @@ async def check_nodes(
         gone = (fixes.run("kubectl", "delete", "node", argument(host), when=when, destructive=True) for host in hosts)
         detail = causes(hosts)
         todo = (_describe(hosts[0]), *islice(gone, fixes.MAX_HOSTS))
-        found.append(Problem(Reason.NODE_NOT_READY, message, detail, todo, hosts, "warning"))
+        found.append(findings.NODE_NOT_READY.report(message, detail, fixes=todo, hosts=hosts, severity="warning"))
     return found + await _check_serving_requests(api, {name for name in states if name not in known})
 
 
@@ -122,12 +127,14 @@ def _describe(node: str) -> Fix:
     return fixes.inspect("kubectl", "describe", "node", node)
 
 
-def _conditions(by_node: Mapping[str, Mapping[str, str]]) -> Iterator[Problem]:
+def _conditions(by_node: Mapping[str, Mapping[str, str]]) -> Iterator[Finding]:
     for kind, (effect, todo) in _CONDITIONS.items():
         if hosts := tuple(sorted(name for name, own in by_node.items() if kind in own)):
             what = f"{format_names(hosts)} has the condition {kind}, so {effect}"
             why = each_cause([(name, one_line(by_node[name][kind], 400)) for name in hosts])
-            yield Problem(Reason.NODE_CONDITION, what, why, fixes.filled(todo, host=hosts[0]), hosts, subject=kind)
+            yield findings.NODE_CONDITION.report(
+                what, why, fixes=fixes.filled(todo, host=hosts[0]), hosts=hosts, subject=kind
+            )
 
 
 def _barriers(node: Object) -> list[Object]:
@@ -138,7 +145,7 @@ def _barriers(node: Object) -> list[Object]:
     ]
 
 
-def _no_schedulable_node(barriers: dict[str, list[Object]]) -> Problem:
+def _no_schedulable_node(barriers: dict[str, list[Object]]) -> Finding:
     """Name the fix for the node that is closest to accepting pods. The cluster itself works, so only warn."""
     name = min(barriers, key=lambda each: (len(barriers[each]), barriers[each][0]["key"] != _CORDONED))
     keys = [each["key"] for each in barriers[name]]
@@ -149,12 +156,11 @@ def _no_schedulable_node(barriers: dict[str, list[Object]]) -> Problem:
     if all(map(is_role_taint, barriers[name])):
         todo = [fixes.run(*fixes.script(ALLOW_WORKLOADS), when="runs pods on the control-plane hosts")]
     todo.append(fixes.by_hand("or add a worker", "kfctl", "token", "create", "--role", "worker"))
-    message = "ordinary pods have nowhere to run: every node is tainted or cordoned"
     detail = f"{name} has the taint {' and '.join(keys)}"
-    return Problem(Reason.NO_SCHEDULABLE_NODE, message, detail, tuple(todo), severity="warning")
+    return findings.NO_SCHEDULABLE_NODE.report(detail=detail, fixes=tuple(todo))
 
 
-async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str]) -> list[Problem]:
+async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str]) -> list[Finding]:
     """Report those of the `nodes`, which have no agent, whose newest request for a serving certificate is pending."""
     signer = "spec.signerName=kubernetes.io/kubelet-serving"
     requests = await api.list("CertificateSigningRequest", "", "certificates.k8s.io/v1", fields=signer) if nodes else []
@@ -170,4 +176,4 @@ async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str])
         fixes.by_hand("if the names in the request are the node's", "kubectl", "certificate", "approve", name),
     )
     detail = "kubectl logs and exec fail on a node that has no valid certificate"
-    return [Problem(Reason.KUBELET_CSR_PENDING, message, detail, todo, hosts, "warning")]
+    return [findings.KUBELET_CSR_PENDING.report(message, detail, fixes=todo, hosts=hosts)]

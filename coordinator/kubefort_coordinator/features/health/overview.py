@@ -6,10 +6,11 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+from kubefort.diagnosis import host_rows
 from kubefort.model import document
 from kubefort.model.access import includes
 from kubefort.model.reports import fleet
-from kubefort.model.reports.health import ClusterHealth, HostHealth, Problem
+from kubefort.model.reports.health import ClusterHealth, Finding, HostHealth
 from kubefort.model.reports.overview import HostOverview
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.system.reachability import is_reachable
@@ -26,7 +27,7 @@ from kubefort_coordinator.core.util.background import Latest
 from kubefort_coordinator.features.health.checker import LIVE_WORKERS, Checker
 from kubefort_coordinator.features.health.cluster import with_edits
 from kubefort_coordinator.features.health.connectivity import check as connectivity
-from kubefort_coordinator.features.health.connectivity import findings
+from kubefort_coordinator.features.health.connectivity import reporting
 from kubefort_coordinator.features.nodes import drain
 
 PROBE_WAIT_S = 0.05
@@ -70,7 +71,7 @@ class CheckedOverviews(Overviews):
                 asyncio.gather(
                     checking, self._risks(rows, query, request.thorough), drain.abort_uncordoned(self._coordinator)
                 ),
-                self._start_pods(fleet.matching(rows, query) if request.thorough and may_start_pods else []),
+                self._start_pods(host_rows.matching(rows, query) if request.thorough and may_start_pods else []),
             )
             health = await self._with_connectivity(health, risks, thorough=request.thorough)
         if probe is not None:
@@ -93,7 +94,7 @@ class CheckedOverviews(Overviews):
         overview, remaining = self._build(rows, query, host, PAGE_BYTES, health)
         return wire.GetOverviewResponse(overview=document.encode(overview), remaining=remaining)
 
-    async def _start_pods(self, rows: Sequence[fleet.Row]) -> None:
+    async def _start_pods(self, rows: Sequence[host_rows.Row]) -> None:
         """Run a connectivity check on a sample of these hosts, unless there have been too many requests."""
         coordinator = self._coordinator
         selected = {row.name for row in rows}
@@ -105,12 +106,12 @@ class CheckedOverviews(Overviews):
             )
 
     async def _with_connectivity(
-        self, health: ClusterHealth, risks: Sequence[Problem], *, thorough: bool
+        self, health: ClusterHealth, risks: Sequence[Finding], *, thorough: bool
     ) -> ClusterHealth:
-        results = findings.current(self._coordinator)
+        results = reporting.current(self._coordinator)
         now = self._coordinator.monotonic()
         newest = max((each.at for each in results.values()), default=now)
-        found = (*health.problems, *findings.problems(results, now, unchecked=thorough))
+        found = (*health.problems, *reporting.problems(results, now, unchecked=thorough))
         return replace(
             health,
             problems=(*await with_edits(self._coordinator, found), *controller.problems(self._coordinator), *risks),
@@ -118,17 +119,17 @@ class CheckedOverviews(Overviews):
             pods_age=round(now - newest),
         )
 
-    async def _risks(self, rows: Sequence[fleet.Row], query: fleet.HostQuery, thorough: bool) -> list[Problem]:
+    async def _risks(self, rows: Sequence[host_rows.Row], query: fleet.HostQuery, thorough: bool) -> list[Finding]:
         """Return what would go wrong if a host died. Only `kfctl doctor` asks."""
         if not thorough:
             return []
-        names = {row.name for row in fleet.matching(rows, query)}
+        names = {row.name for row in host_rows.matching(rows, query)}
         found = await asyncio.gather(
             *(feature.findings(self._coordinator, names) for feature in installed_features(self._coordinator))
         )
         return [problem for problems in found for problem in problems]
 
-    def _probe(self, rows: Sequence[fleet.Row]) -> asyncio.Task[frozenset[str]] | None:
+    def _probe(self, rows: Sequence[host_rows.Row]) -> asyncio.Task[frozenset[str]] | None:
         """Start to find out whether the first few disconnected hosts respond on the network."""
         away = [row for row in rows if row.state in fleet.DISCONNECTED]
         planes = [row.name for row in away if row.traits.role == CONTROL_PLANE]

@@ -8,11 +8,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.kubelet import dns_servers
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.reports import health
-from kubefort.model.reports.health import ADDONS_CHECK, Problem, Reason
+from kubefort.model.reports.health import ADDONS_CHECK, Finding
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import format_names
 
@@ -21,7 +22,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.features.addons.readiness import COREDNS
 from kubefort_coordinator.features.health import cluster, hosts
-from kubefort_coordinator.features.health.connectivity import check, findings
+from kubefort_coordinator.features.health.connectivity import check, reporting
 from kubefort_coordinator.features.health.network import plugin_missing
 
 POLL_INTERVAL_S = 0.5
@@ -29,15 +30,15 @@ RETRY_S = 3.0
 
 TIMEOUTS_S = {
     # Long enough for two more restarts of a container that failed only because it started too early.
-    Reason.ADDON_CRASH_LOOP: 40.0,
-    Reason.ADDON_CANNOT_START: 90.0,
-    Reason.ADDON_MISSING: 0.0,
+    findings.ADDON_CRASH_LOOP.id: 40.0,
+    findings.ADDON_CANNOT_START.id: 90.0,
+    findings.ADDON_MISSING.id: 0.0,
     # The scheduler needs a moment to notice that a node has become Ready.
-    Reason.ADDON_UNSCHEDULABLE: 20.0,
+    findings.ADDON_UNSCHEDULABLE.id: 20.0,
     # Pods may be pulling images.
-    Reason.ADDON_NOT_READY: 300.0,
-    Reason.NO_SERVICE_ROUTE: 0.0,
-    Reason.CONNECTIVITY_NOT_CHECKED: 0.0,
+    findings.ADDON_NOT_READY.id: 300.0,
+    findings.NO_SERVICE_ROUTE.id: 0.0,
+    findings.CONNECTIVITY_NOT_CHECKED.id: 0.0,
 }
 """Reason → seconds after which the phase stops waiting: it fails for an error, and continues for a warning."""
 ERROR_TIMEOUT_S = 120.0
@@ -47,11 +48,11 @@ RESOLVED_S = 30.0
 """A reason that was not seen for this long gets a new timer. Shorter gaps occur while a pod is crash-looping."""
 
 _FATAL = {
-    Reason.ADDON_NOT_READY: True,
-    Reason.ADDON_UNSCHEDULABLE: False,
-    Reason.LOCAL_DNS_FAILED: False,
-    Reason.UNKNOWN: True,
-    Reason.AGENT_TIMEOUT: True,
+    findings.ADDON_NOT_READY.id: True,
+    findings.ADDON_UNSCHEDULABLE.id: False,
+    findings.LOCAL_DNS_FAILED.id: False,
+    findings.HEALTH_UNKNOWN.id: True,
+    findings.AGENT_TIMEOUT.id: True,
 }
 """Reasons whose severity does not decide. Unschedulable pods may need a node that can only join after `init`, and
 the operator installs a node-local DNS cache afterwards. What is unknown has not passed."""
@@ -101,7 +102,7 @@ class WaitForAddons(Phase):
         failed = await cluster.downgrade_dns_failures(coordinator, states, hosts.failed_checks(checks))
         if any(state.addon == COREDNS and state.ready == 0 and state.problem for state in states):
             # CoreDNS is unschedulable, which is reported already.
-            failed = [each for each in failed if each.reason not in (Reason.DNS_TIMEOUT, Reason.DNS_FAILED)]
+            failed = [each for each in failed if each.reason not in (findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id)]
         failed += hosts.unchecked(coordinator, answers, hosts.SILENT_ERROR_S)
         return self._wait(coordinator, failed) or Done("\n".join(map(_describe, (*problems, *failed))))
 
@@ -109,7 +110,7 @@ class WaitForAddons(Phase):
         ignored = (check for name in self.hosts[:1] for check in coordinator.publisher.spec(name).ignored_checks)
         return ADDONS_CHECK.lower() in map(str.lower, ignored)
 
-    def _wait(self, coordinator: Coordinator, problems: Sequence[Problem]) -> Wait | None:
+    def _wait(self, coordinator: Coordinator, problems: Sequence[Finding]) -> Wait | None:
         """Return None if only warnings remain and their time is up. Raises KubefortError for such an error."""
         now = coordinator.monotonic()
         waiting = []
@@ -148,7 +149,7 @@ class CheckNetworkPlugin(WaitForAddons):
 class WaitForPods(WaitForAddons):
     """Run the connectivity check on a sample of `hosts`. With `joining`, a fault of the whole cluster is a warning."""
 
-    _found: list[Problem] = field(default_factory=list, compare=False)
+    _found: list[Finding] = field(default_factory=list, compare=False)
     name: ClassVar[str] = "wait-for-pods"
 
     @property
@@ -163,13 +164,15 @@ class WaitForPods(WaitForAddons):
         results = await check.run(coordinator, self.hosts, check.OPERATION)
         found = self._found  # a check that could not run clears nothing
         if checked := {name: results[name] for name in self.hosts if name in results}:
-            found[:] = findings.problems(checked, -math.inf)
+            found[:] = reporting.problems(checked, -math.inf)
         elif not found:
             return Done(f"pods were not checked on {format_names(self.hosts)}; run `kfctl doctor`")
         self._seen.update({reason: (first, coordinator.monotonic()) for reason, (first, _) in self._seen.items()})
         has_cache = dns_servers(coordinator.records.require_cluster().cluster)[1]  # the operator installs it later
-        tolerated = [Reason.POD_NOT_CREATED] * self.joining + [Reason.POD_DNS_FAILED] * bool(has_cache)
-        tolerated.append(Reason.KUBELET_UNREACHABLE)  # pods work, and its certificate may await the operator's approval
+        tolerated = [findings.POD_NOT_CREATED.id] * self.joining + [findings.POD_DNS_FAILED.id] * bool(has_cache)
+        tolerated.append(
+            findings.KUBELET_UNREACHABLE.id
+        )  # pods work, and its certificate may await the operator's approval
         wait = self._wait(coordinator, [each for each in found if each.reason not in tolerated])
         return wait or Done("\n".join(map(_describe, found)))
 
@@ -180,5 +183,5 @@ def final_check(settings: Cluster | None, hosts: tuple[str, ...], *, joining: bo
     return (CheckNetworkPlugin if external else WaitForAddons)(hosts=hosts, joining=joining)
 
 
-def _describe(problem: Problem) -> str:
+def _describe(problem: Finding) -> str:
     return f"[{problem.reason}] {problem.message}" + (f" ({problem.detail})" if problem.detail else "")

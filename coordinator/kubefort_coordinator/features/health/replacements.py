@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import argument
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.clients.kubernetes.drain import AT_ONCE, full_name
@@ -25,7 +26,7 @@ TRY_S = 12.0
 """The second is longer than the API server waits for a webhook by default."""
 
 
-async def check(coordinator: Coordinator) -> list[Problem]:
+async def check(coordinator: Coordinator) -> list[Finding]:
     """Return at most one finding each for webhooks that fail, for denials, and for what was not checked."""
     if not coordinator.hosts.members():
         return []
@@ -56,7 +57,7 @@ async def check(coordinator: Coordinator) -> list[Problem]:
     return problems
 
 
-def _problem(found: list[tuple[Object, str]], *, fails: bool) -> Problem:
+def _problem(found: list[tuple[Object, str]], *, fails: bool) -> Finding:
     namespace = argument(found[0][0]["metadata"]["namespace"])
     kinds = "validatingwebhookconfigurations,mutatingwebhookconfigurations" + ("" if fails else ",resourcequotas")
     remedy = (
@@ -64,11 +65,10 @@ def _problem(found: list[tuple[Object, str]], *, fails: bool) -> Problem:
         if fails
         else "change the workload, or the policy or quota that refuses it"
     )
-    return Problem(
-        Reason.POD_NOT_REPLACEABLE,
+    return findings.POD_NOT_REPLACEABLE.report(
         f"pods could not be recreated, so no drain evicts them: {format_names([full_name(pod) for pod, _ in found])}",
         "; ".join(list(dict.fromkeys(why for _, why in found))[:SHOWN]),
+        fixes=(fixes.inspect("kubectl", "-n", namespace, "get", kinds), fixes.by_hand(remedy)),
         severity="error" if fails else "warning",
         subject="webhook" if fails else "policy",
-        fixes=(fixes.inspect("kubectl", "-n", namespace, "get", kinds), fixes.by_hand(remedy)),
     )

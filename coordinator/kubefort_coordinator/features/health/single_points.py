@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
@@ -21,7 +22,7 @@ _DESCRIBE_DNS = fixes.inspect(
 )
 
 
-async def check(coordinator: Coordinator) -> list[Problem]:
+async def check(coordinator: Coordinator) -> list[Finding]:
     """Return the warnings. Another check reports an API that does not answer."""
     if len(coordinator.hosts.members()) < 2:
         return []
@@ -36,14 +37,12 @@ async def _read(coordinator: Coordinator) -> list[Object]:
     return await api.list("Pod", COREDNS.namespace, labels="k8s-app=kube-dns")
 
 
-def problems(pods: Iterable[Object]) -> Iterator[Problem]:
+def problems(pods: Iterable[Object]) -> Iterator[Finding]:
     """Yield a warning if all of CoreDNS's `pods` that serve queries are on one node."""
     nodes = {pod["spec"]["nodeName"] for pod in pods if pod_ready(pod) and "deletionTimestamp" not in pod["metadata"]}
     if len(nodes) == 1:
-        yield Problem(
-            Reason.DNS_ON_ONE_HOST,
+        yield findings.DNS_ON_ONE_HOST.report(
             f"cluster DNS depends on {min(nodes)}, which has all ready CoreDNS pods",
             "Kubefort moves a pod within a minute if there are two, and another node accepts it",
-            (_DESCRIBE_DNS, fixes.inspect("kubectl", "get", "nodes")),
-            severity="warning",
+            fixes=(_DESCRIBE_DNS, fixes.inspect("kubectl", "get", "nodes")),
         )

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kubefort import findings
 from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.context import Coordinator
@@ -16,7 +17,7 @@ _OWN_KINDS = ("bootstrap", "adopt", "join", "reset", "rebuild-etcd", "etcd-resto
 """The operations that take a host through such a state. Until one is aborted, it has a finding of its own."""
 
 
-def problems(coordinator: Coordinator) -> Iterator[Problem]:
+def problems(coordinator: Coordinator) -> Iterator[Finding]:
     """Yield at most one finding for each host, for at most fixes.MAX_HOSTS hosts."""
     record = coordinator.records.cluster()
     operations = coordinator.records.operations()
@@ -34,12 +35,11 @@ def problems(coordinator: Coordinator) -> Iterator[Problem]:
         yield problem
 
 
-def _of_host(coordinator: Coordinator, host: HostRecord, stopped: list[OperationRecord]) -> Problem | None:
+def _of_host(coordinator: Coordinator, host: HostRecord, stopped: list[OperationRecord]) -> Finding | None:
     name = host.name
     external = coordinator.records.require_cluster().cluster.external_etcd
     if host.stage == "absent":
-        remove = fixes.kfctl("node", "remove", name, "--force", "--no-drain", when="to finish its removal")
-        return Problem(Reason.REMOVAL_UNFINISHED, "the host was reset, but not removed", "", (remove,), (name,))
+        return findings.REMOVAL_UNFINISHED.report(hosts=(name,))
     if not host.joined:
         joins = (each for each in stopped if each.state.kind == "join" and name in each.hosts)
         resumable = (join.state.id for join in joins if not journal.resume_blocker(coordinator.records, join))
@@ -47,14 +47,9 @@ def _of_host(coordinator: Coordinator, host: HostRecord, stopped: list[Operation
             *(fixes.kfctl("operation", "resume", id) for id in resumable),
             fixes.kfctl("node", "remove", name, "--force", "--no-drain", when="to give up; it can then join again"),
         )
-        return Problem(Reason.JOIN_UNFINISHED, "the host has not finished joining", "", todo, (name,), "warning")
+        return findings.JOIN_UNFINISHED.report(fixes=todo, hosts=(name,))
     if host.role == CONTROL_PLANE and host.etcd is None and not external:
         why = "a restore or a rebuild has stopped it; the API server on this host is stopped too"
         others = any(plane.etcd is not None for plane in coordinator.hosts.control_planes())
-        rebuild = (fixes.kfctl("etcd", "rebuild", name),)
-        return (
-            Problem(Reason.ETCD_MEMBER_STOPPED, "the host has no etcd member", why, rebuild, (name,))
-            if others
-            else None
-        )
+        return findings.ETCD_MEMBER_STOPPED.report(detail=why, hosts=(name,)) if others else None
     return None

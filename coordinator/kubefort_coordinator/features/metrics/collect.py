@@ -14,11 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import kubefort
+from kubefort import findings
 from kubefort.diagnosis import vip
-from kubefort.diagnosis.cluster import findings, newest_snapshot
+from kubefort.diagnosis.backups import newest_snapshot
+from kubefort.diagnosis.cluster import diagnose
+from kubefort.diagnosis.host_rows import Row, row_of, with_hosts
 from kubefort.model.operations.operation import OperationState
-from kubefort.model.reports.fleet import ABSENCES, NO_HOSTS, STATES, Row, row_of, with_hosts
-from kubefort.model.reports.health import ClusterHealth, Reason
+from kubefort.model.reports.fleet import ABSENCES, NO_HOSTS, STATES
+from kubefort.model.reports.health import ClusterHealth
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import CONTROL_PLANE, EtcdSnapshots
 from kubefort.system import paths
@@ -33,7 +36,7 @@ from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.engine import controller, journal
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, OperationRecord
 from kubefort_coordinator.features.health.cluster import Background
-from kubefort_coordinator.features.health.connectivity import findings as connectivity
+from kubefort_coordinator.features.health.connectivity import reporting as connectivity
 from kubefort_coordinator.features.metrics import catalog, hosts
 from kubefort_coordinator.features.metrics.catalog import Metric, Sample
 from kubefort_coordinator.features.service_addresses import holders
@@ -45,7 +48,12 @@ STOPPED_CHECKED = 10
 """The newest failed or paused operations of each kind that count. Each one is compared with the whole journal."""
 
 _VERSIONS = hosts.Versions()
-_ADDRESS_FAULTS = (Reason.ADDRESS_NOT_HELD, Reason.ADDRESS_HELD_TWICE, Reason.ADDRESS_CONFLICT, Reason.POOL_EXHAUSTED)
+_ADDRESS_FAULTS = (
+    findings.ADDRESS_NOT_HELD.id,
+    findings.ADDRESS_HELD_TWICE.id,
+    findings.ADDRESS_CONFLICT.id,
+    findings.POOL_EXHAUSTED.id,
+)
 
 
 @dataclass
@@ -191,7 +199,7 @@ async def _add_operations(page: Page, coordinator: Coordinator) -> list[Operatio
 
 
 def _problems(overview: Overview) -> Iterator[Sample]:
-    for labels in dict.fromkeys((finding.reason, finding.severity) for finding in findings(overview, advice=True)):
+    for labels in dict.fromkeys((finding.reason, finding.severity) for finding in diagnose(overview, advice=True)):
         yield catalog.PROBLEM, 1, labels
     failed = {each.kind for each in overview.failed}
     for kind in dict.fromkeys(operation.kind for operation in overview.operations):

@@ -6,10 +6,10 @@ import re
 from collections.abc import Container, Iterator
 
 import kubefort
+from kubefort import findings
+from kubefort.diagnosis.host_rows import Row
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
 from kubefort.model.hosts.status import NodeStatus
-from kubefort.model.reports.fleet import Row
-from kubefort.model.reports.health import Reason
 from kubefort.model.reports.overview import HostOverview
 from kubefort.model.settings.cluster import CONTROL_PLANE
 
@@ -21,14 +21,24 @@ OTHER = "other"
 COMPONENTS = frozenset({*CONTROL_PLANE_COMPONENTS, *BALANCERS, "kubelet", "kube-proxy", "containerd", "docker"})
 MAX_VERSIONS = 16
 _VERSION = re.compile(r"[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}[0-9A-Za-z.+~-]{0,24}")
-_HAVE_OTHER_METRICS = frozenset({
-    Reason.COMPONENT_UNHEALTHY, Reason.NOT_CONVERGED, Reason.SERVED_CERTIFICATE_EXPIRING, Reason.BGP_SESSION_DOWN,
-})  # fmt: skip
-_CHECKS = frozenset({
-    Reason.LOCAL_DNS_FAILED, Reason.SERVICE_UNREACHABLE, Reason.PROXY_UNHEALTHY, Reason.RUNTIME_UNHEALTHY,
-    Reason.CONTAINERD_CONFIG,
-})  # fmt: skip
-_DNS_CHECKS = frozenset({Reason.DNS_TIMEOUT, Reason.DNS_FAILED})
+_HAVE_OTHER_METRICS = frozenset(
+    {
+        findings.COMPONENT_UNHEALTHY.id,
+        findings.NOT_CONVERGED.id,
+        findings.SERVED_CERTIFICATE_EXPIRING.id,
+        findings.BGP_SESSION_DOWN.id,
+    }
+)
+_CHECKS = frozenset(
+    {
+        findings.LOCAL_DNS_FAILED.id,
+        findings.SERVICE_UNREACHABLE.id,
+        findings.PROXY_UNHEALTHY.id,
+        findings.RUNTIME_UNHEALTHY.id,
+        findings.CONTAINERD_CONFIG.id,
+    }
+)
+_DNS_CHECKS = frozenset({findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id})
 """Whether these are errors depends on the state of CoreDNS, which a scrape does not read."""
 
 
@@ -85,7 +95,7 @@ def bgp_samples(host: HostOverview, peers: Container[str]) -> Iterator[Sample]:
 
 def _errors(row: Row, record: HostRecord) -> set[str]:
     """Return the reasons for which `kfctl status` reports an error for the host, unless another metric shows them."""
-    found: set[str] = {concern.reason for concern in row.concerns if concern.severity == "error"}
+    found: set[str] = {finding.reason for finding in row.findings if finding.severity == "error"}
     if record.joined:
         failed = {each.name for each in row.checks or () if each.severity == "error"} - _DNS_CHECKS
         found |= {each if each in _CHECKS else OTHER for each in failed}

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection, Sequence
 
 from kubefort.model.operations.operation import Loss
-from kubefort.model.reports.health import Problem
+from kubefort.model.reports.health import Finding
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
@@ -19,7 +19,7 @@ class Nodes(Feature):
     operations = (drain.DRAIN, drain.CORDON, drain.UNCORDON, labels.OPERATION_TYPE)
     controllers = (drain.FailedDrains,)
 
-    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         return await left_cordoned.problems(coordinator, hosts)
 
     async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.context import Coordinator
@@ -17,7 +18,7 @@ from kubefort_coordinator.features.nodes.drain import READ_TIMEOUT_S
 MAX_REPORTED = 10
 
 
-async def problems(coordinator: Coordinator, hosts: Collection[str]) -> list[Problem]:
+async def problems(coordinator: Coordinator, hosts: Collection[str]) -> list[Finding]:
     """Return a finding for each such node among `hosts`. A cordon that an operator asked for is not one."""
     names = [
         host.name
@@ -34,7 +35,7 @@ async def problems(coordinator: Coordinator, hosts: Collection[str]) -> list[Pro
     return found
 
 
-def _problem(coordinator: Coordinator, name: str) -> Problem:
+def _problem(coordinator: Coordinator, name: str) -> Finding:
     todo = [fixes.wait("it is uncordoned by itself when the host and its pods work")]
     if not coordinator.sessions.session(name).connections:
         todo.insert(0, fixes.power_on(name, f"power on {name}, or repair its network"))
@@ -42,4 +43,4 @@ def _problem(coordinator: Coordinator, name: str) -> Problem:
         todo.append(fixes.kfctl("node", "uncordon", name, when="to use it as it is"))  # its kubelet stays as it is
     what = f"node {name} is still cordoned"
     why = "the operation that drained it has stopped"
-    return Problem(Reason.NODE_LEFT_CORDONED, what, why, hosts=(name,), severity="warning", fixes=tuple(todo))
+    return findings.NODE_LEFT_CORDONED.report(what, why, fixes=tuple(todo), hosts=(name,))

@@ -7,7 +7,7 @@ from typing import Any
 
 from kubefort.config.validation import check_host_name
 from kubefort.model import document
-from kubefort.model.reports.health import Problem
+from kubefort.model.reports.health import Finding
 from kubefort.v1 import control_pb2 as wire
 
 from kubefort_coordinator.core import hooks
@@ -59,5 +59,5 @@ class Power(Feature):
     def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
         return {host.name: {"power": power} for host in hosts if (power := view.of_host(coordinator, host)) is not None}
 
-    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         return await coordinator.memory(view.BmcCheck).problems(coordinator, hosts)

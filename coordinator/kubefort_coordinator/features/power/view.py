@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 
+from kubefort import findings
 from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.reports import fixes
-from kubefort.model.reports.fixes import Fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Absence, HostPower
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.settings.power import PowerFailure, PowerReading, PowerState
@@ -113,7 +113,7 @@ class BmcCheck:
     def __init__(self) -> None:
         self._slots = asyncio.Semaphore(AT_ONCE)
 
-    async def problems(self, coordinator: Coordinator, names: Collection[str]) -> list[Problem]:
+    async def problems(self, coordinator: Coordinator, names: Collection[str]) -> list[Finding]:
         """Read the BMCs of these hosts for at most CHECK_S seconds, starting with those that were read longest ago."""
         hosts = [host for host in coordinator.records.hosts() if host.bmc is not None and host.name in names]
         remaining = _oldest_first(coordinator, hosts)[::-1]
@@ -132,49 +132,45 @@ class BmcCheck:
         return [*_of_readings(coordinator, hosts), *_of_settings(coordinator)]
 
 
-def _of_readings(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Iterator[Problem]:
-    groups: dict[tuple[Reason, PowerFailure], dict[str, str]] = {}
+def _of_readings(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Iterator[Finding]:
+    groups: dict[tuple[findings.FindingType, PowerFailure], dict[str, str]] = {}
     for host in hosts:
-        key: tuple[Reason, PowerFailure]
+        key: tuple[findings.FindingType, PowerFailure]
         if (reading := _reading(coordinator, host, MAX_AGE_S)) is None:
-            key = Reason.BMC_NOT_CHECKED, ""
+            key = findings.BMC_NOT_CHECKED, ""
         elif reading.failure:
-            key = Reason.BMC_FAILED, reading.failure
+            key = findings.BMC_FAILED, reading.failure
         elif not reading.trusted:
-            key = Reason.BMC_MISMATCH if reading.identity == "differs" else Reason.BMC_UNVERIFIED, ""
+            key = findings.BMC_MISMATCH if reading.identity == "differs" else findings.BMC_UNVERIFIED, ""
         else:
             continue
         groups.setdefault(key, {})[host.name] = reading.message if reading else ""
-    for (reason, failure), messages in groups.items():
-        names = tuple(messages)
-        what, todo = _WORDS[reason]
-        why = "\n".join(f"{name}: {messages[name]}" for name in names[:3] if messages[name])
-        what = f"{format_names(names)}: {what}" if len(names) > 1 else what
-        todo = todo or fixes.hinted(switch.HINTS[failure])
-        if failure == "login":
-            todo += (fixes.inspect("kfctl", "node", "power", "status", names[0], shows="logs in again now"),)
-        is_error = reason in (Reason.BMC_FAILED, Reason.BMC_MISMATCH) and failure != "timeout"
-        yield Problem(reason, what, why, todo, names, "error" if is_error else "warning", failure)
+    for (declared, failure), messages in groups.items():
+        yield _bmc_finding(declared, failure, messages)
 
 
-_WORDS: dict[Reason, tuple[str, Fixes]] = {
-    Reason.BMC_FAILED: ("cannot read the BMC", ()),
-    Reason.BMC_MISMATCH: (
-        "the BMC belongs to another machine, so Kubefort does not use it",
-        (
-            fixes.by_hand("correct the host's `bmc.address` in cluster.yaml, and run `kfctl apply`"),
-            fixes.by_hand("only if you have verified that it is this host's BMC, set `bmc.systemUUID` to its UUID"),
-        ),
-    ),
-    Reason.BMC_UNVERIFIED: ("cannot verify that the BMC belongs to the host", fixes.hinted(switch.HINTS["identity"])),
-    Reason.BMC_NOT_CHECKED: (
-        f"the BMC was not checked within {CHECK_S:.0f} s",
-        (fixes.inspect("kfctl", "doctor", shows="continues with these hosts"),),
-    ),
-}
+def _bmc_finding(declared: findings.FindingType, failure: PowerFailure, messages: dict[str, str]) -> Finding:
+    """Return the finding for hosts whose BMCs have the same fault. `messages` has the error text of each host."""
+    names = tuple(messages)
+    message = declared.summary
+    if declared is findings.BMC_NOT_CHECKED:
+        message += f" within {CHECK_S:.0f} s"
+    if len(names) > 1:
+        message = f"{format_names(names)}: {message}"
+    detail = "\n".join(f"{name}: {messages[name]}" for name in names[:3] if messages[name])
+
+    todo = declared.fixes
+    if declared is findings.BMC_UNVERIFIED:
+        todo = fixes.hinted(switch.HINTS["identity"])
+    elif declared is findings.BMC_FAILED:
+        todo = fixes.hinted(switch.HINTS[failure])
+    if failure == "login":
+        todo += (fixes.inspect("kfctl", "node", "power", "status", names[0], shows="logs in again now"),)
+    severity = "warning" if failure == "timeout" else declared.severity
+    return declared.report(message, detail, fixes=todo, hosts=names, severity=severity, subject=failure)
 
 
-def _of_settings(coordinator: Coordinator) -> Iterator[Problem]:
+def _of_settings(coordinator: Coordinator) -> Iterator[Finding]:
     """Report what unattended fencing cannot do in this cluster."""
     record = coordinator.records.cluster()
     if record is None or not record.cluster.fencing.enabled:
@@ -182,14 +178,8 @@ def _of_settings(coordinator: Coordinator) -> Iterator[Problem]:
     if names := tuple(host.name for host in coordinator.hosts.members() if host.bmc is None):
         what = f"fencing is enabled, but {len(names)} host(s) have no BMC"
         why = f"{format_names(names)} cannot be fenced or powered on unattended"
-        yield Problem(Reason.BMC_MISSING, what, why, fixes.hinted(switch.HINTS["no-bmc"]), names, "warning")
+        yield findings.BMC_MISSING.report(what, why, fixes=fixes.hinted(switch.HINTS["no-bmc"]), hosts=names)
     if coordinator.store_kind != "etcd":
         what = f"nothing can fence or power on the only coordinator's host, {coordinator.records.settings().address}"
         why = "while that host is off, no other host is fenced or powered on either"
-        todo = (
-            fixes.by_hand("set that host's firmware to power on after a power loss"),
-            fixes.by_hand(
-                "store: etcd runs a coordinator on each of three control-plane hosts", "kfctl", "config", "edit"
-            ),
-        )
-        yield Problem(Reason.COORDINATOR_NOT_POWERED, what, why, todo, severity="warning")
+        yield findings.COORDINATOR_NOT_POWERED.report(what, why)

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 
+from kubefort import findings
 from kubefort.model.network.service_addresses import (
     ADDRESSES_ANNOTATION,
     POOL_ANNOTATION,
@@ -20,7 +21,7 @@ from kubefort.model.network.service_addresses import (
     parse_address,
     usable_addresses,
 )
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 
 from kubefort_coordinator.features.service_addresses.client import MAX_SHARED_PORTS, LoadBalancerService
 from kubefort_coordinator.features.service_addresses.progress import problem
@@ -43,7 +44,7 @@ class Allocation:
 
     addresses: dict[str, tuple[str, ...]] = field(default_factory=dict)
     owners: dict[str, list[LoadBalancerService]] = field(default_factory=dict)
-    problems: list[Problem] = field(default_factory=list)
+    problems: list[Finding] = field(default_factory=list)
 
 
 def allocate(
@@ -71,13 +72,13 @@ def allocate(
             try:
                 wants.append(_Want(service, _requests(service)))
             except ValueError as error:
-                result.problems.append(problem(service.key, Reason.INVALID_ADDRESS_REQUEST, str(error)))
+                result.problems.append(problem(service.key, findings.INVALID_ADDRESS_REQUEST, str(error)))
         elif own:
             result.addresses[service.key] = ()
         else:
             foreign.update(service.ingress)
             if left:
-                result.problems.append(problem(service.key, Reason.LEFT_TO_OTHER, left))
+                result.problems.append(problem(service.key, findings.LEFT_TO_OTHER, left))
     _Allocator(pools, usable, recorded, foreign).run(wants, result)
     return result
 
@@ -263,17 +264,17 @@ class _Allocator:
     def _objection(self, want: _Want, address: str) -> str:
         return self._owners[address].sharing_blocker(want) if address in self._owners else ""
 
-    def _complete(self, want: _Want) -> Iterator[Problem]:
+    def _complete(self, want: _Want) -> Iterator[Finding]:
         """Give a Service the addresses that it lacks. With RequireDualStack, it gets all of them or none."""
         service = want.service
         if service.pool and service.pool not in self._pools:
             message = f"the pool {service.pool[:63]!a} in the annotation {POOL_ANNOTATION} does not exist"
-            yield problem(service.key, Reason.UNKNOWN_POOL, f"{message}; expected one of {', '.join(self._pools)}")
+            yield problem(service.key, findings.UNKNOWN_POOL, f"{message}; expected one of {', '.join(self._pools)}")
             return
         chosen = {family: want.requests.get(family) or self._next(want, family) for family in want.missing}
         for each in chosen.values():
             if each in self._owners and len(self._owners[each].services) >= MAX_SHARING:
-                yield problem(service.key, Reason.ADDRESS_IN_USE, f"at most {MAX_SHARING} Services can share {each}")
+                yield problem(service.key, findings.ADDRESS_IN_USE, f"at most {MAX_SHARING} Services can share {each}")
                 return
         failed = [family for family, address in chosen.items() if not self._fits(want, address)]
         if not (failed and service.needs_all):
@@ -284,16 +285,16 @@ class _Allocator:
             if address := want.requests.get(family):
                 if self._in_pool(want, address):
                     parts = (f"{address} is in use by another Service", self._objection(want, address))
-                    yield problem(service.key, Reason.ADDRESS_IN_USE, "; ".join(filter(None, parts)))
+                    yield problem(service.key, findings.ADDRESS_IN_USE, "; ".join(filter(None, parts)))
                 else:
                     message = f"{address} is not an address of {where if service.pool else 'any pool'}"
-                    yield problem(service.key, Reason.ADDRESS_NOT_IN_POOL, message)
+                    yield problem(service.key, findings.ADDRESS_NOT_IN_POOL, message)
             elif any((name, family) in self._families for name in names):
-                yield problem(service.key, Reason.POOL_EXHAUSTED, f"{where} has no free IPv{family} address")
+                yield problem(service.key, findings.POOL_EXHAUSTED, f"{where} has no free IPv{family} address")
             elif service.needs_all or not want.got:
                 other = any(found == family for _, found in self._families)
                 remedy = f"; choose another pool with the annotation {POOL_ANNOTATION}" if other else ""
-                yield problem(service.key, Reason.POOL_EXHAUSTED, f"{where} has no IPv{family} addresses{remedy}")
+                yield problem(service.key, findings.POOL_EXHAUSTED, f"{where} has no IPv{family} addresses{remedy}")
 
     def _next(self, want: _Want, family: int) -> str:
         """Return an address that the Service can share, or the first free one that no Service requests, or ""."""

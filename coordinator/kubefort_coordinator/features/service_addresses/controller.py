@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
-from kubefort.model.reports.health import Problem
+from kubefort.model.reports.health import Finding
 from kubefort.system import log
 from kubefort.system.retry import within
 
@@ -82,9 +82,9 @@ class Addresses(Controller):
         self._statuses: list[tuple[LoadBalancerService, tuple[str, ...]]] = []
         self._written: set[tuple[LoadBalancerService, tuple[str, ...]]] = set()
         self._refused = ""
-        self._noticed: dict[Problem, float] = {}
-        self._events: list[tuple[LoadBalancerService, Problem]] = []
-        self._announced: dict[tuple[str, Problem], float] = {}
+        self._noticed: dict[Finding, float] = {}
+        self._events: list[tuple[LoadBalancerService, Finding]] = []
+        self._announced: dict[tuple[str, Finding], float] = {}
 
     async def check(self) -> None:
         coordinator = self._coordinator

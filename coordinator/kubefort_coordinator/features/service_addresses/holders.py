@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from kubefort import findings
 from kubefort.model.hosts.status import ServiceAddressStatus
 from kubefort.model.network.service_addresses import ServiceAddress, in_pool, pool_of
-from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import ServiceAddressOverview
 from msgspec.structs import replace
 
@@ -130,7 +130,7 @@ def overview(coordinator: Coordinator) -> tuple[ServiceAddressOverview, ...]:
     )
 
 
-def faults(coordinator: Coordinator) -> Iterator[Problem]:
+def faults(coordinator: Coordinator) -> Iterator[Finding]:
     """Yield a problem for each address that has no holder, or in a layer 2 pool more than one."""
     reports = Reports(coordinator)
     for entry in coordinator.records.service_addresses():
@@ -138,17 +138,20 @@ def faults(coordinator: Coordinator) -> Iterator[Problem]:
             yield from (problem(service, *found) for service in entry.services)
 
 
-def _fault(entry: ServiceAddress, reports: Reports) -> tuple[Reason, str] | None:
+def _fault(entry: ServiceAddress, reports: Reports) -> tuple[findings.FindingType, str] | None:
     address = entry.address
     holders = reports.holders(entry)
     nodes = reports.of(*entry.candidates)
     if entry.bgp:
         return None if holders or not all(node.known for node in nodes) else _not_announced(entry, nodes)
     if len(holders) > 1:
-        return Reason.ADDRESS_HELD_TWICE, f"{address} is held by {' and '.join(sorted(holders))}"
+        return findings.ADDRESS_HELD_TWICE, f"{address} is held by {' and '.join(sorted(holders))}"
     for each in nodes:
         if mac := each.conflicts.get(address):
-            return Reason.ADDRESS_CONFLICT, f"{each.name} reports that another machine ({mac}) answers for {address}"
+            return (
+                findings.ADDRESS_CONFLICT,
+                f"{each.name} reports that another machine ({mac}) answers for {address}",
+            )
     if not all(node.known for node in nodes):  # a disconnected host is a finding of its own
         return None
     if holders:
@@ -156,36 +159,40 @@ def _fault(entry: ServiceAddress, reports: Reports) -> tuple[Reason, str] | None
         if not all(address in each.unable for each in reports.of(*entry.candidates, *entry.draining)):
             return None
         if entry.health_check_node_port:
-            return Reason.NO_ELIGIBLE_NODE, f"{holders[0]} keeps {address}, but no eligible node has a ready endpoint"
-        return Reason.ADDRESS_NOT_HELD, f"{holders[0]} keeps {address}, but kube-proxy has no rules for the address"
+            return (
+                findings.NO_ELIGIBLE_NODE,
+                f"{holders[0]} keeps {address}, but no eligible node has a ready endpoint",
+            )
+        return (
+            findings.ADDRESS_NOT_HELD,
+            f"{holders[0]} keeps {address}, but kube-proxy has no rules for the address",
+        )
     if entry.health_check_node_port and all(address in node.unable for node in nodes):
-        return Reason.NO_ELIGIBLE_NODE, f"no node holds {address}: no eligible node has a ready endpoint"
+        return findings.NO_ELIGIBLE_NODE, f"no node holds {address}: no eligible node has a ready endpoint"
     if not nodes:
-        return Reason.ADDRESS_NOT_HELD, f"no node holds {address}: no node is Ready and eligible"
-    return Reason.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(node.name for node in nodes))} holds {address}"
+        return findings.ADDRESS_NOT_HELD, f"no node holds {address}: no node is Ready and eligible"
+    return findings.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(node.name for node in nodes))} holds {address}"
 
 
-def _not_announced(entry: ServiceAddress, nodes: list[HolderReport]) -> tuple[Reason, str]:
+def _not_announced(entry: ServiceAddress, nodes: list[HolderReport]) -> tuple[findings.FindingType, str]:
     address = entry.address
     start = f"no node announces {entry.address}"
     if offering := sorted(node.name for node in nodes if address in node.held):
-        return Reason.ADDRESS_NOT_HELD, f"{start}: no BGP session of {', '.join(offering)} carries the route"
+        return findings.ADDRESS_NOT_HELD, f"{start}: no BGP session of {', '.join(offering)} carries the route"
     if entry.health_check_node_port and all(address in node.unable for node in nodes):
-        return Reason.NO_ELIGIBLE_NODE, f"{start}: no eligible node with a BGP peer has a ready endpoint"
+        return findings.NO_ELIGIBLE_NODE, f"{start}: no eligible node with a BGP peer has a ready endpoint"
     if not nodes:
         peer = f"an IPv{6 if ':' in address else 4} peer in bgp.peers"
-        return Reason.ADDRESS_NOT_HELD, f"{start}: no node that is Ready and eligible has {peer}"
-    return Reason.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(node.name for node in nodes))} announces {address}"
+        return findings.ADDRESS_NOT_HELD, f"{start}: no node that is Ready and eligible has {peer}"
+    return findings.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(node.name for node in nodes))} announces {address}"
 
 
-def problems(coordinator: Coordinator) -> tuple[Problem, ...]:
+def problems(coordinator: Coordinator) -> tuple[Finding, ...]:
     """Return the lines for `kfctl doctor`, errors first."""
     progress = coordinator.memory(ServiceProgress)
-    found = list[Problem]()
+    found = list[Finding]()
     if progress.error:
-        message = "changes to Services of type LoadBalancer are not applied"
-        todo = (fixes.logs("kube-apiserver"),)
-        found.append(Problem(Reason.SERVICES_NOT_WATCHED, message, progress.error, todo, severity="warning"))
+        found.append(findings.SERVICES_NOT_WATCHED.report(detail=progress.error))
     every = in_turns((*faults(coordinator), *progress.problems), lambda each: each.subject)
     every.sort(key=lambda each: each.severity != "error")
     found += (replace(each, message=f"Service {each.subject}: {each.message}") for each in every[:MAX_PROBLEMS])

@@ -4,33 +4,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from kubefort import findings
 from kubefort.model.network.bgp import Bgp
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.reports import fixes
-from kubefort.model.reports.fixes import Fixes
-from kubefort.model.reports.health import Problem, Reason
-
-_STATUS = fixes.inspect("kfctl", "vip", "status")
-_FIXES: dict[Reason, Fixes] = {
-    Reason.POOL_EXHAUSTED: (
-        fixes.by_hand("add addresses to serviceLoadBalancer in cluster.yaml, and run `kfctl apply`"),
-    ),
-    Reason.ADDRESS_CONFLICT: (
-        fixes.by_hand("find the machine with this MAC address"),
-        fixes.by_hand("switch off a removed or revoked host, and uninstall a former load balancer"),
-    ),
-    Reason.ADDRESS_NOT_HELD: (_STATUS, fixes.logs("kubefort-vip")),
-    Reason.ADDRESS_HELD_TWICE: (_STATUS, fixes.by_hand("check that VRRP (IP protocol 112) passes between these nodes")),
-}
-_ERRORS = (Reason.ADDRESS_CONFLICT, Reason.ADDRESS_NOT_HELD, Reason.ADDRESS_HELD_TWICE)
-"""The other reasons are warnings: any author of a Service can cause them."""
+from kubefort.model.reports.health import Finding
 
 
-def problem(service: str, reason: Reason, message: str) -> Problem:
+def problem(service: str, declared: findings.FindingType, message: str) -> Finding:
     """Return a problem for the author of a Service. `message` names no other Service, which may be another tenant's."""
     namespace, _, name = service.partition("/")
-    todo = _FIXES.get(reason) or (fixes.inspect("kubectl", "describe", "service", name, "--namespace", namespace),)
-    return Problem(reason, message, "", todo, (), "error" if reason in _ERRORS else "warning", service)
+    todo = declared.fixes or (fixes.inspect("kubectl", "describe", "service", name, "--namespace", namespace),)
+    return declared.report(message, fixes=todo, subject=service)
 
 
 @dataclass(frozen=True)
@@ -58,7 +43,7 @@ class ServiceProgress:
 
     pool: ServiceLoadBalancer | None = None
     leaving: frozenset[str] = frozenset()
-    problems: tuple[Problem, ...] = ()
+    problems: tuple[Finding, ...] = ()
     unwritten: int = 0
     changed: dict[str, float] = field(default_factory=dict)
     lapses: dict[str, Lapse] = field(default_factory=dict)

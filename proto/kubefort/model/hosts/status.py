@@ -57,6 +57,8 @@ class Facts(AgentReport, frozen=True):
 class Check(AgentReport, frozen=True):
     """A failed check: its name (kubeadm's, if it has one), and what was found and expected.
 
+    This is all that a host can say about a finding. Hosts are not trusted, so it has no field for a fix.
+
     If kubefort.findings declares the name, the fixes are there, and `parameter` is a value in them, such as a path.
     Otherwise `hint` has lines of advice. It is the host's text, so show it as a quotation, never as the command to run.
     """

@@ -112,6 +112,11 @@ def journal(unit: str, host: str) -> Fix:
     return inspect("journalctl", "-u", unit, "-n", "50", host=host)
 
 
+def host_details(host: str) -> Fix:
+    """Return the command that shows everything that the coordinator knows about a host."""
+    return inspect("kfctl", "nodes", host, "-o", "json")
+
+
 def of_silent_agent(host: str) -> Fixes:
     """Return the fixes for an agent that does not answer although its host does."""
     return (

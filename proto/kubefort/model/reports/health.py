@@ -1,8 +1,7 @@
-"""Problems and their reasons, and the results of a health check: of one agent, and of the whole cluster."""
+"""Findings, and the results of a health check: of one agent, and of the whole cluster."""
 
 from __future__ import annotations
 
-import enum
 from typing import Literal
 
 from kubefort.model.hosts.status import AgentReport, Check, Condition, Severity
@@ -33,165 +32,6 @@ Life = Literal["alive", "gone", "unknown"]
 """The result of one host's probe of another."""
 
 
-class Reason(enum.StrEnum):
-    """The kind of a Problem, for code, scripts and alert rules. docs/concepts/health.md describes each one."""
-
-    # From the health check of an agent; see kubefort.findings.
-    DNS_TIMEOUT = "DNSTimeout"
-    DNS_FAILED = "DNSLookupFailed"
-    LOCAL_DNS_FAILED = "NodeLocalDNSFailed"
-    SERVICE_UNREACHABLE = "ServiceUnreachable"
-    NO_SERVICE_ROUTE = "NoRouteToServices"
-    PROXY_UNHEALTHY = "KubeProxyUnhealthy"
-    TUNNEL_BLOCKED = "TunnelBlocked"
-    TUNNEL_MTU = "TunnelMTUTooSmall"
-    TUNNEL_NOT_CHECKED = "TunnelNotChecked"
-    UNKNOWN = "HealthUnknown"
-    RUNTIME_UNHEALTHY = "ContainerRuntimeUnhealthy"
-    CONTAINERD_CONFIG = "ContainerdConfigIneffective"
-    CONTAINERD_DROP_IN = "ContainerdDropIn"
-    CONTAINERD_NOT_CHECKED = "ContainerdNotChecked"
-    DUPLICATE_MANIFEST = "DuplicateManifest"
-
-    # From the health check of the coordinator.
-    ADDON_CRASH_LOOP = "AddonCrashLoop"
-    ADDON_CANNOT_START = "AddonCannotStart"
-    ADDON_UNSCHEDULABLE = "AddonUnschedulable"
-    ADDON_NOT_READY = "AddonNotReady"
-    ADDON_MISSING = "AddonMissing"
-    ADDON_FAILED = "AddonNotInstalled"
-    ADDON_MODIFIED = "AddonModified"
-    NODE_NOT_READY = "NodeNotReady"
-    NODE_CONDITION = "NodeCondition"
-    WORKLOADS_NOT_CHECKED = "WorkloadsNotChecked"
-    PERMISSION_MISSING = "PermissionMissing"
-    API_SERVICE_UNAVAILABLE = "APIServiceUnavailable"
-    WEBHOOK_UNAVAILABLE = "WebhookUnavailable"
-    NO_SCHEDULABLE_NODE = "NoSchedulableNode"
-    NETWORK_PLUGIN_MISSING = "NetworkPluginMissing"
-    POLICY_NOT_ENFORCED = "NetworkPolicyNotEnforced"
-    POD_SUBNET_LOW = "PodSubnetAlmostFull"
-    KUBELET_CSR_PENDING = "KubeletCSRPending"
-    API_NOT_CHECKED = "APICheckFailed"
-    CONTROLLER_FAILING = "ControllerFailing"
-    AGENT_TIMEOUT = "AgentNotResponding"
-    PENDING = "HealthCheckPending"
-
-    # From the connectivity check.
-    POD_NOT_REPLACEABLE = "PodNotReplaceable"
-    POD_NOT_CREATED = "PodNotCreated"
-    POD_CANNOT_START = "PodCannotStart"
-    POD_UNREACHABLE = "PodUnreachable"
-    NEW_SERVICE_UNREACHABLE = "NewServiceUnreachable"
-    POD_DNS_FAILED = "PodDNSFailed"
-    HOST_PORT_UNREACHABLE = "HostPortUnreachable"
-    KUBELET_UNREACHABLE = "KubeletUnreachable"
-    CONNECTIVITY_NOT_CHECKED = "ConnectivityNotChecked"
-
-    # From the coordinator's checks for the loss of a host, for `kfctl doctor` only.
-    DNS_ON_ONE_HOST = "DNSOnOneHost"
-    BMC_FAILED = "BMCFailed"
-    BMC_MISMATCH = "BMCMismatch"
-    BMC_UNVERIFIED = "BMCUnverified"
-    BMC_NOT_CHECKED = "BMCNotChecked"
-    BMC_MISSING = "BMCMissing"
-    COORDINATOR_NOT_POWERED = "CoordinatorCannotBePoweredOn"
-
-    # Of Service addresses. All but the last are also reasons of Events on the Service.
-    POOL_EXHAUSTED = "AddressPoolExhausted"
-    UNKNOWN_POOL = "UnknownAddressPool"
-    ADDRESS_IN_USE = "AddressInUse"
-    ADDRESS_NOT_IN_POOL = "AddressNotInPool"
-    INVALID_ADDRESS_REQUEST = "InvalidAddressRequest"
-    LEFT_TO_OTHER = "LeftToOtherLoadBalancer"
-    ADDRESS_CONFLICT = "AddressConflict"
-    NO_ELIGIBLE_NODE = "NoEligibleNode"
-    ADDRESS_NOT_HELD = "AddressNotHeld"
-    ADDRESS_HELD_TWICE = "AddressHeldTwice"
-    SERVICES_NOT_WATCHED = "ServicesNotWatched"
-
-    # Of a host's last report; see kubefort.model.reports.concerns.
-    IDENTITY_CONTESTED = "IdentityContested"
-    HOST_REFUSED = "HostRefused"
-    IDENTITY_INVALID = "IdentityInvalid"
-    AGENT_DISCONNECTED = "AgentDisconnected"
-    HOST_UNREACHABLE = "HostUnreachable"
-    HOST_OFF = "HostPoweredOff"
-    HOST_FENCED = "HostFenced"
-    HOST_HELD_OFF = "HostHeldOff"
-    HOST_REBOOTING = "HostRebooting"
-    HOST_NOT_FENCED = "HostNotFenced"
-    NO_STATUS = "NoStatus"
-    PREFLIGHT_FAILED = "PreflightFailed"
-    HOST_CHECK_FAILED = "HostCheckFailed"
-    UNKNOWN_FINDING = "UnknownFinding"
-    DATA_MISSING = "DataMissing"
-    ADDRESS_LOST = "AddressLost"
-    CLOCK_SKEW = "ClockSkew"
-    CLOCK_SET_BACK = "ClockSetBack"
-    COMPONENT_UNHEALTHY = "ComponentUnhealthy"
-    CERTIFICATE_EXPIRING = "CertificateExpiring"
-    SERVED_CERTIFICATE_EXPIRING = "ServedCertificateExpiring"
-    CA_ROTATION_UNFINISHED = "CARotationUnfinished"
-    HOST_PAUSED = "HostPaused"
-    HOST_DIVERGED = "HostDiverged"
-    CONVERGING = "Converging"
-    NOT_CONVERGED = "NotConverged"
-    VERSION_MISMATCH = "VersionMismatch"
-    REBOOT_REQUIRED = "RebootRequired"
-    REBOOT_UNRESOLVED = "RebootUnresolved"
-    BGP_SESSION_DOWN = "BgpSessionDown"
-    BFD_SESSION_DOWN = "BfdSessionDown"
-    BGP_NOT_RESPONDING = "BgpNotResponding"
-    BGP_UNREADABLE = "BgpStatusUnreadable"
-
-    # Of the whole cluster; see kubefort.diagnosis.
-    NO_CLUSTER = "NoCluster"
-    RESTORE_NOT_CONFIRMED = "RestoreNotConfirmed"
-    OPERATORS_NOT_CONFIRMED = "OperatorsNotConfirmed"
-    OPERATION_FAILED = "OperationFailed"
-    OPERATION_PAUSED = "OperationPaused"
-    OPERATION_WAITING = "OperationWaiting"
-    UPGRADE_UNFINISHED = "UpgradeUnfinished"
-    NODE_LEFT_CORDONED = "NodeLeftCordoned"
-    JOIN_UNFINISHED = "JoinUnfinished"
-    REMOVAL_UNFINISHED = "RemovalUnfinished"
-    ETCD_MEMBER_STOPPED = "EtcdMemberStopped"
-    KEY_ROTATION_UNFINISHED = "KeyRotationUnfinished"
-    OPERATION_BLOCKED = "OperationBlocked"
-    ETCD_QUORUM_LOST = "EtcdQuorumLost"
-    ETCD_DATA_UNEXPECTED = "EtcdDataUnexpected"
-    ETCD_MEMBERS_DIFFER = "EtcdMemberListDiffers"
-    EVEN_CONTROL_PLANE_COUNT = "EvenControlPlaneCount"
-    EXTERNAL_CSR_PENDING = "ExternalCSRPending"
-    VIP_NOT_RESPONDING = "VipNotResponding"
-    VIP_NOT_HELD = "VipNotHeld"
-    VIP_NOT_ANNOUNCED = "VipNotAnnounced"
-    VIP_HELD_TWICE = "VipHeldTwice"
-    VIP_ROUTER_CONFLICT = "VipRouterConflict"
-    SNAPSHOT_MISSING = "SnapshotMissing"
-    SNAPSHOT_TOO_OLD = "SnapshotTooOld"
-    SNAPSHOT_NOT_UPLOADED = "SnapshotNotUploaded"
-    BACKUP_MISSING = "BackupMissing"
-    BACKUP_OUTDATED = "BackupOutdated"
-    REBOOT_STOPPED = "RebootStopped"
-    FLEET_CA_EXPIRING = "FleetCAExpiring"
-    FLEET_CA_ROTATION_UNFINISHED = "FleetCARotationUnfinished"
-    ENDPOINT_REMOVED = "EndpointRemoved"
-    ENDPOINT_ON_ONE_HOST = "EndpointOnOneHost"
-    SINGLE_COORDINATOR = "SingleCoordinator"
-    KUBERNETES_OUTDATED = "KubernetesOutdated"
-    CONTAINERD_OUTDATED = "ContainerdOutdated"
-
-    # From `kfctl doctor` itself.
-    COORDINATOR_UNAVAILABLE = "CoordinatorUnavailable"
-    STATE_MAY_BE_OUTDATED = "StateMayBeOutdated"
-    NO_BUNDLE = "NoBundle"
-    UNIT_NOT_RUNNING = "UnitNotRunning"
-    FILE_DAMAGED = "FileDamaged"
-    OPERATOR_CERTIFICATE_EXPIRING = "OperatorCertificateExpiring"
-
-
 class HostHealth(AgentReport, frozen=True):
     """An agent's answer to CheckHealth. Everything in it was measured after the request arrived.
 
@@ -213,22 +53,27 @@ class HostHealth(AgentReport, frozen=True):
     proxy_stale: bool = False
 
 
-class Problem(AgentReport, frozen=True):
-    """Something that is wrong, or that could not be checked.
+class Finding(AgentReport, frozen=True):
+    """Something that is wrong, or that could not be checked. Create it from its declaration in kubefort.findings.
 
-    detail    the cause, such as a pod's state and its last log line
-    fixes     what to do: at least one of them, the least harmful first and the destructive ones last
-    hosts     the affected hosts; empty if the problem concerns the whole cluster
-    subject   the component, check, certificate, operation kind or Service (namespace/name) with the problem, if any
+    Attributes:
+        reason: The ID of the declaration.
+        detail: The cause, such as a pod's state and its last log line.
+        fixes: What to do: at least one fix, the least harmful first and the destructive ones last.
+        hosts: The affected hosts. Empty if the finding is about the whole cluster.
+        subject: The affected component, check, certificate, operation kind or Service (namespace/name), if any.
+        variant: Text that differs between hosts that have this finding for different causes. When many hosts are
+            reported together, one host of each variant is quoted. The text itself is never printed.
     """
 
-    reason: Reason
+    reason: str
     message: str
     detail: str = ""
     fixes: Fixes = ()
     hosts: tuple[str, ...] = ()
     severity: Severity = "error"
     subject: str = ""
+    variant: str = ""
 
     @property
     def command(self) -> str:
@@ -249,7 +94,7 @@ class ClusterHealth(AgentReport, frozen=True):
     with_pods  the number of nodes whose last connectivity check, `pods_age` seconds ago, is the newest one
     """
 
-    problems: tuple[Problem, ...] = ()
+    problems: tuple[Finding, ...] = ()
     answered: int = 0
     max_age: int = 0
     with_pods: int = 0

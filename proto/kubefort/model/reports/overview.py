@@ -6,10 +6,10 @@ from typing import Literal
 
 from kubefort.model.document import Document
 from kubefort.model.hosts.spec import Stage
-from kubefort.model.hosts.status import CertificateState, NodeStatus, Severity
+from kubefort.model.hosts.status import CertificateState, NodeStatus
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.operations.power_record import PowerRecord
-from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.cluster import CONTROL_PLANE, CAName, Cluster, RunMode, StoreKind, Taint
 from kubefort.model.settings.power import PowerReading
@@ -101,15 +101,6 @@ class CertificateExpiry(Document, frozen=True):
     host: str
     name: str
     not_after: float
-
-
-class HostGroup(Document, frozen=True):
-    """All hosts with the same concern; see kubefort.model.reports.concerns."""
-
-    reason: Reason
-    subject: str
-    severity: Severity
-    hosts: tuple[str, ...]
 
 
 class FleetSummary(Document, frozen=True):
@@ -208,7 +199,7 @@ class Overview(Document, frozen=True):
     Attributes:
         time: The Unix time on the coordinator's clock.
         hosts: The hosts that the query selects; see kubefort.model.reports.fleet.HostQuery.
-        groups: What is wrong with which hosts, in the whole fleet.
+        groups: The findings about hosts in the whole fleet, with only their reason, subject, severity and hosts.
         other_hosts: The control-plane hosts and the first hosts of each group, unless they are in `hosts`.
         previous_version: The version that `kfctl upgrade rollback` would restore.
         upgrading_to: The target of an upgrade that has started and not finished, otherwise "".
@@ -243,9 +234,9 @@ class Overview(Document, frozen=True):
     addons: tuple[AddonOverview, ...] = ()
     fleet_cas: tuple[CertificateState, ...] = ()
     service_addresses: tuple[ServiceAddressOverview, ...] = ()
-    service_problems: tuple[Problem, ...] = ()
+    service_problems: tuple[Finding, ...] = ()
     summary: FleetSummary = FleetSummary()
-    groups: tuple[HostGroup, ...] = ()
+    groups: tuple[Finding, ...] = ()
     other_hosts: tuple[HostOverview, ...] = ()
     unconfirmed: bool = False
     upgrading_to: str = ""

@@ -10,7 +10,6 @@ import msgspec
 import pytest
 from kubefort.config import loader
 from kubefort.errors import InvalidInput
-from kubefort.model.reports.health import Reason
 from kubefort.model.settings.cluster import Registry
 from kubefort.model.settings.host_files import secret_name, with_sources
 from kubefort_agent.core.components import host_files
@@ -186,10 +185,10 @@ async def test_runtime_in_a_drop_in_works_next_to_runc(containerd: RealContainer
     drop_in = place(host, DROP_IN, CASES["nvidia"])
     if containerd.release < "2":
         error, _ = await check_containerd(SPEC, host.root)
-        assert (error.name, error.severity, DROP_IN in error.message) == (Reason.CONTAINERD_CONFIG, "error", True)
+        assert (error.name, error.severity, DROP_IN in error.message) == ("ContainerdConfigIneffective", "error", True)
     await converge(host, needs)
     found = [(each.name, DROP_IN in each.message) for each in await check_containerd(SPEC, host.root)]
-    assert all(each == (Reason.CONTAINERD_DROP_IN, True) for each in found)
+    assert all(each == ("ContainerdDropIn", True) for each in found)
     assert found or containerd.release >= "2"
     resource = await converge(host)
     check_keys(containerd, runtimes=("runc", "nvidia"))

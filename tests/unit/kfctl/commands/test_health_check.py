@@ -6,7 +6,7 @@ import json
 from typing import Literal
 
 import pytest
-from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.health import ClusterHealth, Finding
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator
@@ -24,7 +24,7 @@ def test_a_problem_is_reported_with_its_cause(
     kfctl: Kfctl, fake: FakeCoordinator, command: str, severity: Literal["error", "warning"], code: int
 ) -> None:
     fake.overview = FINE
-    fake.health = ClusterHealth((Problem(Reason.ADDON_CRASH_LOOP, "the message", "the cause", severity=severity),))
+    fake.health = ClusterHealth((Finding("AddonCrashLoop", "the message", "the cause", severity=severity),))
     result = kfctl(command)
     assert (result.exit_code, "the message" in result.stdout, "the cause" in result.stdout) == (code, True, True)
     assert ("warning" in result.stdout.lower()) == (severity == "warning")

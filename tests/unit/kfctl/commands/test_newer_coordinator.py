@@ -5,20 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from kubefort.diagnosis import host_rows
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.operations.operation import PhaseState
-from kubefort.model.reports import fleet
 from kubefort.model.reports.fixes import Fix
-from kubefort.model.reports.health import ClusterHealth, Problem, Reason
-from kubefort.model.reports.overview import FleetSummary, HostGroup, HostOverview, HostPower, Overview
+from kubefort.model.reports.health import ClusterHealth, Finding
+from kubefort.model.reports.overview import FleetSummary, HostOverview, HostPower, Overview
 from kubefort.model.settings.cluster import Cluster
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 
 NEW: Any = "Novel"
-PROBLEM = Problem(NEW, "a new problem", fixes=(Fix(NEW, ("kfctl", "call-vendor")),))
+PROBLEM = Finding(NEW, "a new problem", fixes=(Fix(NEW, ("kfctl", "call-vendor")),))
 OVERVIEW = Overview(
     "9.9.9",
     1000.0,
@@ -29,9 +29,9 @@ OVERVIEW = Overview(
         operation("running", "op-2", NEW, phases=(PhaseState("a", "A", NEW),)),
         operation("failed", "op-3", NEW),
     ),
-    health=ClusterHealth((PROBLEM, Problem(Reason.PENDING, "a known problem", severity=NEW))),
+    health=ClusterHealth((PROBLEM, Finding("HealthCheckPending", "a known problem", severity=NEW))),
     summary=FleetSummary(1, 1, {NEW: 1}),
-    groups=(HostGroup(NEW, "", "error", ("w1",)),),
+    groups=(Finding(NEW, "", hosts=("w1",)),),
 )
 
 
@@ -39,8 +39,6 @@ def test_only_a_response_keeps_unknown_values() -> None:
     data = document.encode(OVERVIEW)
     found = document.decode_response(data, Overview, "it")
     assert found == OVERVIEW
-    assert found.health is not None
-    assert found.health.problems[1].reason is Reason.PENDING
     with pytest.raises(InvalidInput):
         document.decode(data, Overview, "it")
 
@@ -48,7 +46,7 @@ def test_only_a_response_keeps_unknown_values() -> None:
 @pytest.mark.parametrize("data", [b'{"reason": 1, "message": ""}', b'{"reason": "Novel"}', b"[]"])
 def test_malformed_response_is_still_rejected(data: bytes) -> None:
     with pytest.raises(InvalidInput):
-        document.decode_response(data, Problem, "it")
+        document.decode_response(data, Finding, "it")
 
 
 @pytest.mark.parametrize("output", [(), ("-o", "json")])
@@ -61,7 +59,7 @@ def test_commands_show_them(
     shown: str,
     output: tuple[str, ...],
 ) -> None:
-    monkeypatch.setattr(fleet, "queried", lambda *_: OVERVIEW)
+    monkeypatch.setattr(host_rows, "queried", lambda *_: OVERVIEW)
     result = kfctl(*command.split(), *output)
     assert shown in result.output
     assert result.exit_code != 0 or command != "doctor"

@@ -7,7 +7,7 @@ import json
 import msgspec
 import pytest
 from kfctl.output.formatting import duration
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import BackupOverview, Overview
 
 from tests.support.kfctl.cli import Kfctl
@@ -18,8 +18,8 @@ from tests.support.kfctl.overviews import FINE, HOST
 THREE = msgspec.structs.replace(FINE, hosts=tuple(msgspec.structs.replace(HOST, name=f"cp{n}") for n in (1, 2, 3)))
 
 
-def single_coordinator(overview: Overview) -> list[Problem]:
-    return [each for each in findings(overview, advice=True) if each.reason == Reason.SINGLE_COORDINATOR]
+def single_coordinator(overview: Overview) -> list[Finding]:
+    return [each for each in findings(overview, advice=True) if each.reason == "SingleCoordinator"]
 
 
 def test_doctor_warns_about_one_coordinator_and_exits_with_0(kfctl: Kfctl, fake: FakeCoordinator) -> None:

@@ -15,7 +15,7 @@ import pytest
 from kfctl.api import credentials
 from kfctl.dashboard import guard, server, source, views
 from kubefort.errors import KubefortError, Refused
-from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.settings.cluster import ComponentSettings
 from msgspec.structs import replace
 
@@ -132,7 +132,7 @@ async def test_no_view_has_settings_or_fails_on_odd_parameters(visitor: Visitor,
 
 
 async def test_a_host_that_fails_the_health_check_is_not_ready_anywhere(visitor: Visitor, fake: FakeFleet) -> None:
-    fake.health = ClusterHealth((Problem(Reason.NODE_NOT_READY, "the node is not Ready", hosts=("w110",)),))
+    fake.health = ClusterHealth((Finding("NodeNotReady", "the node is not Ready", hosts=("w110",)),))
     await visitor.state()
     state = await visitor.state("hosts", state="NotReady")
     assert (state["verdict"]["kind"], state["states"]) == ("unhealthy", [["NotReady", 1], ["Ready", 119]])
@@ -152,7 +152,7 @@ async def test_hosts_fail_and_recover_between_two_health_checks(visitor: Visitor
 
 async def test_a_mass_failure_is_counted_in_full_but_not_listed(visitor: Visitor, fake: FakeFleet) -> None:
     names = tuple(f"w{number}" for number in range(11, 121))
-    fake.health = ClusterHealth((Problem(Reason.NODE_NOT_READY, "the nodes are not Ready", hosts=names),))
+    fake.health = ClusterHealth((Finding("NodeNotReady", "the nodes are not Ready", hosts=names),))
     state = await visitor.state()
     assert state["states"] == [["NotReady", 110], ["Ready", 10]]
     assert (len(state["view"]["findings"][0]["hosts"]), state["view"]["findings"][0]["hostsTotal"]) == (8, 110)

@@ -31,7 +31,7 @@ from kubefort.model.operations.operation import EtcdStep, Loss, OperationState, 
 from kubefort.model.operations.power_record import Fence, PowerRecord
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix
-from kubefort.model.reports.health import ClusterHealth, Problem, Reason
+from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import (
     BackupOverview,
     HostOverview,
@@ -141,7 +141,7 @@ COMMANDS = {
 
 DOCUMENTS: tuple[type[msgspec.Struct], ...] = (
     *(Overview, Cluster, VirtualIP, HostOverview, NodeStatus, CertificateState, Facts, Condition, Check, VipStatus),
-    *(Event, OperationState, PhaseState, SnapshotOverview, EtcdSnapshots, Problem, Fix, Pending),
+    *(Event, OperationState, PhaseState, SnapshotOverview, EtcdSnapshots, Finding, Fix, Pending),
 )
 KNOWN = {frozenset(field.encode_name for field in msgspec.structs.fields(kind)): kind.__name__ for kind in DOCUMENTS}
 
@@ -219,7 +219,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     backup = BackupOverview(800.0, ("pki/snapshots.key",), ("hosts",))
     fake.overview = msgspec.structs.replace(fake.overview, backup=backup)
     fake.health = ClusterHealth(
-        (Problem(Reason.DNS_TIMEOUT, "no DNS", "no response", (fixes.shell("ip route", host="cp1"),), ("cp1",)),)
+        (Finding("DNSTimeout", "no DNS", "no response", (fixes.shell("ip route", host="cp1"),), ("cp1",)),)
     )
     fake.states = [operation("succeeded", warnings=("a warning",), losses=(Loss("emptydir", "pod default/web"),))]
     patch = EtcdStep("3.6.8", "3.6.13", "v1.36.3", "v1.36.3", reversible=True)

@@ -17,7 +17,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Wait
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.state.records.documents import OperationRecord
-from kubefort_coordinator.features.health.connectivity import check, findings
+from kubefort_coordinator.features.health.connectivity import check, reporting
 
 REUSE_S = 60.0
 """A node that was a peer in the check of the last batch is not checked again this soon."""
@@ -52,7 +52,7 @@ class RecordConnectivity(BatchPhase):
         if not names or record.worked.keys() & set(self.hosts):
             return DONE
         since = coordinator.monotonic() - min(REUSE_S, coordinator.clock() - record.state.created)
-        known = findings.current(coordinator)
+        known = reporting.current(coordinator)
         results = {name: known[name] for name in names if name in known and known[name].at > since}
         if len(results) < len(names):
             results = await check.run(coordinator, names, check.QUICK)
@@ -146,5 +146,5 @@ async def _settle(coordinator: Coordinator, name: str, needed: tuple[Step, ...],
         coordinator.publisher.update_host(name, cordon=replace(held, needs=needed))
     if fault is None:
         return f"the agent and the node {name} to be healthy, and the API to respond"
-    problem = findings.problem({name: fault})
+    problem = reporting.problem({name: fault})
     return f"pods to work on {name} as they did before: {problem.message} ({problem.detail})"

@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 import pytest
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.model import document
 from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.operation import RestartArguments
@@ -78,7 +78,7 @@ async def test_second_agent_is_an_error_until_the_host_is_revoked(running: Runni
 
     await world.stop()
     await world.start()
-    (found,) = (each for each in findings(await seen(world)) if each.host == "w-1")
+    (found,) = (each for each in diagnose(await seen(world)) if each.host == "w-1")
     assert (found.reason, found.severity) == ("IdentityContested", "error")
     assert (found.fixes[0].arguments, found.fixes[0].destructive) == (("kfctl", "node", "revoke", "w-1"), True)
 

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from kfctl.actions.diagnostics.events import line
 from kfctl.output import certificates, status, vip
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import InvalidInput
 from kubefort.model import bounds, document
 from kubefort.model.hosts.status import CertificateState, Check, Condition, Event, Facts, NodeStatus, Pending
@@ -102,8 +102,8 @@ async def test_hostile_status_cannot_break_output_change_specs_or_outlive_revoca
         overview = await seen(world)
         for page in (status.page(overview), vip.page(overview), certificates.page(certificates.rows(overview), 0)):
             assert all(each.isprintable() and not each.startswith("FORGED") for each in page.split("\n"))
-        assert not any("evil" in each.command or "FORGED" in each.command for each in findings(overview))
-        assert any("evil" in each.detail for each in findings(overview))
+        assert not any("evil" in each.command or "FORGED" in each.command for each in diagnose(overview))
+        assert any("evil" in each.detail for each in diagnose(overview))
         assert world.coordinator.records.require_host("w-1") == before
         async with world.control() as stub:
             await stub.RevokeHost(control_pb2.RevokeHostRequest(name="w-1"))

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.document import decode
-from kubefort.model.reports.health import Reason
 from kubefort.model.reports.overview import Overview
 from kubefort.system.supervisor import REPORT_AFTER, Supervisor
 from kubefort.v1 import control_pb2
@@ -46,7 +45,7 @@ async def reported(world: World) -> list[str]:
         answer = await stub.GetOverview(control_pb2.GetOverviewRequest(check_health=True), timeout=LONG)
     health = decode(answer.overview, Overview, "overview").health
     assert health is not None
-    return [each.subject for each in health.problems if each.reason == Reason.CONTROLLER_FAILING]
+    return [each.subject for each in health.problems if each.reason == "ControllerFailing"]
 
 
 @pytest.mark.parametrize("hangs", [False, True], ids=["raises", "hangs"])

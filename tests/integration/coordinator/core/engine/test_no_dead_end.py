@@ -24,7 +24,7 @@ from kubefort.model.operations.operation import (
     RolloutOptions,
 )
 from kubefort.model.operations.power_record import PowerRecord
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.settings.cluster import HostKubelet
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.checks import host_health
@@ -53,13 +53,13 @@ async def running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield served
 
 
-def found(running: Running, later_s: float = 0.0) -> dict[Reason, Problem]:
+def found(running: Running, later_s: float = 0.0) -> dict[str, Finding]:
     overview = Overviews(running.world.coordinator, running.world.server.runner).overview()
     overview = replace(overview, time=overview.time + later_s)
     return {each.reason: each for each in (*operations.problems(overview), *operations.unfinished(overview))}
 
 
-def commands(problem: Problem) -> list[str]:
+def commands(problem: Finding) -> list[str]:
     return [" ".join(each.arguments[1:]) for each in problem.fixes if each.kind == "run"]
 
 
@@ -108,15 +108,15 @@ async def test_a_worker_that_died_after_its_switch_is_drained_by_the_next_upgrad
     id = (await running.start("upgrade", options(()))).id
     await world.until(lambda: coordinator.records.require_host("w-1").attempt is not None)
     await worker.stop()
-    assert commands(found(running, 600)[Reason.OPERATION_WAITING]) == [f"operation abort {id}"]
+    assert commands(found(running, 600)["OperationWaiting"]) == [f"operation abort {id}"]
     world.server.runner.abort(id)
     assert cordon.orphaned(coordinator) == []  # its kubelet restarts when it returns
     (left,) = await left_cordoned.problems(coordinator, ["w-1", "w-2"])
     assert (left.hosts, left.fixes[0].kind, commands(left)) == (("w-1",), "power-on", [])
-    assert commands(found(running)[Reason.UPGRADE_UNFINISHED]) == [f"upgrade apply {NEW}", "upgrade rollback"]
+    assert commands(found(running)["UpgradeUnfinished"]) == [f"upgrade apply {NEW}", "upgrade rollback"]
 
     assert (await upgrade(running, options((), skipped=("w-1",)))).status == "succeeded"
-    assert commands(found(running)[Reason.UPGRADE_UNFINISHED]) == [f"upgrade apply {NEW}"]
+    assert commands(found(running)["UpgradeUnfinished"]) == [f"upgrade apply {NEW}"]
     worker.fault = usual
     worker.start()
     await world.delivered()
@@ -214,7 +214,7 @@ async def test_a_pause_is_reported_and_a_resume_checks_again(running: Running) -
     await waits_in(running, id, "gate")
     runner.pause(id)
     await running.end(id)
-    assert commands(found(running)[Reason.OPERATION_PAUSED]) == [f"operation resume {id}", f"operation abort {id}"]
+    assert commands(found(running)["OperationPaused"]) == [f"operation resume {id}", f"operation abort {id}"]
     coordinator.publisher.update_host("w-2", paused_until=time.time() + 3600)
     with pytest.raises(Refused):
         runner.resume(id)
@@ -227,11 +227,11 @@ async def test_a_removal_is_not_resumed_after_its_host_has_returned(running: Run
     await world.host_named("w-1").stop()
     id = runner.begin("reset", ResetArguments("w-1", force=True, drain=DrainSettings())).id
     runner.pause(id)
-    fixes = found(running)[Reason.OPERATION_PAUSED].fixes
+    fixes = found(running)["OperationPaused"].fixes
     assert [(each.arguments[2], each.destructive) for each in fixes] == [("abort", False), ("resume", True)]
     world.host_named("w-1").start()
     await world.until(lambda: bool(world.coordinator.sessions.session("w-1").connections))
-    assert commands(found(running)[Reason.OPERATION_PAUSED]) == [f"operation abort {id}"]
+    assert commands(found(running)["OperationPaused"]) == [f"operation abort {id}"]
     with pytest.raises(Refused):
         runner.resume(id)
 

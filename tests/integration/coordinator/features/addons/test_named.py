@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from kubefort.model import document
 from kubefort.model.operations.operation import BootstrapArguments
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.settings.addons import Addon, Chart
 from kubefort.model.settings.named_addons import ENFORCER, KNOWN, LOCAL_PATH, METRICS_SERVER, RETRY
 from kubefort.system import files
@@ -159,7 +159,7 @@ async def test_an_addon_that_cannot_be_fetched_holds_up_nothing(
         Addons().check(site.coordinator, BootstrapArguments(cluster=cluster, first="cp-1"))
         state = await site.apply(named(site, LOCAL_PATH), site.manifests("own", thing("ConfigMap", "own")), yes=False)
     assert RETRY in state.phases[0].warnings
-    assert ({*await site.config_maps()}, [*problems(site)]) == ({"own"}, [(Reason.ADDON_FAILED, "warning")])
+    assert ({*await site.config_maps()}, [*problems(site)]) == ({"own"}, [("AddonNotInstalled", "warning")])
 
     upstream.is_up = True
     configure(site, trusted_keys=())
@@ -171,7 +171,7 @@ async def test_an_image_that_cannot_be_pulled_fails_no_operation(
     site: Site, upstream: Upstream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def check(api: object, addon: readiness.AddonWorkload) -> readiness.AddonState:
-        return readiness.AddonState(addon, 0, Problem(Reason.ADDON_CANNOT_START, "no image"))
+        return readiness.AddonState(addon, 0, Finding("AddonCannotStart", "no image"))
 
     monkeypatch.setattr(readiness, "check", check)
     monkeypatch.setattr(phases, "PULL_TIMEOUT_S", 0.0)
@@ -190,7 +190,7 @@ async def test_a_resumed_init_keeps_the_basic_addons(site: Site, upstream: Upstr
 async def test_the_enforcer_is_verified_and_its_absence_is_an_error(site: Site, upstream: Upstream) -> None:
     genuine, upstream.files["/v1.0.0"] = upstream.files["/v1.0.0"], upstream.files["/v2.0.0"]
     await site.apply(named(site, ENFORCER))
-    assert (await site.config_maps(), [*problems(site)]) == ({}, [(Reason.ADDON_FAILED, "error")])
+    assert (await site.config_maps(), [*problems(site)]) == ({}, [("AddonNotInstalled", "error")])
 
     files.write(site.directory / "bundled", genuine)
     (addon,) = site.coordinator.records.require_cluster().cluster.all_addons

@@ -7,7 +7,7 @@ import time
 
 import grpc
 import pytest
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import Unavailable
 from kubefort.model import document
 from kubefort.model.hosts.spec import NodeSpec
@@ -91,7 +91,7 @@ async def test_restore_deletes_tokens_lists_access_and_starts_nothing_until_conf
         asked.append(coordinator.records.is_unconfirmed())
 
     def reasons() -> list[str]:
-        return [each.reason for each in findings(Overviews(coordinator, world.server.runner).overview())]
+        return [each.reason for each in diagnose(Overviews(coordinator, world.server.runner).overview())]
 
     monkeypatch.setattr(Backups, "schedule", {"etcd-snapshot": due})
     monkeypatch.setattr(coordinator.audit, "flush", lambda: passes.append(None))

@@ -8,10 +8,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
-from kubefort.model.reports.health import Reason
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
 from kubefort.pki import identity
 from kubefort.system import files
@@ -62,9 +61,9 @@ class Site:
         async with self.members.client(0) as client:
             return max([await client.put(f"/registry/{number}", b"x") for number in range(count)])
 
-    async def errors(self) -> list[Reason]:
+    async def errors(self) -> list[str]:
         await etcd_data.watch(self.coordinator)
-        return [each.reason for each in findings(without_hosts(self.coordinator, ())) if each.severity == "error"]
+        return [each.reason for each in diagnose(without_hosts(self.coordinator, ())) if each.severity == "error"]
 
 
 @pytest.fixture
@@ -91,7 +90,7 @@ async def test_unexpected_data_is_an_error_and_expires_no_snapshot(site: Site, w
     assert await site.write(20) > coordinator.records.require_cluster().revision, "the revision has caught up"
     with pytest.raises(Refused):  # even before the scheduler has looked
         await snapshots.create(coordinator)
-    assert [await site.errors() for _ in range(2)] == [[Reason.ETCD_DATA_UNEXPECTED]] * 2
+    assert [await site.errors() for _ in range(2)] == [["EtcdDataUnexpected"]] * 2
     assert snapshots.usable(coordinator) == [good]
     assert [each.reason for _, each in coordinator.records.events()].count("EtcdDataUnexpected") == 1
 
@@ -99,7 +98,7 @@ async def test_unexpected_data_is_an_error_and_expires_no_snapshot(site: Site, w
     assert await site.errors() == [], "the right disk ends the error without a command"
 
     await site.swap("right-again", "wrong")
-    assert await site.errors() == [Reason.ETCD_DATA_UNEXPECTED]
+    assert await site.errors() == ["EtcdDataUnexpected"]
     etcd_data.accept(coordinator)
     assert [await site.errors() for _ in range(2)] == [[], []]
     assert await snapshots.create(coordinator) != good

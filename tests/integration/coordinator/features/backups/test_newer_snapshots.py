@@ -11,7 +11,6 @@ import pytest
 from kubefort.errors import Refused
 from kubefort.model import document
 from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments, SnapshotArguments
-from kubefort.model.reports.health import Reason
 from kubefort.model.settings.cluster import EtcdSnapshots
 from kubefort_coordinator.core.api.fleet_view import without_hosts
 from kubefort_coordinator.core.context import Coordinator
@@ -109,7 +108,7 @@ async def test_a_newer_snapshot_in_s3_is_reported_and_kept_until_the_data_is_acc
     assert await machine.newer() == newer
     (problem,) = (each for each in findings(without_hosts(machine.coordinator, ())) if each.severity == "error")
     assert (problem.reason, any(newer in each.arguments for each in problem.fixes)) == (
-        Reason.ETCD_DATA_UNEXPECTED,
+        "EtcdDataUnexpected",
         True,
     )
     with pytest.raises(Refused):
@@ -120,7 +119,7 @@ async def test_a_newer_snapshot_in_s3_is_reported_and_kept_until_the_data_is_acc
     overview = Backups().describe_cluster(machine.coordinator, without_hosts(machine.coordinator, ()))
     imported = replace(overview.snapshots[-1], name=newer, created=overview.snapshots[-1].created - 1)
     overview = replace(overview, snapshots=(*overview.snapshots, imported))
-    (problem,) = (each for each in findings(overview) if each.reason == Reason.ETCD_DATA_UNEXPECTED)
+    (problem,) = (each for each in findings(overview) if each.reason == "EtcdDataUnexpected")
     assert any(newer in each.arguments for each in problem.fixes), "not a later snapshot of the older data"
 
     accepted = await machine.running.start("accept-etcd-data", AcceptEtcdDataArguments())

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.operations.etcd_operation import SnapshotArguments
 from kubefort.model.operations.operation import OperationState, ResetArguments, RotateSnapshotKeyArguments
@@ -294,7 +294,7 @@ async def test_a_missing_snapshot_key_is_created_unless_snapshots_need_it(
 
 def asks_for_backup(coordinator: Coordinator) -> bool:
     overview = Overviews(coordinator, Runner(coordinator, OPERATION_TYPES)).overview()
-    return any(each.command.startswith("kfctl backup") for each in findings(overview))
+    return any(each.command.startswith("kfctl backup") for each in diagnose(overview))
 
 
 CHANGES: dict[str, Callable[[Coordinator], object]] = {

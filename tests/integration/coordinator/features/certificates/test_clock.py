@@ -8,11 +8,10 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import Refused
 from kubefort.model.hosts.status import CertificateState, NodeStatus
 from kubefort.model.operations.power_record import Fence, PowerRecord
-from kubefort.model.reports.health import Reason
 from kubefort.pki import identity
 from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.checks import clocks
@@ -129,7 +128,7 @@ async def test_doctor_names_clocks_that_agree_but_predate_the_cluster(
     overview = replace(
         fleet_view.without_hosts(fleet.coordinator, ()), hosts=(fleet_view.FleetView(fleet.coordinator).host("w1"),)
     )
-    assert [each.hosts for each in findings(overview) if each.reason == Reason.CLOCK_SKEW] == [("w1",)] * named
+    assert [each.hosts for each in diagnose(overview) if each.reason == "ClockSkew"] == [("w1",)] * named
 
 
 async def test_only_most_hosts_can_dispute_the_clock(fleet: Fleet) -> None:

@@ -13,10 +13,9 @@ import msgspec
 import pytest
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import Unavailable
 from kubefort.model import document
-from kubefort.model.reports.health import Reason
 from kubefort.model.reports.overview import Overview
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
@@ -111,14 +110,14 @@ async def test_a_wrong_clock_is_named(site: World, tmp_path: Path, coordinator_s
         Clock(tmp_path / "b", agent_s).python(*AGENT, tmp_path / "root"),
     ):
         seen = await overview(site, has_reported)
-    assert [each.hosts for each in findings(seen) if each.reason == Reason.CLOCK_SKEW] == [("w-1",)]
+    assert [each.hosts for each in diagnose(seen) if each.reason == "ClockSkew"] == [("w-1",)]
 
 
 async def test_doctor_names_the_clock_if_the_whole_site_has_the_same_wrong_time(site: World, tmp_path: Path) -> None:
     clock = Clock(tmp_path / "clock", 2 * HOUR)
     async with coordinator(site, clock), clock.python(*AGENT, tmp_path / "root"):
         await overview(site, has_reported)
-        assert Reason.CLOCK_SKEW in [each["reason"] for each in await doctor(site, Clock(tmp_path / "laptop"))]
+        assert "ClockSkew" in [each["reason"] for each in await doctor(site, Clock(tmp_path / "laptop"))]
         clock.set(5 * YEAR)
         assert f"clock shows {time.gmtime(time.time() + 5 * YEAR).tm_year}" in str(await doctor(site, clock))
 

@@ -12,7 +12,7 @@ from kfctl.api import credentials
 from kfctl.api.client import Client
 from kubefort.model.hosts.status import Check, Condition
 from kubefort.model.operations.operation import ApplyArguments
-from kubefort.model.reports.health import HostHealth, Problem
+from kubefort.model.reports.health import Finding, HostHealth
 from kubefort_coordinator.features.addons import drift
 from kubefort_coordinator.features.apply import view
 from kubefort_coordinator.features.deleted_nodes import controller as deleted_nodes
@@ -29,7 +29,7 @@ async def cluster(running: Running) -> None:
     assert (await running.bootstrap()).status == "succeeded"
 
 
-async def examine(running: Running) -> tuple[Problem, ...]:
+async def examine(running: Running) -> tuple[Finding, ...]:
     async with Client(credentials.admitted(running.world.fleet_address, running.world.operator)) as client:
         return findings(await client.checked_overview(thorough=True))
 

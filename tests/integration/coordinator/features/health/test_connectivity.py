@@ -14,7 +14,7 @@ from kfctl.api.client import Client
 from kubefort.errors import TimedOut, Unavailable
 from kubefort.model.hosts.connectivity import NAMESPACE
 from kubefort.model.operations.operation import GateSettings, UpgradeArguments
-from kubefort.model.reports.health import HostHealth, Problem
+from kubefort.model.reports.health import Finding, HostHealth
 from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki.identity import Identity
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
@@ -51,12 +51,12 @@ async def cluster(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     running.fakes.kubernetes.check.created.clear()
 
 
-async def examine(running: Running, *, thorough: bool = True, who: Identity | None = None) -> tuple[Problem, ...]:
+async def examine(running: Running, *, thorough: bool = True, who: Identity | None = None) -> tuple[Finding, ...]:
     async with Client(credentials.admitted(running.world.fleet_address, who or running.world.operator)) as client:
         return findings(await client.checked_overview(thorough=thorough))
 
 
-def short(found: tuple[Problem, ...]) -> list[tuple[str, str, tuple[str, ...]]]:
+def short(found: tuple[Finding, ...]) -> list[tuple[str, str, tuple[str, ...]]]:
     return [(each.reason, each.severity, each.hosts) for each in found]
 
 

@@ -12,12 +12,14 @@ import pytest
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.output import status
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis import host_rows
+from kubefort.diagnosis.cluster import diagnose
+from kubefort.diagnosis.groups import MAX_GROUPS
+from kubefort.diagnosis.hosts import EXPIRES_SOON_S
 from kubefort.model import document
 from kubefort.model.hosts.status import CertificateState, Check, Condition, Facts, NodeStatus
-from kubefort.model.reports import concerns, fleet
 from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
-from kubefort.model.reports.health import HostHealth, Reason
+from kubefort.model.reports.health import HostHealth
 from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.agents.questions import RemoteChecks
@@ -77,7 +79,7 @@ class Fleet(Notifier):
 
     async def found(self, query: HostQuery = SCREEN, *, thorough: bool = False) -> list[tuple[str, str, int]]:
         overview = await self.client.checked_overview(query, thorough=thorough)
-        return [(each.reason, each.severity, len(each.hosts)) for each in findings(overview)]
+        return [(each.reason, each.severity, len(each.hosts)) for each in diagnose(overview)]
 
 
 @pytest.fixture
@@ -94,20 +96,20 @@ async def large(running: Running, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 async def test_the_cost_of_status_does_not_grow_with_the_fleet(large: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    rebuilt, row_of, costs = list[str](), fleet.row_of, []
+    rebuilt, row_of, costs = list[str](), host_rows.row_of, []
 
-    def counted(host: Any, *more: Any) -> fleet.Row:
+    def counted(host: Any, *more: Any) -> host_rows.Row:
         rebuilt.append(host.name)
         return row_of(host, *more)
 
-    monkeypatch.setattr(fleet, "row_of", counted)
+    monkeypatch.setattr(host_rows, "row_of", counted)
     for count in (60, 300):
         large.grow(count)
         await large.client.overview(NO_HOSTS)
         del rebuilt[:], large.asked[:]
         overview = await large.client.checked_overview(SCREEN)
         costs.append((len(large.asked), len(rebuilt), len(document.encode(overview))))
-        assert (findings(overview), overview.summary.states) == ((), {"Ready": count})
+        assert (diagnose(overview), overview.summary.states) == ((), {"Ready": count})
         assert overview.health is not None
         assert (overview.health.answered, overview.health.max_age) == (21, 70)
     assert costs[0][:2] == costs[1][:2] == (21, 21)
@@ -233,7 +235,7 @@ async def test_a_long_list_arrives_in_pages_and_in_order(large: Fleet, monkeypat
 
 async def test_the_passing_of_time_alone_changes_the_findings(large: Fleet) -> None:
     now = large.coordinator.clock()
-    expiring = CertificateState("kubelet", "kubernetes", "id", 0.0, now + concerns.EXPIRES_SOON_S + 600)
+    expiring = CertificateState("kubelet", "kubernetes", "id", 0.0, now + EXPIRES_SOON_S + 600)
     large.report("h-50", certificates=(expiring,))
     assert (await large.client.overview(NO_HOSTS)).groups == ()
     large.coordinator.clock = lambda: now + 601
@@ -246,8 +248,8 @@ async def test_hosts_cannot_hide_an_error_behind_many_warnings(large: Fleet) -> 
         large.report(name, warnings=tuple(Check(f"{name}-{n}", "warning", "odd") for n in range(5)))
     large.report("h-59", conditions=(Condition("kubelet", False),))
     overview = await large.client.overview(NO_HOSTS)
-    assert len(overview.groups) <= concerns.MAX_GROUPS + 2
-    assert [each.hosts for each in findings(overview) if each.severity == "error"] == [("h-59",)]
+    assert len(overview.groups) <= MAX_GROUPS + 2
+    assert [each.hosts for each in diagnose(overview) if each.severity == "error"] == [("h-59",)]
 
 
 async def test_a_host_that_was_asked_as_the_time_ran_out_is_not_slow(
@@ -269,7 +271,7 @@ async def test_doctor_names_the_hosts_that_it_had_no_time_for_and_continues_with
     monkeypatch.setattr(hosts, "AT_ONCE", 1)
     monkeypatch.setattr(checker, "THOROUGH", hosts.AnswerTimeouts(total_s=3.0))
     large.slow = {"h-9"}
-    assert (Reason.PENDING, "warning", 50) in await large.found(thorough=True)
+    assert ("HealthCheckPending", "warning", 50) in await large.found(thorough=True)
     large.slow, large.asked = set(), []
     await large.found(thorough=True)
     assert large.asked == ["h-0", *large.names[10:], *large.names[1:10]]

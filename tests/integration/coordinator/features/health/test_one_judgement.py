@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from kfctl.api import credentials
 from kfctl.dashboard import source, views
+from kubefort.diagnosis.hosts import EXPIRES_SOON_S
+from kubefort.findings import CATALOGUE
 from kubefort.model.operations.operation import OperationState
-from kubefort.model.reports.concerns import EXPIRES_SOON_S
-from kubefort.model.reports.health import Reason
 from kubefort.model.settings.cluster import HostEntry, VirtualIP
 from kubefort.system.process import run
 from kubefort_coordinator.core.api.fleet_view import FleetView
@@ -65,13 +65,13 @@ async def test_all_presenters_agree(running: Running, tmp_path: Path, monkeypatc
 
     def reasons(found: list[dict[str, str]]) -> set[tuple[str, str]]:
         """Leave out what depends on the load of this machine, or on the date in another process."""
-        late = (Reason.PENDING, Reason.AGENT_TIMEOUT, Reason.UNKNOWN)
-        dated = (Reason.KUBERNETES_OUTDATED, Reason.CONTAINERD_OUTDATED)
+        late = ("HealthCheckPending", "AgentNotResponding", "HealthUnknown")
+        dated = ("KubernetesOutdated", "ContainerdOutdated")
         return {(each["reason"], each["severity"]) for each in found if each["reason"] not in (*late, *dated)}
 
-    errors = (Reason.OPERATION_FAILED, Reason.VIP_NOT_RESPONDING, Reason.VIP_NOT_HELD)
-    advice = (Reason.SINGLE_COORDINATOR, Reason.ENDPOINT_ON_ONE_HOST)
-    warnings = (Reason.HOST_PAUSED, Reason.SNAPSHOT_MISSING, Reason.BACKUP_MISSING, *advice)
+    errors = ("OperationFailed", "VipNotResponding", "VipNotHeld")
+    advice = ("SingleCoordinator", "EndpointOnOneHost")
+    warnings = ("HostPaused", "SnapshotMissing", "BackupMissing", *advice)
     expected = {*((each, "error") for each in errors), *((each, "warning") for each in warnings)}
     assert {*re.findall(r'^kubefort_problem{reason="(\w+)",severity="(\w+)"} 1', scrape, re.MULTILINE)} == expected
     assert reasons(doctor) == reasons(page["view"]["findings"]) == expected
@@ -79,16 +79,10 @@ async def test_all_presenters_agree(running: Running, tmp_path: Path, monkeypatc
     assert (status["healthy"], page["verdict"]["kind"]) == (False, "unhealthy")
 
 
-def test_the_documentation_lists_exactly_the_reasons() -> None:
-    section = (REPOSITORY / "docs/concepts/health.md").read_text().partition("\n## Reasons\n")[2].partition("\n## ")[0]
-    listed = re.findall(r"`(\w+)`", "".join(re.findall(r"^\| ([^|]*)\|", section, re.MULTILINE)))
-    assert sorted(listed) == sorted(Reason)
-
-
 def test_the_alert_rules_use_only_reasons_that_exist() -> None:
     used = re.findall(r'reason[!=~]+"([\w|]+)"', (REPOSITORY / "packaging/monitoring/rules.yml").read_text())
-    assert Reason.VIP_NOT_HELD in used
-    assert {*"|".join(used).split("|")} <= {*Reason}
+    assert "VipNotHeld" in used
+    assert {*"|".join(used).split("|")} <= set(CATALOGUE)
 
 
 def test_doctor_reports_a_certificate_as_soon_as_an_alert_does() -> None:

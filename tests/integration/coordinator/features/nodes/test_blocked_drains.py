@@ -11,7 +11,7 @@ import pytest
 import yaml
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import Unavailable
 from kubefort.model.operations.operation import (
     ComponentUpgradeArguments,
@@ -21,7 +21,6 @@ from kubefort.model.operations.operation import (
     ResetArguments,
 )
 from kubefort.model.operations.reboot import RebootArguments
-from kubefort.model.reports.health import Reason
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.clients.kubernetes.client import ApiRefusal
 from kubefort_coordinator.core.clients.kubernetes.large import SAFE_TO_EVICT
@@ -218,6 +217,6 @@ async def test_doctor_names_what_refuses_pods(running: Running, refusal: ApiRefu
     api.pods[0]["metadata"]["ownerReferences"][0]["name"] = "database"
     api.refusals["default"] = refusal
     async with Client(credentials.admitted(running.world.fleet_address, running.world.operator)) as client:
-        found = findings(await client.checked_overview(thorough=True))
-    (problem,) = (each for each in found if each.reason == Reason.POD_NOT_REPLACEABLE)
+        found = diagnose(await client.checked_overview(thorough=True))
+    (problem,) = (each for each in found if each.reason == "PodNotReplaceable")
     assert (problem.severity, problem.detail) == (severity, refusal.message)

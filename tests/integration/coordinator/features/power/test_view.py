@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.model import document
 from kubefort.model.operations.power_record import Fence, PowerRecord
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview
 from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.power import Bmc, Fencing, PowerReading
@@ -33,13 +33,13 @@ async def cluster(running: Running, fencing: bool = False) -> None:
     assert (await running.end(state.id)).status == "succeeded"
 
 
-async def shown(running: Running, doctor: bool = False) -> tuple[str, dict[Reason, Problem]]:
+async def shown(running: Running, doctor: bool = False) -> tuple[str, dict[str, Finding]]:
     """Return the state of w-1, and the findings."""
     async with running.world.control() as stub:
         request = control_pb2.GetOverviewRequest(check_health=doctor, thorough=doctor)
         overview = document.decode((await stub.GetOverview(request, timeout=LONG)).overview, Overview, "overview")
     state = next(host.state for host in overview.hosts if host.name == "w-1")
-    return state, {each.reason: each for each in findings(overview)}
+    return state, {each.reason: each for each in diagnose(overview)}
 
 
 def set_bmc(running: Running, name: str, address: str, username: str, password: str) -> None:
@@ -59,14 +59,14 @@ async def test_each_known_cause_replaces_unreachable(running: Running) -> None:
     off, on = (PowerReading(state, "matches", time=now, trusted=True) for state in ("off", "on"))
     rebooting = PowerRecord(announced="reboot", announced_at=now)
     for record, reading, state, reason in (
-        (PowerRecord(), off, "Off", Reason.HOST_OFF),
+        (PowerRecord(), off, "Off", "HostPoweredOff"),
         (PowerRecord(), replace(off, trusted=False), "Unreachable", None),
         (PowerRecord(), replace(off, time=now - 60), "Unreachable", None),  # the agent has reported since
         (PowerRecord(off_by="admin"), on, "Unreachable", None),
-        (rebooting, on, "Rebooting", Reason.HOST_REBOOTING),
+        (rebooting, on, "Rebooting", "HostRebooting"),
         (replace(rebooting, announced_at=now - 3600), on, "Unreachable", None),
-        (PowerRecord(fence=Fence()), off, "Fenced", Reason.HOST_FENCED),
-        (PowerRecord(fence=Fence(), held_off=True), off, "HeldOff", Reason.HOST_HELD_OFF),
+        (PowerRecord(fence=Fence()), off, "Fenced", "HostFenced"),
+        (PowerRecord(fence=Fence(), held_off=True), off, "HeldOff", "HostHeldOff"),
     ):
         coordinator.publisher.update_host("w-1", bmc=NOWHERE, power=record)
         coordinator.memory(PowerMemory).readings["w-1"] = NOWHERE, reading
@@ -77,7 +77,7 @@ async def test_each_known_cause_replaces_unreachable(running: Running) -> None:
     coordinator.publisher.update_host("w-1", power=PowerRecord())
     coordinator.memory(PowerMemory).fence_refusals["w-1"] = PowerRefusal("TooManyMissing", "why", "what to run")
     found, problems = await shown(running)
-    refusal = problems[Reason.HOST_NOT_FENCED]
+    refusal = problems["HostNotFenced"]
     assert (found, refusal.subject, refusal.detail, refusal.command) == ("Off", "TooManyMissing", "why", "what to run")
     coordinator.clock = lambda: now + power_view.MAX_AGE_S + 1
     assert (await shown(running))[0] == "Unreachable"
@@ -124,11 +124,11 @@ async def test_doctor_checks_each_bmc(running: Running, tmp_path: Path) -> None:
         running.world.coordinator.publisher.update_host("cp-3", bmc=NOWHERE)
         _, problems = await shown(running, doctor=True)
     assert {reason: {*each.hosts} for reason, each in problems.items() if reason.startswith("BMC")} == {
-        Reason.BMC_MISMATCH: {"w-2", "cp-2"},
-        Reason.BMC_FAILED: {"cp-3"},
-        Reason.BMC_MISSING: {"cp-1"},
+        "BMCMismatch": {"w-2", "cp-2"},
+        "BMCFailed": {"cp-3"},
+        "BMCMissing": {"cp-1"},
     }
-    assert Reason.COORDINATOR_NOT_POWERED in problems
+    assert "CoordinatorCannotBePoweredOn" in problems
 
 
 async def test_doctor_accepts_a_missing_uuid_that_is_not_required(running: Running) -> None:
@@ -141,7 +141,7 @@ async def test_doctor_accepts_a_missing_uuid_that_is_not_required(running: Runni
             PowerReading("on", time=coordinator.clock(), trusted=not required),
         )
     problems = await power_view.BmcCheck().problems(coordinator, {"w-1", "w-2"})
-    assert [(each.reason, each.hosts) for each in problems] == [(Reason.BMC_UNVERIFIED, ("w-1",))]
+    assert [(each.reason, each.hosts) for each in problems] == [("BMCUnverified", ("w-1",))]
 
 
 async def test_doctor_repeats_no_refused_login_and_only_warns_of_a_timeout(running: Running) -> None:
@@ -165,5 +165,5 @@ async def test_doctor_reports_the_bmcs_that_it_had_no_time_for(
     coordinator.publisher.update_host("w-1", bmc=NOWHERE)
     async with coordinator.memory(PowerMemory).locks["127.0.0.1", 1]:
         _, problems = await shown(running, doctor=True)
-    assert problems[Reason.BMC_NOT_CHECKED].hosts == ("w-1",)
-    assert Reason.COORDINATOR_NOT_POWERED not in problems
+    assert problems["BMCNotChecked"].hosts == ("w-1",)
+    assert "CoordinatorCannotBePoweredOn" not in problems

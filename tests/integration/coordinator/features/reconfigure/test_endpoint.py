@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.kubeadm.certificates import certificate
@@ -24,7 +24,6 @@ from kubefort.model.operations.operation import (
     Plan,
     ResetArguments,
 )
-from kubefort.model.reports.health import Reason
 from kubefort.model.settings.addons import API_HOST, Addon
 from kubefort.model.settings.cluster import VirtualIP
 from kubefort_coordinator.core.api import claims, fleet_view
@@ -280,8 +279,8 @@ async def test_an_endpoint_on_a_removed_host_is_an_error_until_it_is_changed(sit
     coordinator = site.running.world.coordinator
 
     def errors() -> list[str]:
-        found = findings(fleet_view.without_hosts(coordinator, ()))
-        return [each.severity for each in found if each.reason == Reason.ENDPOINT_REMOVED]
+        found = diagnose(fleet_view.without_hosts(coordinator, ()))
+        return [each.severity for each in found if each.reason == "EndpointRemoved"]
 
     await site.apply(endpoint="192.0.2.2:6443")
     for host in site.running.world.hosts:

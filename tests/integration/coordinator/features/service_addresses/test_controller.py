@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from kubefort.model.document import Object
 from kubefort.model.network.service_addresses import ADDRESSES_ANNOTATION, ServiceLoadBalancer
-from kubefort.model.reports.health import Reason
 from kubefort.model.versions import NO_BALANCERS
 from kubefort_coordinator.core.clients.kubernetes import watch
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient
@@ -148,9 +147,9 @@ async def test_life_of_services(version: str, tmp_path: Path, monkeypatch: pytes
         await api.client.patch("Service", "last", {"spec": {"type": "NodePort"}}, "default")
         async with controller(coordinator):
             await api.has(foreign=7, web=200, twice=203, local=201, late=202)
-            pending = [("late", Reason.POOL_EXHAUSTED), ("thief", Reason.ADDRESS_NOT_IN_POOL)]
-            left = [(name, Reason.LEFT_TO_OTHER) for name in ("foreign", "metallb")]
-            assert await api.warnings() == sorted([*pending, *left, ("twice", Reason.ADDRESS_IN_USE)])
+            pending = [("late", "AddressPoolExhausted"), ("thief", "AddressNotInPool")]
+            left = [(name, "LeftToOtherLoadBalancer") for name in ("foreign", "metallb")]
+            assert await api.warnings() == sorted([*pending, *left, ("twice", "AddressInUse")])
 
         before = [(each.address, each.service, each.candidates) for each in coordinator.records.service_addresses()]
         client.servers = (down, down)

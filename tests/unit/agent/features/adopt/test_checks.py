@@ -14,7 +14,6 @@ from kubefort.kubeadm import adopted
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.kubelet import chosen, for_host, keeps_swap
 from kubefort.model.hosts.spec import Node, NodeSpec
-from kubefort.model.reports.health import Reason
 from kubefort.model.settings.cluster import Cluster, HostKubelet
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority, csr_for
@@ -233,9 +232,7 @@ async def test_second_manifest_is_named(node: Kubeadm, file: str, text: str, is_
         found = await preflight(node.host, spec, ("DuplicateManifest",))
         assert [(each.severity, file in each.message) for each in found] == [("error", True)] * is_duplicate
     health = await check_host(PLANE, (), (), node.host.root, GracePeriods(node.host.root))
-    assert [file in each.message for each in health.checks if each.name == Reason.DUPLICATE_MANIFEST] == [
-        True
-    ] * is_duplicate
+    assert [file in each.message for each in health.checks if each.name == "DuplicateManifest"] == [True] * is_duplicate
 
 
 @pytest.mark.parametrize(

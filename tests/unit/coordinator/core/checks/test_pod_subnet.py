@@ -6,7 +6,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from kubefort.model.reports.health import Reason
 from kubefort.model.settings.cluster import Cluster, ComponentSettings, FlagValue
 from kubefort_coordinator.core.checks import preflight
 from kubefort_coordinator.core.context import Coordinator
@@ -44,7 +43,7 @@ def external(flags: dict[str, FlagValue]) -> Cluster:
 )
 def test_warning_from_four_fifths_of_the_capacity(cluster: Cluster, hosts: int, warnings: int) -> None:
     found = [(each.reason, each.severity) for each in check_pod_subnets(cluster, hosts)]
-    assert found == [(Reason.POD_SUBNET_LOW, "warning")] * warnings
+    assert found == [("PodSubnetAlmostFull", "warning")] * warnings
 
 
 @pytest.mark.parametrize(("hosts", "warns"), [(4, False), (5, True)])

@@ -8,7 +8,6 @@ from unittest import mock
 
 import pytest
 from kubefort.errors import TimedOut
-from kubefort.model.reports.health import Reason
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, ApiRefusal
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.features.certificates.rotate_workloads import PublishCABundle, RestartPods
@@ -31,14 +30,14 @@ async def test_a_crowded_or_slow_namespace_hides_no_refusal(monkeypatch: pytest.
     api.dry_run.side_effect = lambda pod, _: refusals.get(pod["metadata"]["namespace"])
     monkeypatch.setattr(replacements, "ready_client", mock.AsyncMock(return_value=api))
     refused, skipped = await replacements.check(mock.Mock())
-    assert (refused.reason, skipped.reason) == (Reason.POD_NOT_REPLACEABLE, Reason.WORKLOADS_NOT_CHECKED)
+    assert (refused.reason, skipped.reason) == ("PodNotReplaceable", "WorkloadsNotChecked")
     assert [each in skipped.message for each in ("crowded", "huge", "shop")] == [True, True, False]
     assert api.dry_run.call_count == replacements.MAX_WORKLOADS
 
 
 async def test_unreadable_policies_are_only_a_warning() -> None:
     (found,) = await network.check_policies(mock.Mock(pages=pages), "routed")
-    assert (found.reason, found.severity) == (Reason.WORKLOADS_NOT_CHECKED, "warning")
+    assert (found.reason, found.severity) == ("WorkloadsNotChecked", "warning")
 
 
 @pytest.mark.parametrize("on_host", [False, True])

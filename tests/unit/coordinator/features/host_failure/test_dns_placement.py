@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from kubefort.model.reports.health import Reason
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import missing_placement
 from kubefort_coordinator.features.health import single_points
 from kubefort_coordinator.features.host_failure import dns_placement
@@ -111,5 +110,5 @@ def running(node: str, ready: str = "True", **metadata: str) -> dict[str, Any]:
 
 def test_doctor_warns_if_the_serving_pods_share_a_host() -> None:
     pods = [running("cp1"), running("cp1"), running("w1", "False"), running("w2", deletionTimestamp="now")]
-    assert [each.reason for each in single_points.problems(pods)] == [Reason.DNS_ON_ONE_HOST]
+    assert [each.reason for each in single_points.problems(pods)] == ["DNSOnOneHost"]
     assert [*single_points.problems([*pods, running("w1")])] == []

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kubefort.model.network.service_addresses import ADDRESSES_ANNOTATION, DEFAULT_CLASS, ServiceLoadBalancer
-from kubefort.model.reports.health import Reason
 from kubefort_coordinator.features.service_addresses import allocation
 from kubefort_coordinator.features.service_addresses.allocation import allocate
 from kubefort_coordinator.features.service_addresses.client import LoadBalancerService, service_of
@@ -41,20 +40,20 @@ def summary(found: dict[str, Any]) -> LoadBalancerService:
         ({"ingress": (C,)}, (C,), ""),
         ({"ingress": (HOST,), "own_status": True}, (A,), ""),
         ({"load_balancer_class": DEFAULT_CLASS, "claimed_in": CLAIM}, (A,), ""),
-        ({"requested_ip": HOST}, (), Reason.ADDRESS_NOT_IN_POOL),
-        ({"requested_ip": SIX}, (), Reason.INVALID_ADDRESS_REQUEST),
-        ({"requested_ip": A, "requested": B}, (), Reason.INVALID_ADDRESS_REQUEST),
-        ({"requested": "::ffff:10.0.0.1", "families": (6,)}, (), Reason.INVALID_ADDRESS_REQUEST),
-        ({"requested": "\x1b[2J\ud800"}, (), Reason.INVALID_ADDRESS_REQUEST),
+        ({"requested_ip": HOST}, (), "AddressNotInPool"),
+        ({"requested_ip": SIX}, (), "InvalidAddressRequest"),
+        ({"requested_ip": A, "requested": B}, (), "InvalidAddressRequest"),
+        ({"requested": "::ffff:10.0.0.1", "families": (6,)}, (), "InvalidAddressRequest"),
+        ({"requested": "\x1b[2J\ud800"}, (), "InvalidAddressRequest"),
         ({"balanced": False, "ingress": (A,), "own_status": True}, (), ""),
         ({"claimed_in": CLAIM, "ingress": (A,), "own_status": True}, (), ""),
-        ({"unproxied": "service.kubernetes.io/headless"}, (), Reason.INVALID_ADDRESS_REQUEST),
-        ({"claimed_in": CLAIM}, None, Reason.LEFT_TO_OTHER),
+        ({"unproxied": "service.kubernetes.io/headless"}, (), "InvalidAddressRequest"),
+        ({"claimed_in": CLAIM}, None, "LeftToOtherLoadBalancer"),
         ({"load_balancer_class": "example.org/other"}, None, ""),
         ({"load_balancer_class": "example.org/other", "ingress": (HOST,)}, None, ""),
-        ({"load_balancer_class": "example.org/other", "ingress": (A,)}, None, Reason.LEFT_TO_OTHER),
-        ({"ingress": (HOST,)}, None, Reason.LEFT_TO_OTHER),
-        ({"ingress": ("",)}, None, Reason.LEFT_TO_OTHER),
+        ({"load_balancer_class": "example.org/other", "ingress": (A,)}, None, "LeftToOtherLoadBalancer"),
+        ({"ingress": (HOST,)}, None, "LeftToOtherLoadBalancer"),
+        ({"ingress": ("",)}, None, "LeftToOtherLoadBalancer"),
         ({"balanced": False}, None, ""),
     ],
 )
@@ -77,7 +76,7 @@ def test_service_of_a_former_load_balancer_is_reported_and_keeps_its_address_onc
     (found,) = case("service-left-by-other-balancer.yaml")
     left = allocate(CASE_POOL, [summary(found), LoadBalancerService("a/new", requested_ip="192.0.2.201")], {}, ())
     assert left.addresses == {"a/new": ()}
-    assert [each.reason for each in left.problems] == [Reason.LEFT_TO_OTHER, Reason.ADDRESS_IN_USE]
+    assert [each.reason for each in left.problems] == ["LeftToOtherLoadBalancer", "AddressInUse"]
     assert "metallb.io/ip-allocated-from-pool" in left.problems[0].message
     found["metadata"]["annotations"].clear()
     taken = allocate(CASE_POOL, [summary(found)], {}, ())
@@ -104,7 +103,7 @@ def test_requests_for_other_load_balancers_are_honoured_or_reported(
     metadata = {"namespace": "a", "name": "web", "annotations": annotations}
     found = allocate(POOL, [summary({"metadata": metadata, "spec": {"type": "LoadBalancer"}})], {}, ())
     assert found.addresses.get("a/web") == addresses
-    assert [each.reason for each in found.problems] == ([] if addresses else [Reason.LEFT_TO_OTHER])
+    assert [each.reason for each in found.problems] == ([] if addresses else ["LeftToOtherLoadBalancer"])
 
 
 @pytest.mark.parametrize("annotated", [True, False])
@@ -142,7 +141,7 @@ def test_sharing_needs_the_consent_of_both_and_one_node_that_suits_both(
     two = replace(LoadBalancerService("a/udp", created="1", requested_ip=A, ports=UDP), **second)
     found = allocate(POOL, [one, two], {A: one.key}, ())
     assert found.addresses == {one.key: (A,), two.key: (A,) if shared else ()}
-    assert [each.reason for each in found.problems] == ([] if shared else [Reason.ADDRESS_IN_USE])
+    assert [each.reason for each in found.problems] == ([] if shared else ["AddressInUse"])
 
 
 def test_sharing_key_alone_shares_an_address_that_outlives_its_first_service() -> None:
@@ -157,7 +156,7 @@ def test_request_takes_nothing_from_a_service_that_has_the_address() -> None:
     services = [LoadBalancerService("a/thief", created="1", requested_ip=A), LoadBalancerService("b/web", created="2")]
     found = allocate(POOL, services, {A: "b/web"}, ())
     assert found.addresses == {"a/thief": (), "b/web": (A,)}
-    assert [(each.subject, each.reason) for each in found.problems] == [("a/thief", Reason.ADDRESS_IN_USE)]
+    assert [(each.subject, each.reason) for each in found.problems] == [("a/thief", "AddressInUse")]
 
 
 def test_free_choice_avoids_requested_foreign_and_reserved_addresses() -> None:
@@ -168,7 +167,7 @@ def test_free_choice_avoids_requested_foreign_and_reserved_addresses() -> None:
     ]
     found = allocate(POOL, services, {}, (C,))
     assert found.addresses == {"a/any": (), "b/asks": (A,)}
-    assert [each.reason for each in found.problems] == [Reason.LEFT_TO_OTHER, Reason.POOL_EXHAUSTED]
+    assert [each.reason for each in found.problems] == ["LeftToOtherLoadBalancer", "AddressPoolExhausted"]
 
 
 def test_statuses_win_over_a_restored_record() -> None:
@@ -228,7 +227,7 @@ def sharing(number: int, port: int, **fields: Any) -> LoadBalancerService:
 def test_the_services_on_one_address_are_limited_and_leave_the_others_free() -> None:
     found = allocate(POOL, [*(sharing(each, each) for each in range(2000)), LoadBalancerService("b/web")], {}, ())
     assert (len(found.owners[A]), found.addresses["b/web"]) == (allocation.MAX_SHARING, (B,))
-    assert [each.reason for each in found.problems] == [Reason.ADDRESS_IN_USE] * (2000 - allocation.MAX_SHARING)
+    assert [each.reason for each in found.problems] == ["AddressInUse"] * (2000 - allocation.MAX_SHARING)
 
 
 def test_assigned_addresses_stay_beyond_the_limit() -> None:

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 from kfctl.output import vip
-from kubefort.diagnosis.cluster import findings, healthy
+from kubefort.diagnosis.cluster import diagnose, healthy
 from kubefort.errors import InvalidInput
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.operations.operation import (
@@ -18,7 +18,6 @@ from kubefort.model.operations.operation import (
     ServicePoolArguments,
     VipRotateKeyArguments,
 )
-from kubefort.model.reports.health import Reason
 from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.cluster import VirtualIP
 from kubefort_coordinator.core.api.overview import Overviews
@@ -201,7 +200,7 @@ def test_node_of_the_only_pod_keeps_the_address_until_another_is_ready_or_the_po
     assert candidates(coordinator, WEB) == ["w4"]
 
 
-@pytest.mark.parametrize(("port", "reason"), [(0, Reason.ADDRESS_NOT_HELD), (30000, Reason.NO_ELIGIBLE_NODE)])
+@pytest.mark.parametrize(("port", "reason"), [(0, "AddressNotHeld"), (30000, "NoEligibleNode")])
 def test_holder_that_cannot_forward_is_reported(coordinator: Coordinator, port: int, reason: str) -> None:
     decide(coordinator, {WEB: LoadBalancerService(WEB, health_check_node_port=port)}, STATES, {})
     for name in NODES:
@@ -262,15 +261,15 @@ def test_host_that_never_lets_go_delays_a_drain_only_for_a_while(coordinator: Co
     ("name", "fields", "reason"),
     [
         ("w4", {"held": (ADDRESS,), "conflicts": {ADDRESS: "02:00:00:00:00:01"}}, ""),
-        ("w2", {"held": (ADDRESS,)}, Reason.ADDRESS_HELD_TWICE),
-        ("w1", {}, Reason.ADDRESS_NOT_HELD),
-        ("w1", {"conflicts": {ADDRESS: "02:00:00:00:00:01"}}, Reason.ADDRESS_CONFLICT),
+        ("w2", {"held": (ADDRESS,)}, "AddressHeldTwice"),
+        ("w1", {}, "AddressNotHeld"),
+        ("w1", {"conflicts": {ADDRESS: "02:00:00:00:00:01"}}, "AddressConflict"),
     ],
 )
 async def test_findings(coordinator: Coordinator, name: str, fields: dict[str, Any], reason: str) -> None:
     report(coordinator, name, **fields)
     seen = overview(coordinator)
-    found = [each.reason for each in findings(seen) if each.reason.startswith("Address")]
+    found = [each.reason for each in diagnose(seen) if each.reason.startswith("Address")]
     assert found == ([reason] if reason else [])
     assert healthy(seen.service_problems) == (not reason)
     services = vip.document(seen)["services"]

@@ -17,7 +17,6 @@ from kubefort.model.hosts.status import BgpStatus, NodeStatus
 from kubefort.model.network.bgp import Bgp, BgpPeer
 from kubefort.model.network.service_addresses import MAX_ANNOUNCERS, POOL_ANNOTATION, AddressPool, ServiceLoadBalancer
 from kubefort.model.operations.operation import ApplyArguments, ServicePoolArguments
-from kubefort.model.reports.health import Reason
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import Cordon
 from kubefort_coordinator.features.apply import planner
@@ -41,16 +40,16 @@ HAS_NEAR = {"ingress": (NEAR,), "own_status": True}
     [
         ({}, (NEAR,), ""),
         ({"families": (4, 6)}, (NEAR,), ""),
-        ({"families": (6,)}, (), Reason.POOL_EXHAUSTED),
+        ({"families": (6,)}, (), "AddressPoolExhausted"),
         ({"pool": "default"}, (NEAR,), ""),
         ({"pool": "public", "families": (6, 4)}, (SIX, PUBLIC), ""),
-        ({"pool": "spare", "families": (4, 6), "needs_all": True}, (), Reason.POOL_EXHAUSTED),
+        ({"pool": "spare", "families": (4, 6), "needs_all": True}, (), "AddressPoolExhausted"),
         ({"requested_ip": PUBLIC}, (PUBLIC,), ""),
-        ({"pool": "spare", "requested_ip": PUBLIC}, (), Reason.ADDRESS_NOT_IN_POOL),
+        ({"pool": "spare", "requested_ip": PUBLIC}, (), "AddressNotInPool"),
         ({"pool": "public", **HAS_NEAR}, (PUBLIC,), ""),
         ({"ingress": (PUBLIC,), "own_status": True}, (PUBLIC,), ""),
-        ({"pool": "\x1b[2J\ud800"}, (), Reason.UNKNOWN_POOL),
-        ({"pool": "pubic", **HAS_NEAR}, (NEAR,), Reason.UNKNOWN_POOL),
+        ({"pool": "\x1b[2J\ud800"}, (), "UnknownAddressPool"),
+        ({"pool": "pubic", **HAS_NEAR}, (NEAR,), "UnknownAddressPool"),
     ],
 )
 def test_one_service(fields: dict[str, Any], addresses: tuple[str, ...], reason: str) -> None:
@@ -62,7 +61,7 @@ def test_one_service(fields: dict[str, Any], addresses: tuple[str, ...], reason:
 def test_only_pools_with_auto_assign_are_used_unasked() -> None:
     result = allocate(POOLS, [LoadBalancerService(f"a/{number}") for number in range(3)], {}, ())
     assert [*result.addresses.values()] == [(NEAR,), (SPARE,), ()]
-    assert [each.reason for each in result.problems] == [Reason.POOL_EXHAUSTED]
+    assert [each.reason for each in result.problems] == ["AddressPoolExhausted"]
 
 
 def test_services_share_an_address_only_in_the_pool_that_they_name() -> None:
@@ -176,7 +175,7 @@ def test_announcers_follow_the_peers_and_the_labels(coordinator: Coordinator) ->
     coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, bgp=settings))
     run_pass(coordinator)
     assert candidates(coordinator, WEB) == []
-    assert [each.reason for each in holders.faults(coordinator)] == [Reason.ADDRESS_NOT_HELD]
+    assert [each.reason for each in holders.faults(coordinator)] == ["AddressNotHeld"]
     coordinator.publisher.update_host("w4", labels={"edge": "yes"})
     run_pass(coordinator)
     assert candidates(coordinator, WEB) == ["w4"]
@@ -232,7 +231,7 @@ def test_drain_waits_for_another_announcer_and_then_for_the_withdrawal(coordinat
 
 def test_an_address_needs_one_announcer_that_a_peer_hears(coordinator: Coordinator) -> None:
     run_pass(coordinator)
-    for prefixes, reasons in (((), [Reason.ADDRESS_NOT_HELD]), ((f"{PUBLIC}/32",), [])):
+    for prefixes, reasons in (((), ["AddressNotHeld"]), ((f"{PUBLIC}/32",), [])):
         for name in ("w1", "w2"):
             exports(coordinator, name, *prefixes, held=(PUBLIC,))
         assert [each.reason for each in holders.faults(coordinator)] == reasons

@@ -16,7 +16,7 @@ from kubefort.model import bounds
 from kubefort.model.hosts.coordinators import ReplicaStatus
 from kubefort.model.operations.restore import StoredState
 from kubefort.model.reports.etcd_status import EtcdMember
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.system import paths
@@ -30,13 +30,13 @@ REJECTS = AddressResponse(True, True, rejects=True)
 OWN = Own("cp1", "replica", stored=StoredState("cp1", ReplicaStatus(PLANES), ""))
 
 
-def findings(seen: ClusterView) -> dict[Reason, Problem]:
-    found = leaderless.findings(seen, Unavailable("no leader"))
+def findings(seen: ClusterView) -> dict[str, Finding]:
+    found = leaderless.diagnose(seen, Unavailable("no leader"))
     assert [fault for each in found for fault in faults(each)] == []
     return {each.reason: each for each in found}
 
 
-def commands(problem: Problem) -> list[tuple[tuple[str, ...], str, bool]]:
+def commands(problem: Finding) -> list[tuple[tuple[str, ...], str, bool]]:
     return [(each.arguments, each.host, each.destructive) for each in problem.fixes if each.kind == "run"]
 
 
@@ -66,20 +66,18 @@ def test_the_newest_copy_says_which_hosts_may_start(
     answers: tuple[AddressResponse, ...], powered_on: list[str], cannot_know: bool
 ) -> None:
     found = findings(view(*answers))
-    assert [each.host for each in found[Reason.HOST_UNREACHABLE].fixes if each.kind == "power-on"] == powered_on
-    assert (Reason.STATE_MAY_BE_OUTDATED in found) == cannot_know
+    assert [each.host for each in found["HostUnreachable"].fixes if each.kind == "power-on"] == powered_on
+    assert ("StateMayBeOutdated" in found) == cannot_know
 
 
 def test_a_restore_is_the_last_resort_if_most_hosts_are_down() -> None:
-    down = findings(view(follower(), DOWN, DOWN))[Reason.HOST_UNREACHABLE]
+    down = findings(view(follower(), DOWN, DOWN))["HostUnreachable"]
     assert commands(down) == [(("kfctl", "restore", "--lost", "cp2,cp3"), "cp1", True)]
 
 
 def test_a_host_that_runs_without_a_coordinator_is_named_in_a_take_over_since_a_restore_would_refuse() -> None:
     seen = ClusterView("cp1", {"cp1": follower(), "cp2": DOWN, "cp3": DOWN, "cp4": UP}, has_replica=True)
-    assert commands(findings(seen)[Reason.HOST_UNREACHABLE]) == [
-        ((*TAKE_OVER, "--without", "cp2,cp3,cp4"), "cp1", True)
-    ]
+    assert commands(findings(seen)["HostUnreachable"]) == [((*TAKE_OVER, "--without", "cp2,cp3,cp4"), "cp1", True)]
     assert not isinstance(take_over(seen, ("cp2", "cp3", "cp4")), RestoreRefusal)
 
 
@@ -94,12 +92,12 @@ def test_a_host_that_knows_better_is_named_and_nothing_is_advised(other: Address
 )
 def test_stopped_members_lead_to_a_take_over_on_the_newest_copy(states: str, silent: tuple[str, ...] | None) -> None:
     found = findings(view(follower(), follower(), follower(position=NEWER), etcd=members(states) if states else None))
-    problem = found[Reason.ETCD_QUORUM_LOST if silent else Reason.COORDINATOR_UNAVAILABLE]
+    problem = found["EtcdQuorumLost" if silent else "CoordinatorUnavailable"]
     assert (problem.hosts, commands(problem)[-1]) == (silent or (), (TAKE_OVER, "cp3", False))
 
 
 def test_a_worker_may_not_read_the_copies_and_so_cannot_know() -> None:
-    assert Reason.STATE_MAY_BE_OUTDATED in findings(view(REJECTS, DOWN, DOWN, host="w1"))
+    assert "StateMayBeOutdated" in findings(view(REJECTS, DOWN, DOWN, host="w1"))
 
 
 def test_doctor_does_not_send_the_operator_to_this_host() -> None:
@@ -122,7 +120,7 @@ def test_an_answer_cannot_name_anything_but_addresses_to_ask() -> None:
 
 def test_the_fix_names_a_silent_host() -> None:
     found = findings(view(follower(), follower(), DOWN, etcd=members("r--")))
-    assert commands(found[Reason.ETCD_QUORUM_LOST]) == [((*TAKE_OVER, "--without", "cp3"), "cp1", True)]
+    assert commands(found["EtcdQuorumLost"]) == [((*TAKE_OVER, "--without", "cp3"), "cp1", True)]
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,6 @@ from kubefort.model.operations.operation import (
     UpgradePlanArguments,
     etcd_questions,
 )
-from kubefort.model.reports.health import Reason
 from kubefort.model.settings.cluster import Cluster, ComponentSettings, HostEntry, HostFile
 from kubefort.model.settings.removed_flags import unknown
 from kubefort.pki import identity
@@ -470,7 +469,7 @@ async def test_member_is_asked_at_its_host_and_a_differing_list_is_a_finding(
     assert await host_health.etcd_blocker(coordinator, "cp-3") == ""
     assert (await upgrade(running, options(PLANES))).status == "succeeded"
     (problem,) = await EtcdRepair().findings(coordinator, PLANES)
-    assert (problem.reason, problem.hosts) == (Reason.ETCD_MEMBERS_DIFFER, ("cp-3",))
+    assert (problem.reason, problem.hosts) == ("EtcdMemberListDiffers", ("cp-3",))
     assert [each.arguments for each in problem.fixes] == [("kfctl", "restart", "etcd", "--host", "cp-3")]
 
 

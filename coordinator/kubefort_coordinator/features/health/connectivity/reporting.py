@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kubefort.diagnosis.hosts import each_cause
+from kubefort import findings
+from kubefort.diagnosis.groups import each_cause
 from kubefort.model.hosts.connectivity import Step
 from kubefort.model.reports import fixes
-from kubefort.model.reports.fixes import Fixes
-from kubefort.model.reports.health import Problem, Reason
+from kubefort.model.reports.health import Finding
 from kubefort.model.text import duration, format_names
 
 from kubefort_coordinator.core.agents.connectivity_results import FailedStep, NodeCheckResult
@@ -17,45 +17,15 @@ from kubefort_coordinator.core.context import Coordinator
 RECENT_S = 30.0
 """An older result says how old it is."""
 
-_ROUTES = (fixes.shell("ip route; nft list ruleset", "check the routes to pods, and the firewalls on the way"),)
-_BETWEEN_PODS = (
-    *_ROUTES,
-    fixes.by_hand(
-        "if the network drops the addresses of pods, allow them, or create the cluster with podTunnel: always"
-    ),
-)
-_PROXY = (fixes.system_pods("kube-proxy", "read the log of the one on {host}"),)
-_DNS = (fixes.inspect(*fixes.KUBECTL_SYSTEM, "logs", "-l", "k8s-app=kube-dns"),)
-_RUNTIME = (fixes.by_hand("correct what the kubelet's error names", host="{host}"), fixes.logs("containerd", "{host}"))
-_CONTROL_PLANE = (
-    fixes.inspect(
-        "kubectl",
-        "get",
-        "validatingwebhookconfigurations,mutatingwebhookconfigurations",
-        shows="repair or delete one that fails",
-    ),
-    fixes.logs("kube-scheduler"),
-    fixes.logs("kube-controller-manager"),
-)
-_KUBELET = (
-    fixes.by_hand("allow 10250/tcp from the control-plane hosts, in every firewall on the way", host="{host}"),
-    fixes.inspect("kubectl", "get", "csr", shows="after a TLS error, approve the node's pending request"),
-    fixes.logs("kubelet", "{host}"),
-)
-_STEPS: Mapping[Step, tuple[Reason, str, str, Fixes]] = {
-    # the reason, what is tried, what is wrong if that fails, and what to do
-    "create": (Reason.POD_NOT_CREATED, "new pods", "new pods or Services cannot be created", _CONTROL_PLANE),
-    "start": (Reason.POD_CANNOT_START, "the start of a pod", "a new pod does not start on {}", _RUNTIME),
-    "pod": (Reason.POD_UNREACHABLE, "traffic between pods", "pods on {} are cut off from other nodes", _BETWEEN_PODS),
-    "service": (Reason.NEW_SERVICE_UNREACHABLE, "a new Service", "pods on {} do not reach a new Service", _PROXY),
-    "dns": (Reason.POD_DNS_FAILED, "DNS in a pod", "pods on {} cannot resolve the name of a new Service", _DNS),
-    "host-port": (Reason.HOST_PORT_UNREACHABLE, "a host port", "host ports do not work on {}", _ROUTES),
-    "kubelet": (
-        Reason.KUBELET_UNREACHABLE,
-        "the API server's way to the kubelet",
-        "the API server does not reach the kubelet on {}, so `kubectl logs` and `kubectl exec` fail",
-        _KUBELET,
-    ),
+_STEPS: Mapping[Step, tuple[str, findings.FindingType]] = {
+    # what the step tries, and the finding if that fails
+    "create": ("new pods", findings.POD_NOT_CREATED),
+    "start": ("the start of a pod", findings.POD_CANNOT_START),
+    "pod": ("traffic between pods", findings.POD_UNREACHABLE),
+    "service": ("a new Service", findings.NEW_SERVICE_UNREACHABLE),
+    "dns": ("DNS in a pod", findings.POD_DNS_FAILED),
+    "host-port": ("a host port", findings.HOST_PORT_UNREACHABLE),
+    "kubelet": ("the API server's way to the kubelet", findings.KUBELET_UNREACHABLE),
 }
 
 
@@ -69,7 +39,7 @@ def current(coordinator: Coordinator) -> dict[str, NodeCheckResult]:
     return results
 
 
-def problems(results: Mapping[str, NodeCheckResult], now: float, *, unchecked: bool = True) -> list[Problem]:
+def problems(results: Mapping[str, NodeCheckResult], now: float, *, unchecked: bool = True) -> list[Finding]:
     """Report the first step that has failed on each node. With `unchecked`, other nodes get a warning for theirs."""
     groups: dict[tuple[Step, str, str], dict[str, FailedStep]] = {}
     for name, result in sorted(results.items()):
@@ -84,10 +54,11 @@ def problems(results: Mapping[str, NodeCheckResult], now: float, *, unchecked: b
     return sorted(found, key=lambda each: each.severity != "error")
 
 
-def problem(faults: Mapping[str, FailedStep], suffix: str = "") -> Problem:
+def problem(faults: Mapping[str, FailedStep], suffix: str = "") -> Finding:
     """Return the finding for nodes that have the same fault, with the details of each."""
     host, fault = next(iter(faults.items()))
-    reason, tried, wrong, todo = _STEPS[fault.step]
+    tried, declared = _STEPS[fault.step]
+    todo = declared.fixes
     names = format_names(list(faults))
     hosts = () if fault.step == "create" else tuple(faults)
     details = each_cause([(name, each.detail) for name, each in faults.items()])
@@ -96,9 +67,10 @@ def problem(faults: Mapping[str, FailedStep], suffix: str = "") -> Problem:
         again = fixes.inspect("kfctl", "doctor", shows="check again")
         todo = (again if fault.kind == "slow" else fixes.by_hand("nothing, if that is intended"),)
         what = f"not checked on {names}: {tried}"
-        return Problem(Reason.CONNECTIVITY_NOT_CHECKED, what, detail, todo, hosts, "warning", fault.step)
+        return findings.CONNECTIVITY_NOT_CHECKED.report(what, detail, fixes=todo, hosts=hosts, subject=fault.step)
     if fault.cause and fault.step not in ("service", "kubelet"):
         todo = (fixes.by_hand("remove the cause that is named above", host="{host}"),)
     if len(hosts) == 1 and fault.step != "kubelet":  # a drain repairs nothing
         todo += (fixes.by_hand("meanwhile, moves its pods to other nodes", "kfctl", "node", "drain", "{host}"),)
-    return Problem(reason, wrong.format(names), detail, fixes.filled(todo, host=host), hosts, subject=fault.step)
+    message = declared.summary.format(nodes=names)
+    return declared.report(message, detail, fixes=fixes.filled(todo, host=host), hosts=hosts, subject=fault.step)

@@ -1,0 +1,273 @@
+"""Count, select and order the hosts of an overview. Each host is reduced to a row, which the coordinator caches."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from kubefort import findings
+from kubefort.diagnosis import groups, hosts
+from kubefort.model import document
+from kubefort.model.hosts.status import Check
+from kubefort.model.reports import selector
+from kubefort.model.reports.fleet import ALL_HOSTS, STATES, HostQuery
+from kubefort.model.reports.health import ClusterHealth, Finding
+from kubefort.model.reports.overview import CertificateExpiry, FleetSummary, HostOverview, HostState, Overview
+from kubefort.model.settings.cluster import CONTROL_PLANE, RunMode
+
+EXAMPLE_BYTES = 2 << 20
+"""The size after which no more workers are added to an overview as examples for its findings."""
+_STATE_RANKS = {state: rank for rank, state in enumerate(STATES)}
+_STATES_THAT_A_CHECK_OVERRIDES = ("Ready", "Unknown")
+
+
+class Traits(NamedTuple):
+    """What the summary counts. Most hosts have the same traits. A version that was not reported is ""."""
+
+    role: str
+    kubernetes_version: str
+    agent_version: str
+    run_modes: tuple[tuple[str, RunMode], ...]
+    containerd_version: str
+
+
+class Row(NamedTuple):
+    """What is needed to count, select and group a host.
+
+    Attributes:
+        expiry: Its first certificate to expire, or None if it has reported none.
+        findings: They are only for grouping: their details and fixes take no account of the rest of the cluster.
+        checks: See NodeStatus. None for a disconnected host.
+    """
+
+    name: str
+    state: HostState
+    traits: Traits
+    labels: dict[str, str]
+    expiry: CertificateExpiry | None
+    machine_id: str | None
+    findings: tuple[Finding, ...]
+    checks: tuple[Check, ...] | None
+
+    @property
+    def is_control_plane(self) -> bool:
+        return self.traits.role == CONTROL_PLANE
+
+
+def host_state(host: HostOverview, now: float) -> HostState:
+    """Return the state of a host according to its agent's last report (docs/concepts/health.md)."""
+    if not host.connected:
+        absence = host.power.absence if host.power else None
+        return absence or "Unreachable"
+    if host.status is None:
+        return "Unknown"
+    if host.paused_until > now:
+        return "Paused"
+    if host.status.missing_data:
+        return "NotReady"
+    if host.status.observed_generation != host.generation or not host.status.converged:
+        return "Converging"
+    if any(condition.failed for condition in host.status.conditions):
+        return "NotReady"
+    return "Ready" if host.status.healthy else "Unknown"
+
+
+def row_of(host: HostOverview, now: float, version: str = "") -> Row:
+    """Reduce a host to its row. `version` is the coordinator's. Without it, the agent's version is not compared."""
+    status = host.status
+    return Row(
+        name=host.name,
+        state=host_state(host, now),
+        traits=_traits(host),
+        labels=host.labels,
+        expiry=_first_certificate_to_expire(host),
+        machine_id=status.facts.machine_id if status else None,
+        findings=tuple(hosts.examine(host, Overview(version, now))),
+        checks=status.checks if status and host.connected else None,
+    )
+
+
+def _traits(host: HostOverview) -> Traits:
+    agent_version = ""
+    containerd_version = ""
+    if host.status:
+        agent_version = host.status.version
+        if runtime := host.status.runtime:
+            containerd_version = runtime.bundled_containerd or runtime.own_containerd
+    return Traits(host.role, host.kubernetes_version, agent_version, tuple(host.run_modes.items()), containerd_version)
+
+
+def _first_certificate_to_expire(host: HostOverview) -> CertificateExpiry | None:
+    if host.status is None:
+        return None
+    dated = [certificate for certificate in host.status.certificates if certificate.not_after > 0]
+    if not dated:
+        return None
+    earliest = min(dated, key=lambda certificate: (certificate.not_after, certificate.name))
+    return CertificateExpiry(host.name, earliest.name, earliest.not_after)
+
+
+def _states_from_check(health: ClusterHealth | None) -> dict[str, HostState]:
+    """Return host → state for the hosts that missed the health check or failed it. A host's first finding decides."""
+    if health is None:
+        return {}
+    states: dict[str, HostState] = {}
+    for finding in health.problems:
+        for name in finding.hosts:
+            if finding.reason == findings.AGENT_TIMEOUT.id:
+                states.setdefault(name, "Unknown")
+            elif finding.severity == "error":
+                states.setdefault(name, "NotReady")
+    return states
+
+
+def with_problems(rows: Sequence[Row], health: ClusterHealth | None) -> Sequence[Row]:
+    """Return the rows with another state for each Ready or Unknown host that failed the health check or missed it."""
+    states = _states_from_check(health)
+    if not states:
+        return rows
+    result = []
+    for row in rows:
+        is_overridden = row.name in states and row.state in _STATES_THAT_A_CHECK_OVERRIDES
+        result.append(row._replace(state=states[row.name]) if is_overridden else row)
+    return result
+
+
+def with_states(overview: Overview) -> Overview:
+    """Apply `with_problems` to hosts that were fetched after the health check, in further requests."""
+    states = _states_from_check(overview.health)
+    result = []
+    for host in overview.hosts:
+        is_overridden = host.name in states and host.state in _STATES_THAT_A_CHECK_OVERRIDES
+        result.append(replace(host, state=states[host.name]) if is_overridden else host)
+    return replace(overview, hosts=tuple(result))
+
+
+def matching(rows: Iterable[Row], query: HostQuery) -> list[Row]:
+    """Return all rows that match, in order, ignoring `offset` and `limit`. Raises InvalidInput for a bad selector."""
+    names = frozenset(query.names)
+    states = frozenset(query.states)
+    matched = list(rows)
+    if names:
+        matched = [row for row in matched if row.name in names]
+    if query.role:
+        matched = [row for row in matched if row.traits.role == query.role]
+    if states:
+        matched = [row for row in matched if row.state in states]
+    if query.contains:
+        matched = [row for row in matched if query.contains in row.name]
+    if query.machine_id:
+        matched = [row for row in matched if row.machine_id == query.machine_id]
+    for requirement in selector.parse(query.selector):
+        matched = [row for row in matched if requirement.matches(row.labels)]
+    return sorted(matched, key=_listing_order)
+
+
+def _listing_order(row: Row) -> tuple[int, bool, bool]:
+    """Sort the worst state first. Within a state, hosts with findings come first, and then control-plane hosts."""
+    return _STATE_RANKS[row.state], not row.findings, not row.is_control_plane
+
+
+def _summarize(rows: Sequence[Row], query: HostQuery, matched: int) -> FleetSummary:
+    """Count all hosts. `matched` is the number of them that match the query."""
+    roles: Counter[str] = Counter()
+    kubernetes_versions: Counter[str] = Counter()
+    agent_versions: Counter[str] = Counter()
+    containerd_versions: Counter[str] = Counter()
+    run_modes: dict[str, dict[RunMode, int]] = {}
+    for traits, count in Counter([row.traits for row in rows]).items():
+        roles[traits.role] += count
+        kubernetes_versions[traits.kubernetes_version] += count
+        agent_versions[traits.agent_version] += count
+        if traits.containerd_version:
+            containerd_versions[traits.containerd_version] += count
+        for component, mode in traits.run_modes:
+            hosts_by_mode = run_modes.setdefault(component, {})
+            hosts_by_mode[mode] = hosts_by_mode.get(mode, 0) + count
+
+    expiries = [row.expiry for row in rows if row.expiry]
+    not_found = set(query.names).difference(row.name for row in rows)
+    return FleetSummary(
+        hosts=len(rows),
+        matched=matched,
+        states=dict(Counter([row.state for row in rows])),
+        roles=dict(roles),
+        kubernetes_versions=dict(kubernetes_versions),
+        agent_versions=dict(agent_versions),
+        containerd_versions=dict(containerd_versions),
+        run_modes=run_modes,
+        earliest_expiry=min(expiries, key=lambda expiry: (expiry.not_after, expiry.name, expiry.host), default=None),
+        not_found=tuple(sorted(not_found)),
+    )
+
+
+def with_hosts(
+    overview: Overview,
+    rows: Sequence[Row],
+    query: HostQuery,
+    describe: Callable[[str], HostOverview],
+    page_bytes: int | None = None,
+) -> tuple[Overview, list[str]]:
+    """Add the selected hosts, the summary and the groups to an overview. Raises InvalidInput for a bad selector.
+
+    `describe` returns the host with a given name. Also return the names of the selected hosts that were left out
+    because the others had reached `page_bytes`.
+    """
+    rows = with_problems(rows, overview.health)
+    matched = matching(rows, query)
+    page = matched[query.offset :][: query.limit]
+    selected = _describe_rows(page, describe, max_bytes=page_bytes, brief=query.brief)
+    host_findings = [finding for row in rows for finding in row.findings]
+    host_groups = groups.group(host_findings)
+
+    # Whatever the query selects, the diagnosis needs all control-plane hosts, and the workers that findings quote.
+    selected_names = {host.name for host in selected}
+    unselected = [row for row in rows if row.name not in selected_names]
+    control_planes = [row for row in unselected if row.is_control_plane]
+    quoted_workers = _quoted_workers(unselected, host_groups, host_findings)
+    other_hosts = _describe_rows(control_planes, describe)
+    other_hosts += _describe_rows(quoted_workers, describe, max_bytes=EXAMPLE_BYTES)
+
+    summary = _summarize(rows, query, len(matched))
+    overview = replace(overview, hosts=selected, summary=summary, groups=host_groups, other_hosts=other_hosts)
+    return overview, [row.name for row in page[len(selected) :]]
+
+
+def _quoted_workers(rows: Sequence[Row], host_groups: Sequence[Finding], host_findings: Sequence[Finding]) -> list[Row]:
+    """Return the workers that findings quote: the first hosts of each group, and then one host of each variant."""
+    examples: set[str] = set()
+    for group in host_groups:
+        examples.update(group.hosts[: groups.EXAMPLES])
+    variants = groups.one_host_of_each_variant(host_findings) - examples
+    workers = [row for row in rows if not row.is_control_plane]
+    example_rows = [row for row in workers if row.name in examples]
+    variant_rows = [row for row in workers if row.name in variants]
+    return example_rows + variant_rows
+
+
+def _describe_rows(
+    rows: Iterable[Row], describe: Callable[[str], HostOverview], *, max_bytes: int | None = None, brief: bool = False
+) -> tuple[HostOverview, ...]:
+    """Describe the hosts in order, and stop after the one that reaches `max_bytes`. `brief` leaves out the status."""
+    described = []
+    size = 0
+    for row in rows:
+        host = describe(row.name)
+        host = replace(host, state=row.state, status=None if brief else host.status)
+        described.append(host)
+        if max_bytes is not None:
+            size += len(document.encode(host))
+            if size >= max_bytes:
+                break
+    return tuple(described)
+
+
+def queried(overview: Overview, query: HostQuery = ALL_HOSTS) -> Overview:
+    """Apply a query to an overview that lists every host."""
+    hosts_by_name = {host.name: host for host in overview.hosts}
+    rows = [row_of(host, overview.time, overview.version) for host in overview.hosts]
+    result, _ = with_hosts(overview, rows, query, hosts_by_name.__getitem__)
+    return result
