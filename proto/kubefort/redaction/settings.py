@@ -43,10 +43,10 @@ def public_settings(cluster: Cluster) -> Cluster:
     if s3 is not None:
         s3 = replace(s3, endpoint=URL_SECRET.sub(HIDDEN, s3.endpoint))
 
-    authorities = {}
-    for name, authority in cluster.certificate_authorities.items():
-        key_file = HIDDEN if authority.key_file else authority.key_file
-        authorities[name] = ProvidedCA(HIDDEN, key_file)
+    provided_cas = {}
+    for name, ca in cluster.certificate_authorities.items():
+        key_file = HIDDEN if ca.key_file else ca.key_file
+        provided_cas[name] = ProvidedCA(HIDDEN, key_file)
 
     etcd_urls = tuple(URL_SECRET.sub(HIDDEN, url) for url in cluster.external_etcd)
     proxy_mode = {name: value for name, value in cluster.kube_proxy.items() if name == "mode"}
@@ -54,7 +54,7 @@ def public_settings(cluster: Cluster) -> Cluster:
         **public,
         components=run_modes,
         etcd_snapshots=replace(snapshots, s3=s3),
-        certificate_authorities=authorities,
+        certificate_authorities=provided_cas,
         external_etcd=etcd_urls,
         kube_proxy=proxy_mode,
     )
