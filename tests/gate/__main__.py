@@ -29,13 +29,16 @@ def arguments(scenarios: list[str]) -> tuple[str, ...]:
 
 
 def route(journey: Journey) -> Route:
-    """A journey's code is its cluster, its list of scenarios, their modules, and the check of health between them."""
-    own = [scenario for scenario in SCENARIOS if scenario.startswith(f"{journey.name}/")]
-    modules = (sys.modules[scenario.__module__] for scenario in journey.scenarios)
-    code = "\n".join(
-        [*own, (REPOSITORY / TESTS).read_text(), inspect.getsource(journey.cluster), *map(inspect.getsource, modules)]
-    )
-    return Route(arguments(own), hashlib.sha256(code.encode()).hexdigest()[:16])
+    """Return the arguments that run a journey, and the digest of its code.
+
+    Its code is its list of scenarios, the check of health between them, its cluster, and the scenarios' modules.
+    """
+    scenarios = [scenario for scenario in SCENARIOS if scenario.startswith(f"{journey.name}/")]
+    sources = [*scenarios, (REPOSITORY / TESTS).read_text(), inspect.getsource(journey.cluster)]
+    for scenario in journey.scenarios:
+        sources.append(inspect.getsource(sys.modules[scenario.__module__]))
+    digest = hashlib.sha256("\n".join(sources).encode()).hexdigest()[:16]
+    return Route(arguments(scenarios), digest)
 
 
 def use_official_bundles(product: str) -> None:
@@ -44,37 +47,54 @@ def use_official_bundles(product: str) -> None:
     That command is under test too, so the bundles that another state of the product has created are deleted.
     """
     default = versions.parse(versions.pinned(versions.DEFAULT))
-    os.environ[artifacts.VERSIONS_VARIABLE] = f"{versions.pinned(f'v1.{default.minor - 1}')} {default}"
+    previous = versions.pinned(f"v1.{default.minor - 1}")
+    os.environ[artifacts.VERSIONS_VARIABLE] = f"{previous} {default}"
     directory = paths.cache() / "bundles-official" / product
-    for other in set(directory.parent.glob("*")) - {directory}:
-        shutil.rmtree(other)
+    for outdated in set(directory.parent.glob("*")) - {directory}:
+        shutil.rmtree(outdated)
     os.environ[bundle.OFFICIAL_VARIABLE] = str(directory)
 
 
-def main() -> int:
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.gate", description=__doc__)
     parser.add_argument("only", nargs="*", help="run only these journeys, or only these JOURNEY/SCENARIO")
     parser.add_argument("--core", action="store_true", help="run only the journeys of CI, and change no committed file")
     parser.add_argument("--again", action="store_true", help="also run what has passed")
     parser.add_argument("--source", choices=SOURCES, default=LAB, help="use `make gate`, which checks the requirements")
+    return parser
+
+
+def main() -> int:
+    parser = _parser()
     options = parser.parse_args()
     official = options.source == OFFICIAL
     journeys = OFFICIAL_JOURNEYS if official else JOURNEYS
     routes = {journey.name: route(journey) for journey in journeys}
     scenarios = [scenario for scenario in SCENARIOS if scenario.partition("/")[0] in routes]
-    changed = [name for name in SETTINGS if os.environ.get(name)]
-    os.environ.setdefault("KUBEFORT_SEED", record.digest(REPOSITORY))  # a second attempt meets the same faults
+
+    # Look for the caller's variables before this function sets some of them itself.
+    callers_settings = [name for name in SETTINGS if os.environ.get(name)]
+    # With this seed, a second attempt meets the same faults.
+    os.environ.setdefault("KUBEFORT_SEED", record.digest(REPOSITORY))
     if official:
         use_official_bundles(record.digest(REPOSITORY))
-    if options.only and set(options.only) <= set(scenarios):
+
+    names_only_scenarios = options.only and all(name in scenarios for name in options.only)
+    if names_only_scenarios:
         print("Single scenarios do not count for the gate.", flush=True)
         os.execv(sys.executable, [sys.executable, *arguments(options.only)])
     if unknown := [name for name in options.only if name not in routes]:
         expected = "\n  ".join([f"journeys ({', '.join(routes)}), or only scenarios:", *scenarios])
         parser.error(f"cannot run {unknown[0]}: expected {expected}")
-    if changed:
-        parser.error(f"cannot run the gate: {changed[0]} changes what it tests; unset it")
-    names = options.only or [journey.name for journey in journeys if journey.core or not options.core]
+    if callers_settings:
+        parser.error(f"cannot run the gate: {callers_settings[0]} changes what it tests; unset it")
+
+    if options.only:
+        names = options.only
+    elif options.core:
+        names = [journey.name for journey in journeys if journey.core]
+    else:
+        names = [journey.name for journey in journeys]
     gate = Gate(REPOSITORY, routes, official=official)
     return record.interruptible(lambda: gate.run(names, again=options.again, keep=not options.core))
 

@@ -52,7 +52,7 @@ def one_host_in_each_run_mode(lab: Lab) -> Iterator[Operator]:
 def three_hosts_with_one_coordinator(lab: Lab) -> Iterator[Operator]:
     """Keep the coordinator on the first host, where a test can stop it at a step of its choice."""
 
-    def listed(command: str) -> Any:
+    def list_with_kfctl(command: str) -> Any:
         return json.loads(operator.first.run("kfctl", command, "list", "-o", "json"))
 
     operator = Operator.with_hosts(lab, "trixie", PREVIOUS_MINOR, 3, 0)
@@ -60,8 +60,9 @@ def three_hosts_with_one_coordinator(lab: Lab) -> Iterator[Operator]:
     operator.settings["store"] = "sqlite"
     operator.build_from_file()
     checks.deploy_echo(operator)
-    assert [(each["kind"], each["status"]) for each in listed("operation")] == [("bootstrap", "succeeded")]
-    tokens = sorted((each["role"], each["usesLeft"]) for each in listed("token"))
+    operations = [(operation["kind"], operation["status"]) for operation in list_with_kfctl("operation")]
+    assert operations == [("bootstrap", "succeeded")]
+    tokens = sorted((token["role"], token["usesLeft"]) for token in list_with_kfctl("token"))
     assert tokens == [("control-plane", 1), ("worker", 1)], "only those of the join commands that init printed last"
     yield operator
 

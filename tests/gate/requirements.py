@@ -16,7 +16,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-LAB, OFFICIAL = SOURCES = ("lab", "official")
+LAB = "lab"
+OFFICIAL = "official"
+SOURCES = (LAB, OFFICIAL)
 ADDONS_JOURNEY = "add-ons"
 URLS = (
     "https://dl.k8s.io/release/stable.txt",
@@ -35,20 +37,26 @@ MODULES = ("nft_queue", "nfnetlink_queue")
 TIMEOUT_S = 8.0
 
 
+def _request_error(url: str) -> str | None:
+    """Request a URL, and return why that failed, or None if the site has answered as it should."""
+    try:
+        urllib.request.urlopen(url, timeout=TIMEOUT_S).close()
+    except urllib.error.HTTPError as error:
+        with error:
+            registry_asks_for_a_token = error.code == 401 and url.endswith("/v2/")
+            return None if registry_asks_for_a_token else str(error)
+    except (OSError, http.client.HTTPException) as error:
+        return str(getattr(error, "reason", error))
+    return None
+
+
 def unreachable(urls: Sequence[str]) -> dict[str, str]:
     """Return URL → error. All are tried at once, in threads that may be left behind: a DNS lookup has no timeout."""
-    errors = dict.fromkeys(urls, f"no answer in {TIMEOUT_S:g} seconds")
+    # A URL keeps this error unless its thread finishes in time.
+    errors: dict[str, str | None] = dict.fromkeys(urls, f"no answer in {TIMEOUT_S:g} seconds")
 
     def attempt(url: str) -> None:
-        try:
-            urllib.request.urlopen(url, timeout=TIMEOUT_S).close()
-            errors[url] = ""
-        except urllib.error.HTTPError as error:
-            with error:
-                asks_for_a_token = error.code == 401 and url.endswith("/v2/")
-                errors[url] = "" if asks_for_a_token else str(error)
-        except (OSError, http.client.HTTPException) as error:
-            errors[url] = str(getattr(error, "reason", error))
+        errors[url] = _request_error(url)
 
     threads = [threading.Thread(target=attempt, args=(url,), daemon=True) for url in urls]
     deadline = time.monotonic() + TIMEOUT_S
@@ -59,39 +67,43 @@ def unreachable(urls: Sequence[str]) -> dict[str, str]:
     return {url: error for url, error in errors.items() if error}
 
 
-def _modules_blocker() -> str:
-    """Load the modules here, because container hosts cannot load any into the kernel that they share."""
+def _load_modules() -> str | None:
+    """Load MODULES, and return why that failed, or None. Container hosts cannot load any into the shared kernel."""
     try:
         subprocess.run(["modprobe", "--all", *MODULES], capture_output=True, text=True, check=True)
     except FileNotFoundError:
         return "modprobe is missing; install the package kmod"
     except subprocess.CalledProcessError as error:
         return str(error.stderr).strip() or str(error)
-    return ""
+    return None
 
 
-def blocker(source: str, only: Sequence[str] = ()) -> str:
-    """Return why these journeys (default: all) cannot run from this source, and what to do; or ""."""
+def blocker(source: str, only: Sequence[str] = ()) -> str | None:
+    """Return why the journeys in `only` (default: all) cannot run from this source, and what to do; or None."""
     if source not in SOURCES:
         return f"cannot run the gate: SOURCE is {source!r}, expected {LAB} (the default) or {OFFICIAL}"
     if source == LAB:
-        return ""
-    with_addons = not only or any(name.partition("/")[0] == ADDONS_JOURNEY for name in only)
-    if errors := unreachable((*URLS, *(ADDON_URLS if with_addons else ()))):
-        return "\n".join(
-            [
-                "cannot run the gate with SOURCE=official: this machine does not reach the official sites",
-                *(f"  {urlsplit(url).netloc}: {error} ({url})" for url, error in errors.items()),
-                "Run it on a machine with internet access. `make gate` without SOURCE needs none of these sites.",
-            ]
-        )
-    if with_addons and (error := _modules_blocker()):
-        return (
-            f"cannot run the journey {ADDONS_JOURNEY}: its NetworkPolicy enforcer needs the kernel modules "
-            f"{' and '.join(MODULES)}\n  {error}\n"
-            "Run it as root on a kernel that has them, or select the other journeys with ONLY."
-        )
-    return ""
+        return None
+    journeys = {name.partition("/")[0] for name in only}
+    with_addons = not only or ADDONS_JOURNEY in journeys
+
+    errors = unreachable((*URLS, *ADDON_URLS) if with_addons else URLS)
+    if errors:
+        lines = ["cannot run the gate with SOURCE=official: this machine does not reach the official sites"]
+        lines += [f"  {urlsplit(url).netloc}: {error} ({url})" for url, error in errors.items()]
+        lines.append("Run it on a machine with internet access. `make gate` without SOURCE needs none of these sites.")
+        return "\n".join(lines)
+
+    if not with_addons:
+        return None
+    modules_error = _load_modules()
+    if modules_error is None:
+        return None
+    return (
+        f"cannot run the journey {ADDONS_JOURNEY}: its NetworkPolicy enforcer needs the kernel modules "
+        f"{' and '.join(MODULES)}\n  {modules_error}\n"
+        "Run it as root on a kernel that has them, or select the other journeys with ONLY."
+    )
 
 
 def main(source: str, *only: str) -> None:

@@ -42,17 +42,32 @@ class Gate:
         self._top = top
         self._routes = routes
         self._product = record.digest(top)
-        self._results, self._record = (OFFICIAL_RESULTS, OFFICIAL_RECORD) if official else (RESULTS, RECORD)
-        self._title = "The official gate" if official else "The gate"
-        self._command = "make gate SOURCE=official" if official else "make gate"
+        if official:
+            self._results = OFFICIAL_RESULTS
+            self._record = OFFICIAL_RECORD
+            self._title = "The official gate"
+            self._command = "make gate SOURCE=official"
+        else:
+            self._results = RESULTS
+            self._record = RECORD
+            self._title = "The gate"
+            self._command = "make gate"
 
     def result(self, name: str) -> Result | None:
         """Return the journey's latest attempt on this product, here or in RECORD. In a tie, a failure counts."""
-        files = (*(self._top / self._results).glob(f"{name}.*.json"), self._top / self._record)
-        found = (record.load(file).get(name) for file in files)
-        attempts = (each for each in found if each and each.product == self._product)
-        code = self._routes[name].code
-        return max(attempts, key=lambda one: (len(one.repeats), one.result == "failed", one.code == code), default=None)
+        files = [*(self._top / self._results).glob(f"{name}.*.json"), self._top / self._record]
+        attempts = []
+        for file in files:
+            attempt = record.load(file).get(name)
+            if attempt is not None and attempt.product == self._product:
+                attempts.append(attempt)
+        current_code = self._routes[name].code
+
+        def precedence(attempt: Result) -> tuple[int, bool, bool]:
+            """A later attempt lists more earlier ones. Among equals, take a failure, then one on the current code."""
+            return len(attempt.repeats), attempt.result == "failed", attempt.code == current_code
+
+        return max(attempts, key=precedence, default=None)
 
     def state(self, name: str) -> str:
         return record.state(self.result(name), self._routes[name].code)
@@ -65,35 +80,58 @@ class Gate:
         for number, name in enumerate(names, 1):
             if again or self.state(name) != "passed":
                 print(f"[{number}/{len(names)}] {name}: ", end="")
-                self._travel(name)
-        results = {name: result for name in self._routes if (result := self.result(name))}
+                self._run_journey(name)
+        results = {}
+        for name in self._routes:
+            result = self.result(name)
+            if result is not None:
+                results[name] = result
         self._report(results)
         if keep and results != record.load(self._top / self._record):
             record.write(self._top / self._record, results)
             print(f"{self._record} has changed. Run `make generate`, and commit it with the pages.")
         return 0 if all(self.state(name) == "passed" for name in names) else 1
 
-    def _travel(self, name: str) -> None:
+    def _run_journey(self, name: str) -> None:
+        """Run a journey, and write its result to this machine's file for the current product."""
         route = self._routes[name]
-        last = self.result(name)
         file = self._top / self._results / f"{name}.{self._product}.{platform.node()}.json"
-        repeats = () if last is None else (*last.repeats, *([last.reason] if last.reason else []))
-        commit = record.git(self._top, "rev-parse", "HEAD")[:12]
-        result = Result("failed", commit, route.code, record.today(), 0, INTERRUPTED, {}, self._product, repeats)
-        record.write(file, {name: result})  # stays if this process dies
-        log = file.with_name(f"{name}-{len(repeats) + 1}.log")
+        earlier_failures = self._earlier_failures(name)
+        result = Result(
+            result="failed",
+            commit=record.git(self._top, "rev-parse", "HEAD")[:12],
+            code=route.code,
+            date=record.today(),
+            reason=INTERRUPTED,
+            product=self._product,
+            repeats=earlier_failures,
+        )
+        # Write a failure first. It stays if this process dies.
+        record.write(file, {name: result})
+
+        log = file.with_name(f"{name}-{len(earlier_failures) + 1}.log")
         started = time.monotonic()
         failure, ran = record.execute(self._top, route.arguments, log, JOURNEY_MINUTES)
-        lines = log.read_text(errors="replace").splitlines()
         if failure:
+            lines = log.read_text(errors="replace").splitlines()
             print(*lines[-150:], f"The hosts' logs are in build/logs/gate-{name}.", sep="\n", flush=True)
-            steps = [line.split()[1] for line in lines if line.startswith(record.PROGRESS) and "FAILED" in line]
-            failure = f"failed in {steps[0]}" if steps else failure
+            if failed_step := _first_failed_step(lines):
+                failure = f"failed in {failed_step}"
+
         result = replace(result, seconds=round(time.monotonic() - started), reason=failure, ran=ran)
         if record.digest(self._top) != self._product:
             record.write(file, {name: replace(result, reason="the product changed during the run")})
             raise SystemExit("the product has changed since the gate started; run it again")
         record.write(file, {name: replace(result, result="failed" if failure else "passed")})
+
+    def _earlier_failures(self, name: str) -> tuple[str, ...]:
+        """Return the reasons why the journey's attempts on this product have failed so far, oldest first."""
+        latest = self.result(name)
+        if latest is None:
+            return ()
+        if latest.reason:
+            return (*latest.repeats, latest.reason)
+        return latest.repeats
 
     def _report(self, results: Mapping[str, Result]) -> None:
         print(f"\n{self._title} on product {self._product}:")
@@ -110,3 +148,11 @@ class Gate:
             print(f"{self._title} is not complete. `{self._command}` goes on with: {', '.join(missing)}.")
         else:
             print(f"{self._title} has passed.")
+
+
+def _first_failed_step(log_lines: Sequence[str]) -> str | None:
+    """Return the name of the first cluster or scenario that test_journeys.py has reported as FAILED."""
+    for line in log_lines:
+        if line.startswith(record.PROGRESS) and "FAILED" in line:
+            return line.split()[1]
+    return None

@@ -28,7 +28,8 @@ def check_health(operator: Operator) -> None:
     """Judge from a pod, from a client outside, and with kfctl."""
     checks.cluster_works(operator)
     assert checks.kubelets(operator) == {operator.version}
-    if operator.get("services", f"--field-selector=metadata.name={services.NAME}")["items"]:
+    published_services = operator.get("services", f"--field-selector=metadata.name={services.NAME}")["items"]
+    if published_services:
         services.wait_for_page(operator, services.address_of(operator))
     checks.nothing_to_change(operator, 120)
     operator.retry("kfctl status finds no error", lambda: operator.first.run("kfctl", "status"), 120)
@@ -51,21 +52,26 @@ def reported(title: str, lab: Lab) -> Iterator[None]:
 class Clusters(contextlib.ExitStack):
     """Keeps the cluster of one journey at a time."""
 
-    current: tuple[Journey, Operator] | None = None
+    _journey: Journey | None = None
+    _operator: Operator | None = None
 
     def of(self, journey: Journey) -> Operator:
-        if self.current is None or self.current[0] != journey:
-            self.discard()
-            lab = self.enter_context(Lab(f"gate-{journey.name}"))
-            with reported(journey.cluster.__name__, lab):
-                operator = self.enter_context(journey.cluster(lab))
-                check_health(operator)
-            lab.observe()
-            self.current = (journey, operator)
-        return self.current[1]
+        """Return the operator of a journey's cluster. Unless that is the current cluster, build it in its place."""
+        if self._operator is not None and self._journey == journey:
+            return self._operator
+        self.discard()
+        lab = self.enter_context(Lab(f"gate-{journey.name}"))
+        with reported(journey.cluster.__name__, lab):
+            operator = self.enter_context(journey.cluster(lab))
+            check_health(operator)
+        lab.observe()
+        self._journey = journey
+        self._operator = operator
+        return operator
 
     def discard(self) -> None:
-        self.current = None
+        self._journey = None
+        self._operator = None
         self.close()
 
 

@@ -27,7 +27,7 @@ def _object(api_version: str, kind: str, name: str, spec: dict[str, Any]) -> dic
     return {"apiVersion": api_version, "kind": kind, "metadata": {"name": name, "labels": {"role": name}}, "spec": spec}
 
 
-def _start(operator: Operator, name: str, *, node: str = "", claim: str = "") -> None:
+def _start_pod(operator: Operator, name: str, *, node: str | None = None, claim: str | None = None) -> None:
     """Start an idle pod with the label role=NAME. It mounts the claim at /data."""
     container: dict[str, Any] = {"name": "main", "image": online.BUSYBOX, "command": ["sleep", "86400"]}
     spec: dict[str, Any] = {"containers": [container], "terminationGracePeriodSeconds": 1}
@@ -47,25 +47,29 @@ def _shell(operator: Operator, pod: str, script: str) -> str:
 def a_policy_denies_a_connection(operator: Operator) -> None:
     """Add the enforcer, and compare two clients on one node. A failed `kubectl exec` never counts as a denial."""
     operator.change({"addons": ADDONS}, timeout=900)
-    near, far = (host.name for host in operator.workers)
-    address = checks.echo_pods(operator)[far][1]
+    client_node, server_node = (host.name for host in operator.workers)
+    _, server_address = checks.echo_pods(operator)[server_node]
     clients = ("friend", "other")
+    # An echo pod answers with the name of its node. A client that cannot connect prints nothing.
+    both_connect = [server_node, server_node]
+    only_friend_connects = [server_node, ""]
 
     def answers() -> list[str]:
-        return [_shell(operator, client, checks.get(address, 8080)) for client in clients]
+        return [_shell(operator, client, checks.get(server_address, 8080)) for client in clients]
 
     for client in clients:
-        _start(operator, client, node=near)
-    operator.retry("both clients connect without a policy", lambda: answers() == [far, far], 60)
+        _start_pod(operator, client, node=client_node)
+    operator.retry("both clients connect without a policy", lambda: answers() == both_connect, 60)
     only_friends = {
         "podSelector": {"matchLabels": {"app": checks.ECHO}},
         "ingress": [{"from": [{"podSelector": {"matchLabels": {"role": "friend"}}}]}],
     }
     services.apply(operator, _object("networking.k8s.io/v1", "NetworkPolicy", NAME, only_friends))
-    operator.retry("only the client that the policy allows connects", lambda: answers() == [far, ""], 120)
-    assert [answers() for _ in range(3)] == [[far, ""]] * 3
+    operator.retry("only the client that the policy allows connects", lambda: answers() == only_friend_connects, 120)
+    for _ in range(3):
+        assert answers() == only_friend_connects
     operator.kubectl("delete", "networkpolicy", NAME)
-    operator.retry("both clients connect again", lambda: answers() == [far, far], 120)
+    operator.retry("both clients connect again", lambda: answers() == both_connect, 120)
     operator.kubectl("delete", "pod", *clients)
 
 
@@ -74,22 +78,26 @@ def a_claim_is_bound_and_outlives_its_pod(operator: Operator) -> None:
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}}
     word = secrets.token_hex()
     services.apply(operator, _object("v1", "PersistentVolumeClaim", NAME, claim))
-    _start(operator, "writer", claim=NAME)
+    _start_pod(operator, "writer", claim=NAME)
     assert operator.get("persistentvolumeclaim", NAME)["status"]["phase"] == "Bound"
     _shell(operator, "writer", f"echo {word} >/data/word")
     operator.kubectl("delete", "pod", "writer")
-    _start(operator, "reader", claim=NAME)
+    _start_pod(operator, "reader", claim=NAME)
     assert _shell(operator, "reader", "cat /data/word") == word
     operator.kubectl("delete", "pod/reader", f"persistentvolumeclaim/{NAME}")
     operator.retry("the volume is deleted", lambda: not operator.get("persistentvolumes")["items"], 180)
 
 
 def kubectl_top_shows_nodes_and_pods(operator: Operator) -> None:
-    def measured(*arguments: str) -> set[str]:
-        """A node without metrics is listed too, with <unknown>."""
-        rows = (line.split() for line in operator.kubectl("top", *arguments, "--no-headers").splitlines())
-        return {row[0] for row in rows if row[1][0].isdigit()}
+    def names_with_metrics(kind: str) -> set[str]:
+        names = set()
+        for line in operator.kubectl("top", kind, "--no-headers").splitlines():
+            name, cpu = line.split()[:2]
+            if cpu[0].isdigit():  # a node without metrics is listed too, with <unknown>
+                names.add(name)
+        return names
 
     pods = {name for name, _ in checks.echo_pods(operator).values()}
-    operator.retry("metrics of every node", lambda: measured("nodes") == {host.name for host in operator.hosts}, 300, 5)
-    operator.retry("metrics of a pod on every node", lambda: measured("pods") >= pods, 300, 5)
+    nodes = {host.name for host in operator.hosts}
+    operator.retry("metrics of every node", lambda: names_with_metrics("nodes") == nodes, 300, 5)
+    operator.retry("metrics of a pod on every node", lambda: names_with_metrics("pods") >= pods, 300, 5)

@@ -10,9 +10,12 @@ from tests.support.cluster.operator import Operator
 
 def _check(outcome: Outcome, *, planned: bool) -> None:
     assert not outcome.needed_a_person, outcome.problem
-    assert (outcome.lost_rows, outcome.needless_failovers) == (0, 0)
+    assert outcome.lost_rows == 0
+    assert outcome.needless_failovers == 0
     if planned:
-        assert (outcome.failed_requests, outcome.failed_api_requests) == (0, 0)
+        assert outcome.failed_requests == 0
+        assert outcome.failed_api_requests == 0
+        # The zeros above mean something only if the clients were busy.
         assert min(outcome.requests, outcome.api_requests, outcome.acknowledged_rows) > 100
         assert outcome.other_changes > 0
 

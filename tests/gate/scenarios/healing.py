@@ -13,7 +13,7 @@ FORWARDING = "/proc/sys/net/ipv4/ip_forward"
 def the_first_host_dies(operator: Operator) -> None:
     """The limits allow for a busy machine; the demo and the benchmarks measure the actual times."""
     loss, api_outage = dead_host.survive_first(operator)
-    assert len(loss.leads) == 4
+    assert len(loss.leads) == 4  # the host led everything when it died
     assert api_outage < 5
     assert dead_host.removals(operator)[-1:] == [operator.first.name]
     assert loss.gap_s < 60, "Kubernetes alone takes 68 s"

@@ -8,35 +8,41 @@ from tests.support.cluster.operator import ADMIN, Operator
 
 def the_cluster_is_as_the_readme_says(operator: Operator) -> None:
     """Check the roles, the Service address, kubeadm's view of the certificates, and a user's kubeconfig."""
-    shell = operator.first
+    first_host = operator.first
     labelled = operator.get("nodes", "--selector=node-role.kubernetes.io/control-plane")["items"]
     assert {node["metadata"]["name"] for node in labelled} == {host.name for host in operator.control_planes}
-    status = shell.run("kfctl", "status")
+    status = first_host.run("kfctl", "status")
     assert all(host.name in status for host in operator.hosts), status
 
     address = services.address_of(operator)
     assert address in {services.pool_address(operator, index) for index in range(10)}
-    operator.retry("kfctl vip status lists it", lambda: address in shell.run("kfctl", "vip", "status"), 20)
+    operator.retry("kfctl vip status lists it", lambda: address in first_host.run("kfctl", "vip", "status"), 20)
 
-    output = shell.run("kubeadm", "certs", "check-expiration", f"--kubeconfig={ADMIN}")
+    output = first_host.run("kubeadm", "certs", "check-expiration", f"--kubeconfig={ADMIN}")
     for certificate in ("apiserver", "etcd-server", "front-proxy-client", "controller-manager.conf"):
         assert certificate in output
     assert "MISSING" not in output.upper()
 
-    shell.run("kfctl", "kubeconfig", "--user=alice", "--group=developers", "--output-file=/root/alice.conf")
-    assert "developers" in shell.run("kubectl", "--kubeconfig=/root/alice.conf", "auth", "whoami")
+    first_host.run("kfctl", "kubeconfig", "--user=alice", "--group=developers", "--output-file=/root/alice.conf")
+    assert "developers" in first_host.run("kubectl", "--kubeconfig=/root/alice.conf", "auth", "whoami")
 
 
 def a_second_run_changes_nothing(operator: Operator) -> None:
-    def state() -> tuple[str, list[str]]:
-        pids = [host.run("pgrep", "-x", "kubelet|etcd|kube-apiserver") for host in (operator.first, worker)]
-        return operator.get("node", worker.name)["metadata"]["uid"], pids
-
     worker = operator.workers[0]
-    before = state()
-    worker.run(*operator.token(), timeout=120)
+
+    def node_uid() -> str:
+        return str(operator.get("node", worker.name)["metadata"]["uid"])
+
+    def process_ids() -> list[str]:
+        return [host.run("pgrep", "-x", "kubelet|etcd|kube-apiserver") for host in (operator.first, worker)]
+
+    process_ids_before = process_ids()
+    node_uid_before = node_uid()
+    join_command = operator.token()
+    worker.run(*join_command, timeout=120)
     operator.first.run(*operator.init_command(), timeout=120)
-    assert state() == before
+    assert process_ids() == process_ids_before
+    assert node_uid() == node_uid_before
 
 
 def a_worker_leaves_and_joins_again(operator: Operator) -> None:

@@ -11,14 +11,14 @@ from tests.support.cluster.operator import Operator
 
 
 def an_upgrade_fails_no_request(operator: Operator) -> None:
-    old = operator.version
+    old_version = operator.version
     operator.add_bundle(bundle.ensure(CURRENT))
     with web.no_downtime(operator, "upgrade"):
         operator.kfctl("upgrade", "apply", CURRENT, "--yes", timeout=1500)
     operator.version = CURRENT
     pods = operator.get("pods", "--namespace=kube-system")["items"]
     images = {container["image"] for pod in pods for container in pod["spec"]["containers"]}
-    assert not any(old in image for image in images), images
+    assert not any(old_version in image for image in images), images
     assert "already" in operator.kfctl("upgrade", "plan", CURRENT)
 
 
@@ -35,14 +35,14 @@ def an_upgrade_is_rolled_back(operator: Operator) -> None:
 
 
 def an_upgrade_leaves_the_only_pod_in_place(operator: Operator) -> None:
-    def pods() -> list[str]:
+    def pod_uids() -> list[str]:
         return [pod["metadata"]["uid"] for pod in operator.get("pods", f"--selector=app={services.NAME}")["items"]]
 
-    (before,) = pods()
+    (before,) = pod_uids()
     operator.add_bundle(bundle.ensure(CURRENT))
     operator.kfctl("upgrade", "apply", CURRENT, "--yes")
     operator.version = CURRENT
-    assert pods() == [before]
+    assert pod_uids() == [before]
 
 
 def the_coordinator_reboots_its_own_host(operator: Operator) -> None:

@@ -81,11 +81,13 @@ IN_SYSTEMD = (
 
 def _modes(operator: Operator) -> dict[Host, str]:
     """Return each host's run mode, and assert that every component runs in that mode only."""
-    found = {}
+    modes = {}
     for host in operator.control_planes:
-        (found[host],) = active_modes(host, "etcd")
-        assert [active_modes(host, component) for component in COMPONENTS] == [[found[host]]] * len(COMPONENTS)
-    return found
+        (mode,) = active_modes(host, "etcd")
+        for component in COMPONENTS:
+            assert active_modes(host, component) == [mode], f"{component} on {host.name}"
+        modes[host] = mode
+    return modes
 
 
 def units_and_containers_are_repaired(operator: Operator) -> None:
@@ -97,27 +99,44 @@ def units_and_containers_are_repaired(operator: Operator) -> None:
 
 def a_conversion_fails_no_request(operator: Operator) -> None:
     """Give each host the next run mode, and take kube-proxy through all three. etcd keeps its members."""
+    next_modes = {host: _next_mode(mode) for host, mode in _modes(operator).items()}
+    host_entries = []
+    for host, mode in next_modes.items():
+        host_entries += setting(COMPONENTS, mode, host.name)["hosts"]
+    conversion = {"hosts": host_entries}
 
-    def members() -> dict[str, int]:
-        listed = json.loads(checks.etcdctl(operator, "member", "list", "-w", "json"))["members"]
-        return {member["name"]: member["ID"] for member in listed}
-
-    wanted = {host: MODES[(MODES.index(mode) + 1) % len(MODES)] for host, mode in _modes(operator).items()}
-    hosts = {
-        "hosts": [entry for host, mode in wanted.items() for entry in setting(COMPONENTS, mode, host.name)["hosts"]]
-    }
-    before = members()
+    members_before = _etcd_member_ids(operator)
     with Load(operator, watches=20, name="conversion") as load:
-        operator.change(hosts, timeout=1500)
+        operator.change(conversion, timeout=1500)
         for mode in ("systemd", "docker", "static-pod"):
-            operator.change(setting(["kube-proxy"], mode))
-            own = [] if mode == "static-pod" else [mode]  # which is the DaemonSet
-            assert [active_modes(host, "kube-proxy") for host in operator.hosts] == [own] * len(operator.hosts)
+            _convert_kube_proxy(operator, mode)
         load.settle()
     print(load.summary())
-    assert (load.failed, load.missed(), load.lost()) == ([], 0, []), load.reasons()
-    assert (_modes(operator), members()) == (wanted, before)
-    assert "already matches" in operator.change(hosts, timeout=60)
+    assert load.failed == [], load.reasons()
+    assert load.missed() == 0, load.reasons()
+    assert load.lost() == [], load.reasons()
+    assert _modes(operator) == next_modes
+    assert _etcd_member_ids(operator) == members_before
+    assert "already matches" in operator.change(conversion, timeout=60)
+
+
+def _next_mode(mode: str) -> str:
+    """Return the run mode after `mode` in MODES. The first follows the last."""
+    return MODES[(MODES.index(mode) + 1) % len(MODES)]
+
+
+def _etcd_member_ids(operator: Operator) -> dict[str, int]:
+    members = json.loads(checks.etcdctl(operator, "member", "list", "-w", "json"))["members"]
+    return {member["name"]: member["ID"] for member in members}
+
+
+def _convert_kube_proxy(operator: Operator, mode: str) -> None:
+    """Change the run mode of kube-proxy, and assert that no host runs it in another mode."""
+    operator.change(setting(["kube-proxy"], mode))
+    # In the mode static-pod, kube-proxy is a DaemonSet, which `active_modes` does not report.
+    expected = [] if mode == "static-pod" else [mode]
+    for host in operator.hosts:
+        assert active_modes(host, "kube-proxy") == expected, host.name
 
 
 def every_run_mode_returns_after_a_power_loss(operator: Operator) -> None:

@@ -21,21 +21,26 @@ def _holder(operator: Operator) -> str:
 
 def a_planned_move_breaks_nothing(operator: Operator) -> None:
     """No request fails, and watches and an exec session continue."""
-    previous = _holder(operator)
-    shell = next(host for host in reversed(operator.control_planes) if host.name != previous)
-    client = ("kubectl", f"--kubeconfig={ADMIN}", f"--server=https://{operator.vip}:6443")
-    pod = checks.echo_pods(operator)[shell.name][0]
-    talk = ("exec", pod, "--", "/bin/sh", "-c", "while :; do echo tick; sleep 1; done")
-    with BackgroundCommand(shell, *client, *talk) as session, Load(operator, watches=20, name="planned-move") as load:
+    previous_holder = _holder(operator)
+    client_host = next(host for host in reversed(operator.control_planes) if host.name != previous_holder)
+    kubectl = ("kubectl", f"--kubeconfig={ADMIN}", f"--server=https://{operator.vip}:6443")
+    pod, _ = checks.echo_pods(operator)[client_host.name]
+    print_ticks = ("exec", pod, "--", "/bin/sh", "-c", "while :; do echo tick; sleep 1; done")
+    with (
+        BackgroundCommand(client_host, *kubectl, *print_ticks) as session,
+        Load(operator, watches=20, name="planned-move") as load,
+    ):
         session.wait_for("tick")
         time.sleep(2)
         operator.first.run("kfctl", "vip", "move", timeout=180)
-        assert _holder(operator) != previous
+        assert _holder(operator) != previous_holder
         ticks = session.output.count("tick")
         until("the exec session continues", lambda: session.output.count("tick") > ticks + 3, 15)
         load.settle()
         print(load.summary(), load.reasons(), sep="\n")
-        assert (load.failed, load.missed(), load.reconnects) == ([], 0, 0)
+        assert load.failed == []
+        assert load.missed() == 0
+        assert load.reconnects == 0
 
 
 def watches_leave_a_frozen_holder(operator: Operator) -> None:
@@ -44,18 +49,25 @@ def watches_leave_a_frozen_holder(operator: Operator) -> None:
 
 
 def _freeze_on_the_holder(operator: Operator, process: str) -> None:
+    """Stop a process on the holder with SIGSTOP, and assert that the address and all watches move to another host."""
     checks.api_servers_ready(operator)
-    previous = checks.one_holder(operator)
-    host = next(plane for plane in operator.control_planes if plane.name == previous)
+    frozen_holder = checks.one_holder(operator)
+    host = next(control_plane for control_plane in operator.control_planes if control_plane.name == frozen_holder)
     with Load(operator, writes=4, reads=2, watches=3, name=f"frozen-{process}") as load:
         until("the watches see writes", lambda: all(load.seen), 30)
         with HolderMonitor(operator) as monitor:
             host.run("pkill", "-STOP", "-x", process)
             try:
-                until("another host holds the address", lambda: set(monitor.holders()) - {previous}, 30)
-                old = len(load.created)
-                # They are reset after failover.resetAfterSeconds, or would see nothing until the process continues.
-                until("every watch sees a new write", lambda: all(s & set(load.created[old:]) for s in load.seen), 20)
+                until("another host holds the address", lambda: set(monitor.holders()) - {frozen_holder}, 30)
+                writes_before_failover = len(load.created)
+
+                def every_watch_sees_a_new_write() -> bool:
+                    new_writes = set(load.created[writes_before_failover:])
+                    return all(seen_by_watch & new_writes for seen_by_watch in load.seen)
+
+                # The watches are reset after failover.resetAfterSeconds. Otherwise they would see nothing until the
+                # process continues.
+                until("every watch sees a new write", every_watch_sees_a_new_write, 20)
                 assert load.reconnects >= load.watches
             finally:
                 host.run("pkill", "-CONT", "-x", process)
@@ -66,19 +78,20 @@ def _freeze_on_the_holder(operator: Operator, process: str) -> None:
 
 
 def a_former_holder_leaves_its_stopped_api_server(operator: Operator) -> None:
+    """A former holder keeps the address while its connections drain, but gives it up early if its API server stops."""
     host = next(plane for plane in operator.control_planes if active_modes(plane, "kube-apiserver") == ["static-pod"])
     if _holder(operator) != host.name:
         operator.first.run("kfctl", "vip", "move", host.name, timeout=180)
 
-    def is_local() -> bool:
+    def has_the_address() -> bool:
         return f" {operator.vip}/" in host.run("ip", "-brief", "address")
 
     operator.first.run("kfctl", "vip", "move", timeout=180)
-    assert is_local()
+    assert has_the_address()
     host.run("pkill", "-STOP", "-x", "kubelet")  # or it would start the API server again at once
     try:
         host.run("pkill", "-TERM", "-x", "kube-apiserver")
-        until("the drain ends before its 30 seconds are over", lambda: not is_local(), 20)
+        until("the drain ends before its 30 seconds are over", lambda: not has_the_address(), 20)
         assert host.run("kubectl", f"--kubeconfig={ADMIN}", f"--server=https://{operator.vip}:6443", "get", "nodes")
     finally:
         host.run("pkill", "-CONT", "-x", "kubelet")

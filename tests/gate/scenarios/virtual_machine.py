@@ -6,6 +6,9 @@ from tests.support.cluster import first_hour, kernel
 from tests.support.cluster.operator import Operator
 
 CONTAINERD = "2."
+KUBELET_PORT = 10250
+UNRELATED_PORT = 8098
+"""A port that Kubefort has no reason to open in the firewall."""
 
 
 def a_bare_machine_joins_reboots_and_loses_power(operator: Operator) -> None:
@@ -15,17 +18,20 @@ def a_bare_machine_joins_reboots_and_loses_power(operator: Operator) -> None:
         first_hour.check_bare(vm)
         operator.install_on(vm)
         vm.run("sync")
-    assert (kernel.swap_areas(vm), "br_netfilter" in kernel.modules(vm)) == (kernel.SWAP_AREAS, False)
+    assert kernel.swap_areas(vm) == kernel.SWAP_AREAS
+    assert "br_netfilter" not in kernel.modules(vm)
 
     operator.workers.append(vm)
     operator.join(vm)
     kernel.deploy(operator, vm.name)
     kernel.wait_for_service(operator, vm)
     first_hour.check_own_python(vm)
-    assert (first_hour.is_blocked(vm, 10250), first_hour.is_blocked(vm, 8098)) == (False, True)
+    assert not first_hour.is_blocked(vm, KUBELET_PORT)
+    assert first_hour.is_blocked(vm, UNRELATED_PORT)
 
     first_hour.reboot(operator, vm)
 
+    # These two files show that the power cut is real: only the one that was synced keeps its content.
     vm.run("sh", "-ec", "echo kept >/var/lib/kept; sync /var/lib/kept /var/lib; echo lost >/var/lib/lost")
     with operator.steps.step("cut the power of vm1, until its pod answers"):
         operator.lab.cut_power(vm)

@@ -103,7 +103,7 @@ def test_only_the_addons_need_the_kernel_modules(
     (tmp_path / "modprobe").chmod(0o755)
     os.environ["PATH"] = str(tmp_path)
     reason = requirements.blocker("official", only)
-    assert (bool(reason), "nft_queue" in reason) == (is_refused, is_refused)
+    assert (reason is not None, "nft_queue" in str(reason)) == (is_refused, is_refused)
 
 
 @pytest.fixture
