@@ -181,7 +181,7 @@ class Bench:
                 self.lab.heal()
                 power.wait_until_whole(self.operator)
         finally:
-            bmc.ignore_off(False)
+            bmc.ignore_off(ignore=False)
         assert {*bmc.requests(begin)} == {"off"}
 
     def dead_switch(self) -> None:

@@ -13,7 +13,7 @@ from tests.lab.paths import cache
 from tests.lab.shell import run
 
 
-def main() -> int:
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.lab", description=__doc__)
     parser.add_argument("--lab", default="kubefort", help="the lab's name (default: %(default)s)")
     commands = parser.add_subparsers(dest="command", required=True)
@@ -33,28 +33,26 @@ def main() -> int:
     power.add_argument("state", choices=("on", "off"))
     commands.add_parser("logs", help="collect every host's logs").add_argument("directory", type=Path)
     commands.add_parser("bundle", help="build a Kubernetes bundle and print its directory").add_argument("version")
-    options = parser.parse_args()
+    return parser
+
+
+def main() -> int:
+    options = _parser().parse_args()
     try:
-        return _do(options)
+        if options.command in ("prepare", "bundle"):
+            machine.prepare()
+        _run_command(Lab(options.lab), options)
     except LabError as error:
         print(f"lab: {error}", file=sys.stderr)
         return 1
+    return 0
 
 
-def _do(options: argparse.Namespace) -> int:
-    if options.command in ("prepare", "bundle"):
-        machine.prepare()
-    lab = Lab(options.lab)
+def _run_command(lab: Lab, options: argparse.Namespace) -> None:
     if options.command == "prepare":
-        for suite in options.suite or ["trixie"]:
-            print(image.ensure(suite))
-        for version in options.version:
-            print(bundle.ensure(version))
+        _prepare(options.suite or ["trixie"], options.version)
     elif options.command == "up":
-        present = {host.name for host in lab.hosts}
-        lab.create_all({name: options.suite for name in options.hosts if name not in present}, vm=options.vm)
-        lab.restore_power(wait=True)
-        _list(lab)
+        _up(lab, options.hosts, options.suite, vm=options.vm)
     elif options.command == "down":
         lab.down()
     elif options.command == "clean":
@@ -65,12 +63,32 @@ def _do(options: argparse.Namespace) -> int:
         command = lab.host(options.host).login_command(terminal=sys.stdin.isatty())
         os.execvp(command[0], command)
     elif options.command == "power":
-        (lab.restore_power if options.state == "on" else lab.cut_power)(lab.host(options.host))
+        _switch_power(lab, options.host, on=options.state == "on")
     elif options.command == "logs":
         lab.logs(options.directory)
     elif options.command == "bundle":
         print(bundle.ensure(options.version))
-    return 0
+
+
+def _prepare(suites: list[str], versions: list[str]) -> None:
+    for suite in suites:
+        print(image.ensure(suite))
+    for version in versions:
+        print(bundle.ensure(version))
+
+
+def _up(lab: Lab, names: list[str], suite: str, *, vm: bool) -> None:
+    present = {host.name for host in lab.hosts}
+    lab.create_all({name: suite for name in names if name not in present}, vm=vm)
+    lab.restore_power(wait=True)
+    _list(lab)
+
+
+def _switch_power(lab: Lab, name: str, *, on: bool) -> None:
+    if on:
+        lab.restore_power(lab.host(name))
+    else:
+        lab.cut_power(lab.host(name))
 
 
 def _clean() -> None:

@@ -23,7 +23,10 @@ FORMAT = 1
 
 @dataclass(frozen=True)
 class Application:
-    """`packages` are Debian's, and `conda` is the name of a package in conda-packages.txt, which goes to /usr/local."""
+    """`packages` are Debian's, and `conda` is the name of a package in conda-packages.txt, which goes to /usr/local.
+
+    The repr is part of the name under which an image is cached, so a change to this class rebuilds the images.
+    """
 
     entrypoint: str
     packages: tuple[str, ...]
@@ -42,7 +45,8 @@ APPLICATIONS = {
 def ensure(name: str) -> Path:
     """Return the archive of one of APPLICATIONS, which runs as USER. Build it first if needed. Raises LabError."""
     recipe = hashlib.sha256(f"{FORMAT} {APPLICATIONS[name]}".encode()).hexdigest()[:12]
-    return build_once(cache() / "applications" / f"{name}-{recipe}", lambda target: _build(name, target)) / "image.tar"
+    directory = build_once(cache() / "applications" / f"{name}-{recipe}", lambda target: _build(name, target))
+    return directory / "image.tar"
 
 
 def _build(name: str, target: Path) -> None:
@@ -50,14 +54,22 @@ def _build(name: str, target: Path) -> None:
     root = target / "root"
     layer = target / "root.tar"
     with step(f"building the {name} image (once)"):
-        for package in debian.with_dependencies(SUITE, application.packages, "").glob("*.deb"):
+        for package in debian.with_dependencies(SUITE, application.packages, status="").glob("*.deb"):
             if not package.name.startswith(UNUSED_PACKAGES):
                 run("dpkg-deb", "--extract", package, root, timeout=300)
         if application.conda:
             conda.unpack(artifacts.pinned(f"{application.conda}-"), root / "usr/local")
         _configure(root)
-        run("tar", "-C", root, *(f"--exclude=./{path}" for path in UNUSED_PATHS), "-cf", layer, ".", timeout=300)
-        image = Image(f"kubefort.lab/{name}:1", [application.entrypoint], {}, {}, base=[layer], user=f"{USER}:{USER}")
+        excludes = [f"--exclude=./{path}" for path in UNUSED_PATHS]
+        run("tar", "-C", root, *excludes, "-cf", layer, ".", timeout=300)
+        image = Image(
+            ref=f"kubefort.lab/{name}:1",
+            entrypoint=[application.entrypoint],
+            files={},
+            links={},
+            base=[layer],
+            user=f"{USER}:{USER}",
+        )
         write(image, target / "image.tar")
         shutil.rmtree(root)
         layer.unlink()

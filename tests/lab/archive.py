@@ -10,7 +10,7 @@ import io
 import json
 import struct
 import tarfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -43,10 +43,35 @@ class Image:
 
 def write(image: Image, target: Path) -> None:
     """Write the image's archive to `target`, using a temporary file in the same directory for the layer."""
-    layer = target.with_suffix(".layer")
-    with tarfile.open(layer, "w", format=tarfile.PAX_FORMAT) as tar:
-        for directory in sorted({str(parent) for path in _paths(image) for parent in Path(path).parents} - {"."}):
-            tar.addfile(_entry(directory, tarfile.DIRTYPE, 0o1777 if directory == "tmp" else 0o755))
+    top_layer = target.with_suffix(".layer")
+    _write_layer(image, top_layer)
+    layer_files = [*image.base, top_layer]
+    digests = [sha256(path) for path in layer_files]
+    layer_names = [f"{digest}/layer.tar" for digest in digests]
+
+    config = _config(image, digests)
+    config_name = f"{hashlib.sha256(config).hexdigest()}.json"
+    manifest = [{"Config": config_name, "RepoTags": [image.ref], "Layers": layer_names}]
+
+    with tarfile.open(target, "w", format=tarfile.GNU_FORMAT) as tar:
+        for name, path in zip(layer_names, layer_files, strict=True):
+            entry = _entry(name, tarfile.REGTYPE, 0o644)
+            entry.size = path.stat().st_size
+            with path.open("rb") as handle:
+                tar.addfile(entry, handle)
+        for name, content in ((config_name, config), ("manifest.json", json.dumps(manifest).encode())):
+            entry = _entry(name, tarfile.REGTYPE, 0o644)
+            entry.size = len(content)
+            tar.addfile(entry, io.BytesIO(content))
+    top_layer.unlink()
+
+
+def _write_layer(image: Image, target: Path) -> None:
+    """Write the image's directories, files and links to the tar file `target`."""
+    with tarfile.open(target, "w", format=tarfile.PAX_FORMAT) as tar:
+        for directory in _directories(image):
+            mode = 0o1777 if directory == "tmp" else 0o755
+            tar.addfile(_entry(directory, tarfile.DIRTYPE, mode))
         for name, source in sorted(image.files.items()):
             entry = _entry(name, tarfile.REGTYPE, 0o755)
             entry.size = source.stat().st_size
@@ -58,36 +83,27 @@ def write(image: Image, target: Path) -> None:
             entry = _entry(name, tarfile.SYMTYPE, 0o777)
             entry.linkname = link
             tar.addfile(entry)
-    layers = [(sha256(path), path) for path in [*image.base, layer]]
-    config = json.dumps(
-        {
-            "architecture": "amd64",
-            "os": "linux",
-            "created": "2020-01-01T00:00:00Z",
-            "config": {"Entrypoint": list(image.entrypoint), "Env": [PATH], "WorkingDir": "/", "User": image.user},
-            "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}" for digest, _ in layers]},
-            "history": [{"created": "2020-01-01T00:00:00Z", "created_by": "kubefort lab"} for _ in layers],
-        }
-    ).encode()
-    name = f"{hashlib.sha256(config).hexdigest()}.json"
-    manifest = [{"Config": name, "RepoTags": [image.ref], "Layers": [f"{digest}/layer.tar" for digest, _ in layers]}]
-    with tarfile.open(target, "w", format=tarfile.GNU_FORMAT) as tar:
-        for digest, path in layers:
-            entry = _entry(f"{digest}/layer.tar", tarfile.REGTYPE, 0o644)
-            entry.size = path.stat().st_size
-            with path.open("rb") as handle:
-                tar.addfile(entry, handle)
-        for path_in, data in ((name, config), ("manifest.json", json.dumps(manifest).encode())):
-            entry = _entry(path_in, tarfile.REGTYPE, 0o644)
-            entry.size = len(data)
-            tar.addfile(entry, io.BytesIO(data))
-    layer.unlink()
 
 
-def _paths(image: Image) -> Iterable[str]:
-    yield from image.files
-    yield from image.links
-    yield from (f"{directory}/x" for directory in image.directories)
+def _directories(image: Image) -> list[str]:
+    """Return the image's empty directories, and the parents of everything in it. A parent precedes its content."""
+    directories = {Path(directory) for directory in image.directories}
+    for path in (*image.files, *image.links, *image.directories):
+        directories.update(Path(path).parents)
+    return sorted({str(directory) for directory in directories} - {"."})
+
+
+def _config(image: Image, layer_digests: Sequence[str]) -> bytes:
+    """Return the image's configuration in JSON. Its dates are fixed, so that the image's ID is reproducible."""
+    config = {
+        "architecture": "amd64",
+        "os": "linux",
+        "created": "2020-01-01T00:00:00Z",
+        "config": {"Entrypoint": list(image.entrypoint), "Env": [PATH], "WorkingDir": "/", "User": image.user},
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}" for digest in layer_digests]},
+        "history": [{"created": "2020-01-01T00:00:00Z", "created_by": "kubefort lab"} for _ in layer_digests],
+    }
+    return json.dumps(config).encode()
 
 
 def _entry(path: str, kind: bytes, mode: int) -> tarfile.TarInfo:

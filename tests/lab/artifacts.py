@@ -33,8 +33,13 @@ OFFICIAL_ONLY = ("v1.35.6", "v1.36.2")
 """Versions that are not packaged, and that the kubeadm parity tests add if the official downloads are reachable."""
 
 KUBERNETES = (
-    *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"),
-    *("kubelet", "kubeadm", "kubectl"),
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kube-proxy",
+    "kubelet",
+    "kubeadm",
+    "kubectl",
 )
 DOWNLOADS = "https://dl.k8s.io"
 GITHUB = "https://github.com"
@@ -50,8 +55,8 @@ PACKAGED = tuple(f"v{pin.filename.split('-')[2]}" for pin in _PINS if pin.filena
 
 def pinned(prefix: str) -> conda.Package:
     """Return the one package in conda-packages.txt whose file name starts with `prefix`."""
-    (found,) = (pin for pin in _PINS if pin.filename.startswith(prefix))
-    return found
+    (package,) = (pin for pin in _PINS if pin.filename.startswith(prefix))
+    return package
 
 
 def minor(version: str) -> int:
@@ -61,8 +66,11 @@ def minor(version: str) -> int:
 
 def every_minor() -> tuple[str, ...]:
     """Return the newest patch release of each minor version that this machine can get, oldest first."""
-    versions = (*PACKAGED, *(OFFICIAL_ONLY if "official" in sources() else ()))
-    return tuple({minor(version): version for version in versions}.values())
+    versions = list(PACKAGED)
+    if "official" in sources():
+        versions += OFFICIAL_ONLY
+    newest_by_minor = {minor(version): version for version in versions}  # a later version replaces an earlier one
+    return tuple(newest_by_minor.values())
 
 
 def suite(version: str) -> str:
@@ -78,6 +86,7 @@ def sources() -> tuple[str, ...]:
             raise LabError(f"KUBEFORT_LAB_SOURCE is {chosen!r}, expected {' or '.join(_SOURCES)}")
         return (chosen,)
     try:
+        # Find out whether this machine reaches the official downloads.
         download.text(f"{_official_url(CURRENT, 'kubelet')}.sha256", timeout=5)
     except LabError:
         return ("packages",)
@@ -95,7 +104,7 @@ def fetch_binaries(version: str) -> Path:
             target = cache() / "binaries" / source / version
             return build_once(target, functools.partial(_fetch, source, version))
         except download.ChecksumMismatch:
-            raise
+            raise  # the next source must not cover this up
         except LabError as error:
             say(f"no Kubernetes {version} from source {source}: {error}")
             errors.append(f"{source}: {error}")
@@ -104,8 +113,8 @@ def fetch_binaries(version: str) -> Path:
 
 def helm(version: str = CURRENT) -> Path:
     """Return a real helm from conda-forge for a Kubernetes version: 3.19, or from 1.35 Helm 4."""
-    third, fourth = (pin for pin in _PINS if pin.filename.startswith("kubernetes-helm-"))
-    return _unpacked(third if minor(version) < 35 else fourth) / "bin/helm"
+    helm_3, helm_4 = (pin for pin in _PINS if pin.filename.startswith("kubernetes-helm-"))
+    return _unpacked(helm_3 if minor(version) < 35 else helm_4) / "bin/helm"
 
 
 def prefetch(versions: Iterable[str]) -> None:
@@ -116,15 +125,21 @@ def prefetch(versions: Iterable[str]) -> None:
 
 def kubeadm_images(kubeadm: Path, version: str) -> dict[str, str]:
     """Return the image references that `kubeadm` uses for `version`, by short name (etcd, coredns, pause, ...)."""
-    references = run(kubeadm, "config", "images", "list", f"--kubernetes-version={version}").split()
-    return {reference.rpartition("/")[2].partition(":")[0]: reference for reference in references}
+    references = {}
+    for reference in run(kubeadm, "config", "images", "list", f"--kubernetes-version={version}").split():
+        name_and_tag = reference.rpartition("/")[2]
+        name, _, _ = name_and_tag.partition(":")
+        references[name] = reference
+    return references
 
 
 def actual_images(version: str, binaries: Mapping[str, Path]) -> dict[str, str]:
     """Return kubeadm's image references, with etcd and CoreDNS tagged as the versions that `binaries` has."""
     references = kubeadm_images(binaries["kubeadm"], version)
-    for name, tag in (("etcd", "{}-0"), ("coredns", "v{}")):
-        references[name] = f"{references[name].rpartition(':')[0]}:{tag.format(version_of(binaries[name]))}"
+    tags = {"etcd": f"{version_of(binaries['etcd'])}-0", "coredns": f"v{version_of(binaries['coredns'])}"}
+    for name, tag in tags.items():
+        repository, _, _ = references[name].rpartition(":")
+        references[name] = f"{repository}:{tag}"
     return references
 
 
@@ -139,16 +154,20 @@ def _fetch(source: str, version: str, target: Path) -> None:
 
 
 def _from_packages(version: str, target: Path) -> None:
+    """Link the binaries into `target`: Kubernetes and CoreDNS from conda-forge, and etcd from Debian."""
     if version not in PACKAGED:
         raise LabError(f"{version} is not packaged; the packaged versions are {', '.join(PACKAGED)}")
-    pins = (pin for pin in _PINS if re.match(rf"kubernetes-\w+-{re.escape(version[1:])}-|coredns-", pin.filename))
+    needed_package = re.compile(rf"kubernetes-\w+-{re.escape(version[1:])}-|coredns-")
+    pins = [pin for pin in _PINS if needed_package.match(pin.filename)]
     with ThreadPoolExecutor() as pool:
         directories = list(pool.map(_unpacked, pins))
     binaries = {path.name: path for directory in directories for path in (directory / "bin").iterdir()}
     for name in (*KUBERNETES, "coredns"):
         (target / name).hardlink_to(binaries[name].resolve())
-    wanted = _tag(kubeadm_images(target / "kubeadm", version)["etcd"])
-    for name, path in debian.etcd_binaries("bookworm" if wanted.startswith("3.4.") else "trixie").items():
+
+    etcd_version = _image_version(kubeadm_images(target / "kubeadm", version)["etcd"])
+    etcd_suite = "bookworm" if etcd_version.startswith("3.4.") else "trixie"
+    for name, path in debian.etcd_binaries(etcd_suite).items():
         (target / name).hardlink_to(path)
 
 
@@ -157,28 +176,38 @@ def _unpacked(pin: conda.Package) -> Path:
 
 
 def _from_official(version: str, target: Path) -> None:
+    """Download Kubernetes into `target`, and the versions of etcd and CoreDNS that its kubeadm names."""
     for name in KUBERNETES:
         url = _official_url(version, name)
-        (target / name).hardlink_to(download.file(url, _digest(f"{url}.sha256")))
+        (target / name).hardlink_to(download.file(url, _download_digest(f"{url}.sha256")))
         (target / name).chmod(0o755)
     images = kubeadm_images(target / "kubeadm", version)
-    etcd = _tag(images["etcd"])
-    coredns = _tag(images["coredns"])
-    if etcd.startswith("3.5."):  # Kubefort upgrades to 3.6 only from 3.5.26 or later
-        etcd = f"3.5.{max(26, int(etcd.removeprefix('3.5.')))}"
-    release = f"{GITHUB}/etcd-io/etcd/releases/download/v{etcd}"
-    name = f"etcd-v{etcd}-linux-amd64.tar.gz"
-    archive = download.file(f"{release}/{name}", _digest(f"{release}/SHA256SUMS", name))
+    _download_etcd(_image_version(images["etcd"]), target)
+    _download_coredns(_image_version(images["coredns"]), target)
+
+
+def _download_etcd(version: str, target: Path) -> None:
+    if version.startswith("3.5."):
+        # Kubefort upgrades to 3.6 only from 3.5.26 or later.
+        patch = int(version.removeprefix("3.5."))
+        version = f"3.5.{max(26, patch)}"
+    release = f"{GITHUB}/etcd-io/etcd/releases/download/v{version}"
+    name = f"etcd-v{version}-linux-amd64.tar.gz"
+    archive = download.file(f"{release}/{name}", _download_digest(f"{release}/SHA256SUMS", name))
     _extract(archive, ("etcd", "etcdctl", "etcdutl"), target)
-    url = f"{GITHUB}/coredns/coredns/releases/download/v{coredns}/coredns_{coredns}_linux_amd64.tgz"
-    _extract(download.file(url, _digest(f"{url}.sha256")), ("coredns",), target)
+
+
+def _download_coredns(version: str, target: Path) -> None:
+    url = f"{GITHUB}/coredns/coredns/releases/download/v{version}/coredns_{version}_linux_amd64.tgz"
+    archive = download.file(url, _download_digest(f"{url}.sha256"))
+    _extract(archive, ("coredns",), target)
 
 
 def _official_url(version: str, name: str) -> str:
     return f"{DOWNLOADS}/release/{version}/bin/linux/amd64/{name}"
 
 
-def _digest(url: str, filename: str = "") -> str:
+def _download_digest(url: str, filename: str = "") -> str:
     """Return the digest of `filename`, or the only digest, from a checksum file."""
     for line in download.text(url).splitlines():
         if re.match(r"[0-9a-f]{64}\b", line) and line.rstrip().endswith(filename):
@@ -186,19 +215,24 @@ def _digest(url: str, filename: str = "") -> str:
     raise LabError(f"{url} has no SHA-256 digest {filename}".rstrip())
 
 
-def _tag(reference: str) -> str:
+def _image_version(reference: str) -> str:
     """Return 3.6.5 for registry.k8s.io/etcd:3.6.5-0."""
     return reference.rpartition(":")[2].removeprefix("v").partition("-")[0]
 
 
 def _extract(archive: Path, names: tuple[str, ...], target: Path) -> None:
+    """Extract the binaries with these names, from any directory of the archive, into `target`."""
     with tarfile.open(archive) as tar:
         for member in tar:
             name = Path(member.name).name
-            if name in names and (content := tar.extractfile(member)):
-                with (target / name).open("wb") as handle:
-                    shutil.copyfileobj(content, handle)
-                (target / name).chmod(0o755)
+            if name not in names:
+                continue
+            content = tar.extractfile(member)
+            if content is None:  # not a file
+                continue
+            with (target / name).open("wb") as handle:
+                shutil.copyfileobj(content, handle)
+            (target / name).chmod(0o755)
 
 
 _SOURCES: dict[str, Callable[[str, Path], None]] = {"official": _from_official, "packages": _from_packages}

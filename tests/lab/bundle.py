@@ -39,9 +39,9 @@ PROXY_TOOLS = ("/usr/sbin/xtables-nft-multi", "/usr/sbin/nft", "/usr/sbin/conntr
 PROXY_LIBRARIES = "/usr/lib/x86_64-linux-gnu/xtables"
 PROXY_MATCHES = (f"{PROXY_LIBRARIES}/libxt_statistic.so",)  # needs libm, which the binaries do not pull in
 PROXY_LINKS = {"bin/sh": "dash"} | {
-    f"usr/sbin/{ip}{what}": "xtables-nft-multi"
-    for ip in ("iptables", "ip6tables")
-    for what in ("", "-save", "-restore")
+    f"usr/sbin/{command}{suffix}": "xtables-nft-multi"
+    for command in ("iptables", "ip6tables")
+    for suffix in ("", "-save", "-restore")
 }
 PAUSE = '#!/bin/busybox sh\n[ "$#" = 0 ] || exit 0\nexec /bin/pause -P\n'
 """catatonit in pause mode. `kubeadm upgrade` runs the image with -v in a Job, which must exit."""
@@ -51,13 +51,14 @@ OFFICIAL_VARIABLE = "KUBEFORT_LAB_OFFICIAL_BUNDLES"
 CREATE = (str(Path(sys.executable).with_name("kfctl")), "bundle", "create")
 
 
-def ensure(version: str, etcd_suite: str = "") -> Path:
+def ensure(version: str, etcd_suite: str | None = None) -> Path:
     """Return the bundle directory of `version`, building it first if needed. Raises LabError.
 
     etcd_suite: take etcd from this Debian suite (bookworm: 3.4, trixie: 3.5) instead of the version's own.
     """
-    if (official := os.environ.get(OFFICIAL_VARIABLE)) and not etcd_suite:
-        return build_once(Path(official, version), functools.partial(_download, version))
+    official_directory = os.environ.get(OFFICIAL_VARIABLE)
+    if official_directory and not etcd_suite:
+        return build_once(Path(official_directory, version), functools.partial(_download, version))
     name = f"{version}-etcd-{etcd_suite}" if etcd_suite else version
     target = cache() / f"bundles-{FORMAT}" / artifacts.sources()[0] / name
     return build_once(target, lambda partial: _build(version, etcd_suite, partial))
@@ -66,10 +67,11 @@ def ensure(version: str, etcd_suite: str = "") -> Path:
 def references(version: str) -> dict[str, str]:
     """Return the image references in the bundle of `version` by name."""
     manifest = json.loads((ensure(version) / "manifest.json").read_text())
-    return {line["name"]: line["ref"] for line in manifest["artifacts"] if line["kind"] == "image"}
+    return {artifact["name"]: artifact["ref"] for artifact in manifest["artifacts"] if artifact["kind"] == "image"}
 
 
 def _download(version: str, target: Path) -> None:
+    """Fill `target` with `kfctl bundle create`, and add the image for the pods of tests."""
     with step(f"downloading the official bundle of {version}"):
         run(*CREATE, version, f"--output-dir={target}", timeout=1800)
     machine.prepare()
@@ -82,70 +84,104 @@ def _download(version: str, target: Path) -> None:
     (target / "manifest.json").write_text(json.dumps(manifest, indent=1) + "\n")
 
 
-def _build(version: str, etcd_suite: str, target: Path) -> None:
+def _build(version: str, etcd_suite: str | None, target: Path) -> None:
+    """Fill the empty directory `target` with the lab's own bundle of a version."""
     machine.prepare()
+    # Fetch the binaries while the host image is built.
     with ThreadPoolExecutor() as pool:
         fetching = pool.submit(artifacts.fetch_binaries, version)
         host_image = image.ensure(artifacts.suite(version))
-    binaries = {path.name: path for path in fetching.result().iterdir()} | {"helm": artifacts.helm(version)}
+    binaries = {path.name: path for path in fetching.result().iterdir()}
+    binaries["helm"] = artifacts.helm(version)
     if etcd_suite:
         binaries = {name: path for name, path in binaries.items() if not name.startswith("etcd")}
         binaries |= debian.etcd_binaries(etcd_suite)
+
     with step(f"building the bundle of {version}"):
         for directory in ("bin", "images", "runtime", "cni", "work"):
             (target / directory).mkdir()
-        for name in binaries.keys() - {"coredns"}:
-            (target / "bin" / name).hardlink_to(binaries[name])
-
-        def build_image(name: str, content: Image) -> dict[str, object]:
-            path = target / "images" / f"{name}.tar"
-            write(content, path)
-            return {**listed(target, "image", path), "ref": content.ref}
-
-        with ThreadPoolExecutor(max_workers=2) as pool:
-            lines = pool.map(functools.partial(listed, target, "binary"), sorted((target / "bin").iterdir()))
-            images = _images(version, binaries, host_image, target / "work")
-            contents = [*lines, *pool.map(build_image, images.keys(), images.values())]
-        for kind, source, release in runtime.files(version):
-            (target / kind / source.name).hardlink_to(source)
-            contents.append({**listed(target, kind, target / kind / source.name), "version": release})
-        etcd = artifacts.version_of(binaries["etcd"])
-        manifest = {"kubernetesVersion": version, "etcdVersion": etcd, "artifacts": contents}
+        entries = _add_binaries_and_images(version, binaries, host_image, target)
+        entries += _add_runtime(version, target)
+        etcd_version = artifacts.version_of(binaries["etcd"])
+        manifest = {"kubernetesVersion": version, "etcdVersion": etcd_version, "artifacts": entries}
         (target / "manifest.json").write_text(json.dumps(manifest, indent=1) + "\n")
         shutil.rmtree(target / "work")
 
 
+def _add_binaries_and_images(
+    version: str, binaries: dict[str, Path], host_image: str, target: Path
+) -> list[dict[str, object]]:
+    """Fill bin/ and images/ of the bundle `target`, and return their manifest entries."""
+    for name in binaries.keys() - {"coredns"}:
+        (target / "bin" / name).hardlink_to(binaries[name])
+
+    def list_binary(path: Path) -> dict[str, object]:
+        return listed(target, "binary", path)
+
+    def write_image(name: str, content: Image) -> dict[str, object]:
+        path = target / "images" / f"{name}.tar"
+        write(content, path)
+        return {**listed(target, "image", path), "ref": content.ref}
+
+    with ThreadPoolExecutor(max_workers=2) as pool:
+        # The pool hashes the binaries while this thread collects the files of the images.
+        binary_entries = pool.map(list_binary, sorted((target / "bin").iterdir()))
+        images = _images(version, binaries, host_image, target / "work")
+        entries = list(binary_entries)
+        entries += pool.map(write_image, images.keys(), images.values())
+    return entries
+
+
+def _add_runtime(version: str, target: Path) -> list[dict[str, object]]:
+    """Fill runtime/ and cni/ of the bundle `target`, and return their manifest entries."""
+    entries = []
+    for file in runtime.files(version):
+        path = target / file.kind / file.path.name
+        path.hardlink_to(file.path)
+        entries.append({**listed(target, file.kind, path), "version": file.version})
+    return entries
+
+
 def _images(version: str, binaries: dict[str, Path], host_image: str, work: Path) -> dict[str, Image]:
+    """Return the content of each image by name. Files that come from `host_image` are copied to `work`."""
     refs = artifacts.actual_images(version, binaries)
     glibc = rootfs.files(host_image, GLIBC, [], work / "glibc")
-    proxy_tools = rootfs.files(host_image, PROXY_TOOLS + PROXY_MATCHES, [PROXY_LIBRARIES], work / "proxy")
-    for package, name in (("nftables", "nft"), ("libnftables1", "libnftables.so.1")):
-        (path,) = (path for path in proxy_tools if Path(path).name == name)
-        proxy_tools[path] = debian.unpacked("bookworm", package) / "usr" / path.removeprefix("usr/")
+    proxy_tools = _proxy_tools(host_image, work)
     busybox = _busybox(host_image, work)
 
-    def with_binaries(name: str, extra: dict[str, Path], links: dict[str, str]) -> Image:
-        own = {f"usr/local/bin/{each}": path for each, path in binaries.items() if each.startswith(name)}
-        return Image(refs[name], [f"/usr/local/bin/{name}"], glibc | extra | own, links)
+    def component_image(component: str) -> Image:
+        """Return an image with glibc and the binaries whose names start with `component`, such as etcd and etcdctl."""
+        files = {f"usr/local/bin/{name}": path for name, path in binaries.items() if name.startswith(component)}
+        return Image(refs[component], entrypoint=[f"/usr/local/bin/{component}"], files=glibc | files, links={})
 
     (work / "pause").write_text(PAUSE)
     catatonit = debian.unpacked("trixie", "catatonit") / "usr/bin/catatonit"
-    return {
-        **{name: with_binaries(name, {}, {}) for name in (*CONTROL_PLANE, "etcd")},
-        "kube-apiserver": replace(with_binaries("kube-apiserver", {}, {}), binds_low_ports=True),
-        "coredns": replace(with_binaries("coredns", {}, {}), user="65532:65532", binds_low_ports=True),
-        "kube-proxy": with_binaries("kube-proxy", proxy_tools, PROXY_LINKS),
-        "pause": Image(
-            refs["pause"], ["/pause"], busybox.files | {"pause": work / "pause", "bin/pause": catatonit}, {}
-        ),
-        "busybox": busybox,
-    }
+    pause_files = busybox.files | {"pause": work / "pause", "bin/pause": catatonit}
+
+    images = {component: component_image(component) for component in (*CONTROL_PLANE, "etcd")}
+    images["kube-apiserver"] = replace(images["kube-apiserver"], binds_low_ports=True)
+    images["coredns"] = replace(component_image("coredns"), user="65532:65532", binds_low_ports=True)
+    kube_proxy = component_image("kube-proxy")
+    images["kube-proxy"] = replace(kube_proxy, files=kube_proxy.files | proxy_tools, links=PROXY_LINKS)
+    images["pause"] = Image(refs["pause"], entrypoint=["/pause"], files=pause_files, links={})
+    images["busybox"] = busybox
+    return images
+
+
+def _proxy_tools(host_image: str, work: Path) -> dict[str, Path]:
+    """Return the tools that kube-proxy runs, with their libraries. nft is bookworm's, as in the official image."""
+    files = rootfs.files(host_image, PROXY_TOOLS + PROXY_MATCHES, [PROXY_LIBRARIES], work / "proxy")
+    for package, name in (("nftables", "nft"), ("libnftables1", "libnftables.so.1")):
+        (path_in_image,) = (path for path in files if Path(path).name == name)
+        files[path_in_image] = debian.unpacked("bookworm", package) / "usr" / path_in_image.removeprefix("usr/")
+    return files
 
 
 def _busybox(host_image: str, work: Path) -> Image:
     files = rootfs.files(host_image, ["/bin/busybox"], [], work / "busybox")
     applets = set(run(files["bin/busybox"], "--list").split()) - {"busybox"}
-    return Image(TEST_IMAGE, ["/bin/sh"], files, {f"bin/{name}": "busybox" for name in applets}, ("tmp", "etc", "www"))
+    links = {f"bin/{name}": "busybox" for name in applets}
+    return Image(TEST_IMAGE, entrypoint=["/bin/sh"], files=files, links=links, directories=("tmp", "etc", "www"))
 
 
 def listed(target: Path, kind: str, path: Path) -> dict[str, object]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from tests.lab import network, realtime
 from tests.lab.disk import Disk
@@ -73,21 +74,27 @@ class ContainerHost(Host):
         """Create the disk and the container and power it on. Called by Lab.create."""
         self.disk.create(self.image)
         self.disk.attach()
-        run(
-            *("docker", "run", "--detach", f"--name={self.container}", f"--hostname={self.name}"),
-            *(f"--network={network.network_name(self.lab, self.rack)}", f"--ip={self.address}"),
-            *(f"--label=kubefort-lab={self.lab}", "--stop-signal=SIGRTMIN+3", "--cgroupns=private"),
-            *(
-                "--device-cgroup-rule=a *:* rwm",
-                "--tmpfs=/run:exec",
-                "--tmpfs=/tmp:exec",
-                "--volume=/dev/kmsg:/dev/kmsg",
-            ),
-            *("--log-opt=max-size=1m", "--pids-limit=-1"),
-            *(*capability_arguments(), *self.disk.binds(), *_hide_swap()),
-            *("--entrypoint=/bin/sh", self.image, "-ec", _BOOT),
-            timeout=120,
-        )
+        options = [
+            "--detach",
+            f"--name={self.container}",
+            f"--hostname={self.name}",
+            f"--network={network.network_name(self.lab, self.rack)}",
+            f"--ip={self.address}",
+            f"--label=kubefort-lab={self.lab}",
+            "--stop-signal=SIGRTMIN+3",  # makes systemd shut down
+            "--cgroupns=private",
+            "--device-cgroup-rule=a *:* rwm",
+            "--tmpfs=/run:exec",
+            "--tmpfs=/tmp:exec",
+            "--volume=/dev/kmsg:/dev/kmsg",
+            "--log-opt=max-size=1m",
+            "--pids-limit=-1",
+            *capability_arguments(),
+            *self.disk.binds(),
+            *_hide_swap(),
+            "--entrypoint=/bin/sh",
+        ]
+        run("docker", "run", *options, self.image, "-ec", _BOOT, timeout=120)
         self._start_after_reboots()
 
     def _start_after_reboots(self) -> None:
@@ -96,7 +103,7 @@ class ContainerHost(Host):
         null = subprocess.DEVNULL
         subprocess.run(command, stdin=null, stdout=null, stderr=null, cwd="/", check=True)
 
-    def login_command(self, terminal: bool) -> list[str]:
+    def login_command(self, *, terminal: bool) -> list[str]:
         return ["docker", "exec", "-it" if terminal else "-i", self.container, "bash", "-l"]
 
     def _inside(self, *argv: str | Path) -> list[str]:
@@ -118,15 +125,15 @@ class ContainerHost(Host):
 
     def freeze(self) -> None:
         """Stop every process until the host is killed. The kernel still answers pings and accepts connections."""
-        self._frozen.touch()
+        self._frozen_marker.touch()
         run("docker", "pause", self.container)
 
     @property
     def frozen(self) -> bool:
-        return self._frozen.exists()
+        return self._frozen_marker.exists()
 
     @property
-    def _frozen(self) -> Path:
+    def _frozen_marker(self) -> Path:
         return self.directory / f"{self.name}.frozen"
 
     def _power_on(self) -> None:
@@ -143,10 +150,10 @@ class ContainerHost(Host):
         pid = self._find_pid()
         if pid is not None:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, 9)
+                os.kill(pid, signal.SIGKILL)
         if self.frozen:  # a frozen process cannot die
             run("docker", "unpause", self.container, check=False)
-            self._frozen.unlink(missing_ok=True)
+            self._frozen_marker.unlink(missing_ok=True)
 
     def wait_off(self, timeout: float = 60.0) -> None:
         def off() -> bool:
@@ -163,8 +170,8 @@ class ContainerHost(Host):
         pid = str(self._pid())
         run("ip", "link", "add", f"kfup{pid}", "master", bridge, "up", "type", "veth", "peer", device, "netns", pid)
 
-    def _set_cable(self, plugged: bool) -> None:
-        network.set_cable(self.cable(), plugged)
+    def _set_cable(self, *, plugged: bool) -> None:
+        network.set_cable(self.cable(), plugged=plugged)
 
     def allow_realtime(self, *units: str) -> None:
         """Allow systemd services on the host to use real-time scheduling from their next start."""
@@ -181,22 +188,26 @@ class ContainerHost(Host):
         self.disk.remove()
 
     def _find_pid(self) -> int | None:
+        """Ask Docker for the PID of the host's init. Return None if the container is stopped or does not exist."""
         inspect = ("docker", "inspect", "--type=container", "-f", "{{.State.Pid}}", self.container)
         code, output = run_coded(*inspect, check=False, timeout=30)
-        if code != 0 and "No such container" not in output:
+        if code != 0:
+            if "No such container" in output:
+                return None
             raise CommandError(inspect, code, output)
-        return int(output) if code == 0 and int(output) else None
+        pid = int(output)
+        return None if pid == 0 else pid
 
     def _pid(self) -> int:
         """Return the PID of the host's init on the machine. Docker is queried once per boot."""
-        known = _inits.get(self.container)
-        if known is not None and process_start(known[0]) == known[1]:
-            return known[0]
+        cached = _inits.get(self.container)
+        if cached is not None and process_start(cached.pid) == cached.start_time:
+            return cached.pid
         pid = self._find_pid()
-        started = process_start(pid) if pid is not None else None
-        if pid is None or started is None:
+        start_time = process_start(pid) if pid is not None else None
+        if pid is None or start_time is None:
             raise HostOff(f"{self.name} is off{self._exit_details()}")
-        _inits[self.container] = (pid, started)
+        _inits[self.container] = _InitProcess(pid, start_time)
         return pid
 
     def _exit_details(self) -> str:
@@ -208,8 +219,15 @@ class ContainerHost(Host):
         return f" ({state.strip()}) {output.strip()[-500:]}".rstrip()
 
 
-_inits: dict[str, tuple[int, str]] = {}
-"""Container → its init's PID and start time. Querying Docker each time would take longer than most commands."""
+class _InitProcess(NamedTuple):
+    """Process 1 of a host, as the machine sees it. The start time tells it from a later process with the same PID."""
+
+    pid: int
+    start_time: str
+
+
+_inits: dict[str, _InitProcess] = {}
+"""Container → its init. Querying Docker each time would take longer than most commands."""
 
 
 def _hide_swap() -> list[str]:

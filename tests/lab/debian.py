@@ -34,7 +34,10 @@ def unpacked(suite: str, package: str) -> Path:
 
 
 def with_dependencies(suite: str, packages: tuple[str, ...], status: str) -> Path:
-    """Return a directory with the .deb files that a host needs for `packages`. `status` is its /var/lib/dpkg/status."""
+    """Return a directory with the .deb files that a host needs for `packages`.
+
+    `status` is the content of the host's /var/lib/dpkg/status. If it is empty, all dependencies are included.
+    """
 
     def download(target: Path) -> None:
         (target / "partial").mkdir()
@@ -54,7 +57,7 @@ def etcd_binaries(suite: str) -> dict[str, Path]:
     return {path.name: path for root in packages for path in (root / "usr/bin").iterdir()}
 
 
-_updated: set[str] = set()
+_updated_suites: set[str] = set()
 
 
 def _apt_options(suite: str) -> tuple[str, ...]:
@@ -72,10 +75,10 @@ def _apt_options(suite: str) -> tuple[str, ...]:
         "Acquire::Check-Valid-Until": "false",  # the Release file of testing expires after a week on a mirror
     }
     options = tuple(f"-o{name}={value}" for name, value in settings.items())
-    if suite not in _updated:
+    if suite not in _updated_suites:
         shutil.rmtree(directory / "lists/partial", ignore_errors=True)
         (directory / "lists/partial").mkdir(parents=True)
         (directory / "sources.list").write_text(f"deb [signed-by={KEYRING}] {MIRROR} {suite} main\n")
         run("apt-get", "-q", *options, "update", "--error-on=any", timeout=600)
-        _updated.add(suite)
+        _updated_suites.add(suite)
     return options

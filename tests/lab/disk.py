@@ -62,15 +62,15 @@ class Disk:
 
     def detach(self) -> None:
         """Unmount the disk. If a newer mount namespace still holds the old mount, replace the file with a copy."""
-        loop = self._loop()
+        loop_device = self._loop_device()
         self._unmount()
         try:
-            until("the disk is free", lambda: self._loop() is None, 5)
+            until("the disk is free", lambda: self._loop_device() is None, 5)
         except LabError:
-            say(f"{loop} is held by another mount namespace: continuing with a copy of {self.file.name}")
-            fresh = self.file.with_suffix(".copy")
-            run("cp", "--sparse=always", self.file, fresh, timeout=300)
-            fresh.replace(self.file)
+            say(f"{loop_device} is held by another mount namespace: continuing with a copy of {self.file.name}")
+            copy = self.file.with_suffix(".copy")
+            run("cp", "--sparse=always", self.file, copy, timeout=300)
+            copy.replace(self.file)
 
     def remove(self) -> None:
         """Delete the file and the mount point without flushing pending writes."""
@@ -82,12 +82,14 @@ class Disk:
             self.mount.rmdir()
 
     def _unmount(self) -> None:
-        if os.path.ismount(self.mount) and run_coded("umount", self.mount, check=False, timeout=120)[0] != 0:
+        if not os.path.ismount(self.mount):
+            return
+        if run_coded("umount", self.mount, check=False, timeout=120).code != 0:
             run("umount", "-l", self.mount)
 
-    def _loop(self) -> str | None:
-        listed = run("losetup", "--noheadings", "--output=NAME", "--associated", self.file, check=False)
-        return listed.split()[0] if listed.split() else None
+    def _loop_device(self) -> str | None:
+        devices = run("losetup", "--noheadings", "--output=NAME", "--associated", self.file, check=False).split()
+        return devices[0] if devices else None
 
 
 def _template(image: str) -> Path:
@@ -101,11 +103,12 @@ def _template(image: str) -> Path:
 
 
 def _fill(image: str, file: Path) -> None:
+    """Create the template `file` from an image, and delete the templates of that suite's older images."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    for old in file.parent.iterdir():
-        suite = image.partition(":")[0].replace("/", "_")
-        if old.name.startswith(suite):
-            old.unlink()
+    suite_prefix = image.partition(":")[0].replace("/", "_")
+    for template in file.parent.iterdir():
+        if template.name.startswith(suite_prefix):
+            template.unlink()
     partial = file.with_suffix(".half")
     mount = file.parent / "mount"
     with partial.open("wb") as handle:

@@ -44,16 +44,19 @@ def file(url: str, digest: str) -> Path:
 
     Raises ChecksumMismatch, or LabError if the download fails on every attempt.
     """
-    target = cache() / "downloads" / f"{digest[:16]}-{url.rpartition('/')[2]}"
+    file_name = url.rpartition("/")[2]
+    target = cache() / "downloads" / f"{digest[:16]}-{file_name}"
     with locked(f"download-{digest[:16]}"):
-        if not (target.exists() and sha256(target) == digest):
-            target.parent.mkdir(exist_ok=True)
-            partial = target.with_name(f".{target.name}")
-            _save(url, partial)
-            if (found := sha256(partial)) != digest:
-                partial.unlink()
-                raise ChecksumMismatch(f"{url} has SHA-256 {found}, expected {digest}")
-            partial.replace(target)
+        if target.exists() and sha256(target) == digest:
+            return target
+        target.parent.mkdir(exist_ok=True)
+        partial = target.with_name(f".{target.name}")
+        _save(url, partial)
+        actual_digest = sha256(partial)
+        if actual_digest != digest:
+            partial.unlink()
+            raise ChecksumMismatch(f"{url} has SHA-256 {actual_digest}, expected {digest}")
+        partial.replace(target)
     return target
 
 
@@ -70,11 +73,12 @@ def text(url: str, timeout: float = 20.0) -> str:
 
 
 def _save(url: str, target: Path) -> None:
+    """Download `url` to `target`. Retry after any error but a 404. Raises LabError."""
     for attempt in range(1, ATTEMPTS + 1):
         try:
             with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response, target.open("wb") as handle:
                 shutil.copyfileobj(response, handle, 1 << 20)
-                if response.length:
+                if response.length:  # the part of Content-Length that has not arrived
                     raise http.client.IncompleteRead(b"", response.length)
             return
         except (OSError, http.client.HTTPException) as error:

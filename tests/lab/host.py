@@ -15,13 +15,17 @@ from pathlib import Path
 from typing import ClassVar, Protocol
 
 from tests.lab.paths import cache
-from tests.lab.shell import CommandError, LabError, run, run_coded
+from tests.lab.shell import CommandError, CommandResult, LabError, run, run_coded
 
 ENVIRONMENT = {
     "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME": "/root",
     "LANG": "C.UTF-8",
 }
+
+
+_TIMED_OUT = 124
+"""The exit code of timeout(1) if the command has not finished in time."""
 
 
 class HostOff(LabError):
@@ -105,7 +109,7 @@ class Host(ABC):
         """Allow systemd services on the host to use real-time scheduling from their next start."""
 
     @abstractmethod
-    def login_command(self, terminal: bool) -> list[str]:
+    def login_command(self, *, terminal: bool) -> list[str]:
         """Return the local command that opens a root shell on the host."""
 
     @abstractmethod
@@ -123,7 +127,7 @@ class Host(ABC):
     def _shut_down(self, timeout: float) -> None: ...
 
     @abstractmethod
-    def _set_cable(self, plugged: bool) -> None: ...
+    def _set_cable(self, *, plugged: bool) -> None: ...
 
     def _write_back(self) -> None:  # noqa: B027
         """Save the writes that `kill` would lose."""
@@ -142,7 +146,7 @@ class Host(ABC):
 
         The command is killed after `timeout` seconds. Raises CommandError or HostOff.
         """
-        return self.run_coded(*argv, check=check, timeout=timeout, stdin=stdin, env=env)[1]
+        return self.run_coded(*argv, check=check, timeout=timeout, stdin=stdin, env=env).output
 
     def run_coded(
         self,
@@ -151,19 +155,21 @@ class Host(ABC):
         timeout: float = 60.0,
         stdin: bytes | None = None,
         env: Mapping[str, str] | None = None,
-    ) -> tuple[int, str]:
-        """Like `run`, but return (exit code, output)."""
-        variables = [f"{key}={value}" for key, value in {**self.environment, **(env or {})}.items()]
+    ) -> CommandResult:
+        """Like `run`, but also return the exit code."""
+        environment = {**self.environment, **(env or {})}
+        variables = [f"{name}={value}" for name, value in environment.items()]
         timeout *= self.time_factor
-        limit = ("timeout", "--kill-after=2", f"{timeout:.1f}")
-        command = self._inside("/usr/bin/env", "-i", *variables, *limit, *argv)
-        code, output = run_coded(*command, check=False, timeout=timeout + 10 * self.time_factor, stdin=stdin)
-        shown = [f"{self.name}#", *map(str, argv)]
-        if code == 124:
-            raise CommandError(shown, None, output)
-        if check and code != 0:
-            raise CommandError(shown, code, output)
-        return code, output
+        # timeout(1) kills the command on the host. The local timeout is longer, in case the host itself hangs.
+        with_timeout = ("timeout", "--kill-after=2", f"{timeout:.1f}")
+        command = self._inside("/usr/bin/env", "-i", *variables, *with_timeout, *argv)
+        result = run_coded(*command, check=False, timeout=timeout + 10 * self.time_factor, stdin=stdin)
+        shown_command = [f"{self.name}#", *map(str, argv)]
+        if result.code == _TIMED_OUT:
+            raise CommandError(shown_command, None, result.output)
+        if check and result.code != 0:
+            raise CommandError(shown_command, result.code, result.output)
+        return result
 
     def popen(self, *argv: str | Path) -> subprocess.Popen[bytes]:
         """Start a command with its output in a pipe. The caller must end it."""
@@ -180,12 +186,14 @@ class Host(ABC):
             run(*self._on_files("mkdir", "-p", remote))
             with subprocess.Popen(["tar", "-C", local, "-c", "."], stdout=subprocess.PIPE) as source:
                 assert source.stdout is not None
-                _feed(source.stdout.fileno(), self._on_files("tar", "-C", remote, "-x"))
+                _run_with_input(source.stdout.fileno(), self._on_files("tar", "-C", remote, "-x"))
             if source.returncode:
                 raise LabError(f"cannot read {local}: tar exited with {source.returncode}")
             return
         with local.open("rb") as handle:
-            self._write(handle.fileno(), remote, local.stat().st_mode & 0o7777 if mode is None else mode)
+            if mode is None:
+                mode = local.stat().st_mode & 0o7777
+            self._write_from_descriptor(handle.fileno(), remote, mode)
 
     def write(self, remote: str, content: str | bytes, mode: int = 0o644) -> None:
         """Write a file, creating parent directories. The file is not synced, so a power cut can lose it."""
@@ -194,9 +202,9 @@ class Host(ABC):
         run(*self._on_files("dd", f"of={remote}", "status=none"), stdin=data)
         run(*self._on_files("chmod", f"{mode:o}", remote))
 
-    def _write(self, handle: int, remote: str, mode: int) -> None:
+    def _write_from_descriptor(self, descriptor: int, remote: str, mode: int) -> None:
         run(*self._on_files("mkdir", "-p", os.path.dirname(remote) or "/"))
-        _feed(handle, self._on_files("dd", f"of={remote}", "bs=1M", "status=none"))
+        _run_with_input(descriptor, self._on_files("dd", f"of={remote}", "bs=1M", "status=none"))
         run(*self._on_files("chmod", f"{mode:o}", remote))
 
     def read(self, remote: str) -> str:
@@ -205,7 +213,7 @@ class Host(ABC):
 
     def exists(self, remote: str) -> bool:
         """Return whether a path exists. Raises LabError if the host cannot be reached."""
-        code = run_coded(*self._on_files("test", "-e", remote), check=False)[0]
+        code = run_coded(*self._on_files("test", "-e", remote), check=False).code
         if code not in (0, 1):
             raise LabError(f"cannot check {remote} on {self.name}: exit code {code}")
         return code == 0
@@ -215,7 +223,7 @@ class Host(ABC):
         local.mkdir(parents=True, exist_ok=True)
         with subprocess.Popen(self._on_files("tar", "-c", remote), stdout=subprocess.PIPE) as source:
             assert source.stdout is not None
-            _feed(source.stdout.fileno(), ["tar", "-C", str(local), "-x"])
+            _run_with_input(source.stdout.fileno(), ["tar", "-C", str(local), "-x"])
 
     # -- power
 
@@ -224,12 +232,13 @@ class Host(ABC):
         limit = timeout * self.time_factor
         deadline = time.monotonic() + limit
         while True:
+            # `run` multiplies its timeout by the time factor again.
             remaining = max(1.0, (deadline - time.monotonic()) / self.time_factor)
-            output = self.run("systemctl", "is-system-running", "--wait", check=False, timeout=remaining).strip()
-            if output in ("running", "degraded"):
-                return output
+            state = self.run("systemctl", "is-system-running", "--wait", check=False, timeout=remaining).strip()
+            if state in ("running", "degraded"):
+                return state
             if time.monotonic() > deadline:
-                raise LabError(f"{self.name} did not boot within {limit:.0f} s; systemd's state is {output!r}")
+                raise LabError(f"{self.name} did not boot within {limit:.0f} s; systemd's state is {state!r}")
             time.sleep(0.2)
 
     def crash(self) -> None:
@@ -286,7 +295,7 @@ class Host(ABC):
         blocks, block_size = self.run("stat", "--file-system", "--format=%a %S", path).split()
         size = int(blocks) * int(block_size) - leave_mib * 2**20
         self.run("fallocate", f"--length={max(size, 1)}", f"{path}/.lab-fill", check=False)
-        if not leave_mib:
+        if leave_mib == 0:  # also use up whatever fallocate has left
             self.run("dd", "if=/dev/zero", f"of={path}/.lab-fill2", "bs=64K", check=False, timeout=300)
 
     def free_disk(self, path: str) -> None:
@@ -294,9 +303,9 @@ class Host(ABC):
         self.run("rm", "-f", f"{path}/.lab-fill", f"{path}/.lab-fill2")
 
 
-def _feed(handle: int, argv: Sequence[str | Path]) -> None:
-    done = subprocess.run(
-        argv, stdin=handle, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, timeout=600, check=False
+def _run_with_input(descriptor: int, argv: Sequence[str | Path]) -> None:
+    result = subprocess.run(
+        argv, stdin=descriptor, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, timeout=600, check=False
     )
-    if done.returncode != 0:
-        raise CommandError([str(word) for word in argv], done.returncode, done.stderr.decode(errors="replace"))
+    if result.returncode != 0:
+        raise CommandError([str(word) for word in argv], result.returncode, result.stderr.decode(errors="replace"))

@@ -39,7 +39,13 @@ def tag(suite: str) -> str:
     """Return the image's name. Its tag is a hash of all inputs."""
     parts = [suite, MIRROR, platform.machine(), *BASE, *PACKAGES, *ONLY_IN[suite]]
     parts += [path.read_text() for path in sorted(RECIPE.iterdir())]
-    return f"kubefort-lab/{suite}:{hashlib.sha256(chr(0).join(parts).encode()).hexdigest()[:12]}"
+    digest = hashlib.sha256("\0".join(parts).encode()).hexdigest()
+    return f"kubefort-lab/{suite}:{digest[:12]}"
+
+
+def exists(name: str) -> bool:
+    """Return whether Docker has an image of this name."""
+    return run_coded("docker", "image", "inspect", name, check=False, timeout=60).code == 0
 
 
 def ensure(suite: str) -> str:
@@ -48,7 +54,7 @@ def ensure(suite: str) -> str:
         raise ValueError(f"unknown suite {suite!r}; choose one of {', '.join(SUITES)}")
     name = tag(suite)
     with locked(f"image-{suite}"):
-        if run_coded("docker", "image", "inspect", name, check=False, timeout=60)[0] != 0:
+        if not exists(name):
             with step(f"building the {suite} host image (once)"):
                 _build(suite, name)
     return name
@@ -56,33 +62,31 @@ def ensure(suite: str) -> str:
 
 def _build(suite: str, name: str) -> None:
     root = cache() / f"build-{suite}"
-    _remove(root)
-    run(
-        *("mmdebstrap", "--variant=apt", f"--keyring={KEYRING}", "--aptopt=Acquire::Retries 3"),
-        f"--include={','.join((*BASE, *PACKAGES, *ONLY_IN[suite]))}",
-        *(f"--dpkgopt={option}" for option in BUILD_OPTIONS),
-        *(suite, root, f"deb {MIRROR} {suite} main"),
-        timeout=1800,
-    )
+    _remove_build_directory(root)
+    packages = (*BASE, *PACKAGES, *ONLY_IN[suite])
+    options = ["--variant=apt", f"--keyring={KEYRING}", "--aptopt=Acquire::Retries 3"]
+    options.append(f"--include={','.join(packages)}")
+    options += [f"--dpkgopt={option}" for option in BUILD_OPTIONS]
+    run("mmdebstrap", *options, suite, root, f"deb {MIRROR} {suite} main", timeout=1800)
     shutil.copytree(RECIPE, root / "lab")
     run("chroot", root, "/bin/sh", "/lab/build", timeout=300)
-    change = ["--change", 'ENTRYPOINT ["/usr/sbin/lab-entry"]', "--change", "ENV container=docker"]
+    image_settings = ["--change", 'ENTRYPOINT ["/usr/sbin/lab-entry"]', "--change", "ENV container=docker"]
     partial = f"{name}-half"
-    pipe(["tar", "-C", root, "-c", "."], ["docker", "import", *change, "-", partial], timeout=600)
+    pipe(["tar", "-C", root, "-c", "."], ["docker", "import", *image_settings, "-", partial], timeout=600)
     run("docker", "tag", partial, name)
     run("docker", "rmi", partial)
-    _remove_older(suite, name)
-    _remove(root)
+    _remove_older_images(suite, name)
+    _remove_build_directory(root)
 
 
-def _remove(root: Path) -> None:
-    for point in ("proc", "sys", "dev/pts", "dev/shm", "dev"):
-        run_coded("umount", "-l", root / point, check=False)
+def _remove_build_directory(root: Path) -> None:
+    for mount_point in ("proc", "sys", "dev/pts", "dev/shm", "dev"):
+        run_coded("umount", "-l", root / mount_point, check=False)
     if root.exists():
         run("rm", "-rf", "--one-file-system", root, timeout=300)
 
 
-def _remove_older(suite: str, name: str) -> None:
-    for other in run("docker", "images", "--format={{.Repository}}:{{.Tag}}", f"kubefort-lab/{suite}").split():
-        if other != name:
-            run_coded("docker", "rmi", other, check=False, timeout=120)  # fails while a host still uses the image
+def _remove_older_images(suite: str, name: str) -> None:
+    for image in run("docker", "images", "--format={{.Repository}}:{{.Tag}}", f"kubefort-lab/{suite}").split():
+        if image != name:
+            run_coded("docker", "rmi", image, check=False, timeout=120)  # fails while a host still uses the image

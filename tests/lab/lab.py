@@ -26,11 +26,13 @@ from tests.lab.vm import VirtualMachine
 
 T = TypeVar("T")
 FIRST_ADDRESS = 11
+LAST_ADDRESS = 199
+"""Hosts get the addresses whose last byte is in this range."""
 BMC_PORTS = 6200
 """A BMC listens on this port plus the last byte of its host's address."""
 KINDS: dict[str, type[Host]] = {"container": ContainerHost, "vm": VirtualMachine}
 
-_MACHINE = """#!/bin/sh -e
+_POWER_SCRIPT = """#!/bin/sh -e
 if [ "$1" != state ]; then
     cd "{repository}"
     exec "{python}" -m tests.lab --lab {host.lab} power {host.name} "$1"
@@ -42,10 +44,23 @@ case $state in true* | *' 129') echo on ;; *) echo off ;; esac
 
 
 class _State(TypedDict):
+    """The content of state.json.
+
+    Attributes:
+        subnet: The subnet of the flat network, or "" until a host needs it.
+        hosts: Host name → its kind, suite, image, address, rack and, if it has one, the protocol of its BMC.
+        partitions: The pairs of host names between which all frames are dropped.
+        racks: The first two bytes of the addresses in the racks, once those exist.
+    """
+
     subnet: str
     hosts: dict[str, dict[str, str]]
     partitions: list[list[str]]
     racks: NotRequired[str]
+
+
+def _empty_state() -> _State:
+    return {"subnet": "", "hosts": {}, "partitions": []}
 
 
 class Lab:
@@ -58,23 +73,24 @@ class Lab:
     def __init__(self, name: str = "kubefort") -> None:
         self.name = name
         self._lock = threading.RLock()
-        self._held = ExitStack()
+        self._held_locks = ExitStack()
         self._hosts: dict[str, Host] = {}
         self._directory = cache() / "labs" / name
-        self._state: _State = {"subnet": "", "hosts": {}, "partitions": []}
+        self._state = _empty_state()
         if self._file.exists():
             self._state = json.loads(self._file.read_text())
 
     def __enter__(self) -> Lab:
-        self._held.enter_context(locked(f"lab-{self.name}"))  # two runs of one test wait for each other
+        self._held_locks.enter_context(locked(f"lab-{self.name}"))  # two runs of one test wait for each other
         notes.note("lab", self.name)
         if self._file.exists():
+            # The run that held the lock may have changed the state.
             self._state = json.loads(self._file.read_text())
         self.down()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        with self._held:
+        with self._held_locks:
             try:
                 self.observe()
             finally:
@@ -86,9 +102,15 @@ class Lab:
         with self._lock:
             for name, fields in self._state["hosts"].items():
                 if name not in self._hosts:
-                    kind = KINDS[fields["kind"]]
-                    rack = int(fields.get("rack", 0))
-                    self._hosts[name] = kind(self.name, name, fields["suite"], fields["image"], fields["address"], rack)
+                    host_class = KINDS[fields["kind"]]
+                    self._hosts[name] = host_class(
+                        lab=self.name,
+                        name=name,
+                        suite=fields["suite"],
+                        image=fields["image"],
+                        address=fields["address"],
+                        rack=int(fields.get("rack", 0)),
+                    )
             return [self._hosts[name] for name in self._state["hosts"]]
 
     def host(self, name: str) -> Host:
@@ -116,12 +138,12 @@ class Lab:
 
     # -- up and down
 
-    def create(self, name: str, suite: str = "trixie", wait: bool = True, *, vm: bool = False) -> Host:
+    def create(self, name: str, suite: str = "trixie", *, wait: bool = True, vm: bool = False) -> Host:
         """Create a host and wait for its boot, unless `wait` is False. `name` is lower case, up to 40 characters."""
         return self.create_all({name: suite}, wait=wait, vm=vm)[0]
 
     def create_all(
-        self, wanted: dict[str, str], wait: bool = True, *, vm: bool = False, racks: dict[str, int] | None = None
+        self, wanted: dict[str, str], *, wait: bool = True, vm: bool = False, racks: dict[str, int] | None = None
     ) -> list[Host]:
         """Create hosts (name → suite) concurrently: containers, or virtual machines if `vm` is true.
 
@@ -130,41 +152,55 @@ class Lab:
         if not wanted:
             return []
         machine.prepare()
-        ensure = vm_image.ensure if vm else image.ensure
-        images = {suite: ensure(suite) for suite in dict.fromkeys(wanted.values())}
+        kind = "vm" if vm else "container"
+        ensure_image = vm_image.ensure if vm else image.ensure
+        images = {suite: ensure_image(suite) for suite in dict.fromkeys(wanted.values())}
+        racks = racks or {}
+        hosts = []
         with self._lock:
-            hosts = [
-                self._register(name, suite, images[suite], "vm" if vm else "container", (racks or {}).get(name, 0))
-                for name, suite in wanted.items()
-            ]
+            for name, suite in wanted.items():
+                hosts.append(self._register(name, kind=kind, suite=suite, tag=images[suite], rack=racks.get(name, 0)))
         with step(f"starting {', '.join(wanted)}"):
             each(lambda host: host.create(), hosts)
             if wait:
                 each(Host.wait_boot, hosts)
         return hosts
 
-    def _register(self, name: str, suite: str, tag: str, kind: str, rack: int) -> Host:
-        if not rack and not self._state["subnet"]:
-            self._directory.mkdir(parents=True, exist_ok=True)
-            with locked("network"):
-                network.remove(self.name)
-                self._state["subnet"] = network.free_subnet()
-                network.create(self.name, self._state["subnet"])
+    def _register(self, name: str, *, kind: str, suite: str, tag: str, rack: int) -> Host:
+        """Add a host to the lab's state, with the first free address in its rack (0: on the flat network)."""
+        is_on_flat_network = rack == 0
+        if is_on_flat_network and not self._state["subnet"]:
+            self._create_flat_network()
         if name in self._state["hosts"]:
             raise LabError(f"lab {self.name} already has a host named {name}")
-        prefix = (self.racks.routers[rack].subnet if rack else self._state["subnet"]).rpartition(".")[0]
-        taken = {fields["address"] for fields in self._state["hosts"].values()}
-        free = (f"{prefix}.{number}" for number in range(FIRST_ADDRESS, 200))
-        address = next(address for address in free if address not in taken)
+        subnet = self._state["subnet"] if is_on_flat_network else self.racks.routers[rack].subnet
+        address = self._free_address(subnet)
         self._state["hosts"][name] = {"kind": kind, "suite": suite, "image": tag, "address": address, "rack": str(rack)}
         self._save()
         return self.host(name)
 
+    def _create_flat_network(self) -> None:
+        self._directory.mkdir(parents=True, exist_ok=True)
+        with locked("network"):
+            network.remove(self.name)
+            self._state["subnet"] = network.free_subnet()
+            network.create(self.name, self._state["subnet"])
+
+    def _free_address(self, subnet: str) -> str:
+        prefix = subnet.rpartition(".")[0]
+        taken = {fields["address"] for fields in self._state["hosts"].values()}
+        candidates = (f"{prefix}.{number}" for number in range(FIRST_ADDRESS, LAST_ADDRESS + 1))
+        return next(address for address in candidates if address not in taken)
+
     def remove(self, *hosts: Host) -> None:
         """Delete these hosts and their disks."""
-        for bmc in (self.bmc(host) for host in hosts if self._state["hosts"].get(host.name, {}).get("bmc")):
+        for host in hosts:
+            if "bmc" not in self._state["hosts"].get(host.name, {}):
+                continue
+            bmc = self.bmc(host)
             bmc.stop()
-            run("flock", bmc.directory / "machine.lock", "true", timeout=180)  # it may be switching
+            # The BMC may be switching the host's power. Wait until it has released its lock.
+            run("flock", bmc.directory / "machine.lock", "true", timeout=180)
             shutil.rmtree(bmc.directory)
         each(lambda host: host.remove(), hosts)
         with self._lock:
@@ -187,7 +223,7 @@ class Lab:
             network.remove(self.name)
             if "racks" in self._state:
                 self.racks.remove()
-        self._state = {"subnet": "", "hosts": {}, "partitions": []}
+        self._state = _empty_state()
         self._file.unlink()
 
     # -- new addresses
@@ -210,7 +246,8 @@ class Lab:
             network.create(self.name, self._state["subnet"])
         prefix = self._state["subnet"].rpartition(".")[0]
         for host in chosen:
-            self._connect(host, f"{prefix}.{host.address.rpartition('.')[2]}")
+            last_byte = host.address.rpartition(".")[2]
+            self._connect(host, f"{prefix}.{last_byte}")
 
     def _disconnect(self, host: Host) -> None:
         if not isinstance(host, ContainerHost) or host.powered:
@@ -222,7 +259,8 @@ class Lab:
         run("docker", "network", "connect", f"--ip={address}", network.network_name(self.name), host.container)
         say(f"{host.name} now has the address {address}")
         with self._lock:
-            host.address = self._state["hosts"][host.name]["address"] = address
+            host.address = address
+            self._state["hosts"][host.name]["address"] = address
             self._save()
 
     # -- BMCs
@@ -244,13 +282,14 @@ class Lab:
     def bmc(self, host: Host) -> Emulator:
         """Return the BMC that `add_bmc` gave to this host."""
         protocol: Protocol = "ipmi" if self._state["hosts"][host.name]["bmc"] == "ipmi" else "redfish"
-        prefix, _, number = host.address.rpartition(".")
-        return Emulator(self._directory / f"{host.name}.bmc", protocol, f"{prefix}.1", BMC_PORTS + int(number))
+        prefix, _, last_byte = host.address.rpartition(".")
+        directory = self._directory / f"{host.name}.bmc"
+        return Emulator(directory, protocol, ip=f"{prefix}.1", port=BMC_PORTS + int(last_byte))
 
     def wire(self, bmc: Emulator, host: Host) -> None:
         """Make the BMC at this address report and switch `host`, which may be another host than before."""
         assert isinstance(host, ContainerHost)
-        script = _MACHINE.format(host=host, repository=Path(__file__).parents[2], python=sys.executable)
+        script = _POWER_SCRIPT.format(host=host, repository=Path(__file__).parents[2], python=sys.executable)
         (bmc.directory / "machine").write_text(script)
         (bmc.directory / "machine").chmod(0o755)
         bmc.start(self._uuid(host))
@@ -262,8 +301,12 @@ class Lab:
 
     def cut_power(self, *hosts: Host, routers: Iterable[Router] = ()) -> None:
         """Cut the power of these hosts and routers (default: all) at once. Writes that were not fsynced are lost."""
-        routers = list(routers) if hosts else self._routers
-        victims = [host for host in hosts or self.hosts if host.powered]
+        if hosts:
+            routers = list(routers)
+        else:
+            routers = self._routers
+            hosts = tuple(self.hosts)
+        victims = [host for host in hosts if host.powered]
         with step(f"cutting the power of {', '.join(host.name for host in victims)}"):
             # Disconnect first, so that no host acknowledges a write to a peer while the disks are stopped one by one.
             for router in routers:
@@ -295,7 +338,7 @@ class Lab:
         with self._lock:
             self._state["partitions"] += pairs
             self._save()
-        say(f"partition: {' '.join('|'.join(pair) for pair in pairs)}")
+        say("partition: " + " ".join(f"{a}|{b}" for a, b in pairs))
         self._apply_partitions()
 
     def heal(self) -> None:
@@ -306,6 +349,7 @@ class Lab:
         self._apply_partitions()
 
     def _apply_partitions(self) -> None:
+        """Enforce the stored partitions between the hosts that are on. A container gets a new cable at each boot."""
         with self._lock:
             names = {name for pair in self._state["partitions"] for name in pair}
             cables = {name: self.host(name).cable() for name in names if self.host(name).powered}
@@ -316,7 +360,11 @@ class Lab:
 
     def observe(self) -> None:
         """Note the hosts and the versions that run on them now, if this run is being recorded."""
-        each(lambda host: notes.observe(host, "VM" if isinstance(host, VirtualMachine) else "container"), self.hosts)
+
+        def observe_host(host: Host) -> None:
+            notes.observe(host, "VM" if isinstance(host, VirtualMachine) else "container")
+
+        each(observe_host, self.hosts)
 
     def logs(self, directory: Path) -> None:
         """Collect each host's logs and state in `directory`/HOST/. A dead host does not cause an error."""
@@ -332,9 +380,9 @@ class Lab:
         return self._directory / "state.json"
 
     def _save(self) -> None:
-        fresh = self._directory / ".state.json"
-        fresh.write_text(json.dumps(self._state, indent=1))
-        fresh.replace(self._file)
+        temporary = self._directory / ".state.json"
+        temporary.write_text(json.dumps(self._state, indent=1))
+        temporary.replace(self._file)
 
 
 def each(action: Callable[[Host], T], hosts: Iterable[Host]) -> list[T]:

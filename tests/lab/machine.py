@@ -46,13 +46,13 @@ def prepare() -> None:
         )
     with locked("machine"):
         install(TOOLS)
-        free = shutil.disk_usage(cache()).free / 2**30
-        if free < FREE_GIB / 3:
+        free_gib = shutil.disk_usage(cache()).free / 2**30
+        if free_gib < FREE_GIB / 3:
             raise LabError(
-                f"{free:.0f} GiB free in {cache()}, the lab needs {FREE_GIB} GiB; `make lab-clean` frees its cache"
+                f"{free_gib:.0f} GiB free in {cache()}, the lab needs {FREE_GIB} GiB; `make lab-clean` frees its cache"
             )
-        if free < FREE_GIB:
-            say(f"warning: {free:.0f} GiB free in {cache()}, five hosts may need up to {FREE_GIB} GiB")
+        if free_gib < FREE_GIB:
+            say(f"warning: {free_gib:.0f} GiB free in {cache()}, five hosts may need up to {FREE_GIB} GiB")
         _raise_limits()
         # Container hosts cannot load modules into the kernel that they share. Some kernels have these built in.
         run("modprobe", "--all", "--quiet", "overlay", "br_netfilter", "nf_conntrack", check=False)
@@ -72,7 +72,8 @@ def _raise_limits() -> None:
 def _size_conntrack() -> None:
     """Set the size that kube-proxy wants by default. In a container it cannot set the size, and exits if it differs."""
     wanted = max(32768 * (os.cpu_count() or 1), 131072)
-    size, buckets = (Path(f"/proc/sys/net/netfilter/nf_conntrack_{name}") for name in ("max", "buckets"))
+    size = Path("/proc/sys/net/netfilter/nf_conntrack_max")
+    buckets = Path("/proc/sys/net/netfilter/nf_conntrack_buckets")
     if int(buckets.read_text()) < wanted // 4:
         buckets.write_text(str(wanted // 4))
     if int(size.read_text()) != wanted:
@@ -89,10 +90,12 @@ def capability_arguments() -> list[str]:
     """Return `docker run` arguments that give a host every capability that this machine can grant."""
     if has_every_capability():
         return ["--privileged"]
-    refused = {"cap_sys_resource", "cap_bpf", "cap_perfmon", "cap_checkpoint_restore"}  # the last three: docker 20.10
-    caps = [name for name in _bounding_set() if name not in refused]
-    unconfined = [f"--security-opt={area}=unconfined" for area in ("seccomp", "apparmor", "systempaths")]
-    return [*(f"--cap-add={name.removeprefix('cap_').upper()}" for name in caps), *unconfined]
+    unknown_to_docker_20_10 = {"cap_bpf", "cap_perfmon", "cap_checkpoint_restore"}
+    refused = {"cap_sys_resource"} | unknown_to_docker_20_10
+    capabilities = [name.removeprefix("cap_").upper() for name in _bounding_set() if name not in refused]
+    arguments = [f"--cap-add={capability}" for capability in capabilities]
+    arguments += [f"--security-opt={area}=unconfined" for area in ("seccomp", "apparmor", "systempaths")]
+    return arguments
 
 
 def _bounding_set() -> list[str]:
@@ -104,7 +107,7 @@ def _bounding_set() -> list[str]:
 
 def install(needs: Mapping[str, str]) -> None:
     """Install each Debian package (value) whose binary or file path (key) is missing."""
-    missing = sorted({package for need, package in needs.items() if not (shutil.which(need) or os.path.exists(need))})
+    missing = sorted({package for need, package in needs.items() if not _is_present(need)})
     if not missing:
         return
     with step(f"installing {', '.join(missing)}"):
@@ -112,6 +115,10 @@ def install(needs: Mapping[str, str]) -> None:
         quiet = {"DEBIAN_FRONTEND": "noninteractive"}
         run(*apt, "update", timeout=300, env=quiet)
         run(*apt, "install", "-y", "--no-install-recommends", *missing, timeout=900, env=quiet)
+
+
+def _is_present(binary_or_path: str) -> bool:
+    return shutil.which(binary_or_path) is not None or os.path.exists(binary_or_path)
 
 
 def answers(timeout: float = 10.0) -> bool:
@@ -123,85 +130,104 @@ def answers(timeout: float = 10.0) -> bool:
 
 
 def _ensure_engine() -> None:
+    """Start Docker unless it answers: through systemd if the machine has that, and otherwise directly."""
     if answers():
         return
     if Path("/run/systemd/system").is_dir():
         run("systemctl", "start", "docker", timeout=120)
-        until("dockerd answers", answers, 60)
+        until("dockerd answers", answers, timeout=60)
         return
     _clean_up_previous_engine()
     with step("starting dockerd"):
-        log = (cache() / "dockerd.log").open("ab")
+        _start_dockerd()
+
+
+def _start_dockerd() -> None:
+    """Start a dockerd that outlives this process, record it for later runs, and wait until it answers."""
+    log_file = cache() / "dockerd.log"
+    with log_file.open("ab") as log:
         process = subprocess.Popen(
             ["dockerd"], stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True, cwd="/"
         )
-        (cache() / "dockerd.pid").write_text(f"{process.pid} {process_start(process.pid)}")
-        try:
-            until("dockerd answers", lambda: process.poll() is not None or answers(3), 60, 0.3)
-        except LabError as error:
-            raise LabError(f"{error}; its log is {cache() / 'dockerd.log'}") from None
-        if process.poll() is not None:
-            tail = (cache() / "dockerd.log").read_text(errors="replace")[-2000:]
-            raise LabError(f"dockerd exited immediately with code {process.returncode}: {tail}")
+    (cache() / "dockerd.pid").write_text(f"{process.pid} {process_start(process.pid)}")
+
+    def has_exited() -> bool:
+        return process.poll() is not None
+
+    try:
+        until("dockerd answers", lambda: has_exited() or answers(timeout=3), timeout=60, interval=0.3)
+    except LabError as error:
+        raise LabError(f"{error}; its log is {log_file}") from None
+    if has_exited():
+        tail = log_file.read_text(errors="replace")[-2000:]
+        raise LabError(f"dockerd exited immediately with code {process.returncode}: {tail}")
 
 
 def _clean_up_previous_engine() -> None:
     """Clean up after a dockerd that the lab started: a hung process, its containerd, PID files, frozen hosts."""
     for state in Path("/sys/fs/cgroup/freezer/docker").glob("*/freezer.state"):
         state.write_text("THAWED")
-    previous = _recorded()
-    if previous:
-        say(f"the dockerd that the lab started (process {previous}) does not answer; stopping it")
-        family = [previous, *_children(previous)]
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            for pid in family:
-                if Path(f"/proc/{pid}").exists():
-                    os.kill(pid, number)
-            deadline = time.monotonic() + 10
-            while time.monotonic() < deadline and any(_alive(pid) for pid in family):
-                time.sleep(0.2)
+    dockerd = _running_lab_dockerd()
+    if dockerd is not None:
+        say(f"the dockerd that the lab started (process {dockerd}) does not answer; stopping it")
+        _terminate([dockerd, *_children(dockerd)])
     for pidfile in (PIDFILE, Path("/var/run/docker/containerd/containerd.pid")):
         try:
             pid = int(pidfile.read_text())
         except (OSError, ValueError):
             continue
-        if _alive(pid) and _name(pid) in ("dockerd", "containerd"):
+        if _is_alive(pid) and _process_name(pid) in ("dockerd", "containerd"):
             raise LabError(
-                f"process {pid} ({_name(pid)}) does not answer, and the lab did not start it; stop it manually"
+                f"process {pid} ({_process_name(pid)}) does not answer, and the lab did not start it; stop it manually"
             )
         pidfile.unlink()
 
 
-def _recorded() -> int | None:
+def _terminate(pids: list[int]) -> None:
+    """Send SIGTERM and then SIGKILL to those of the processes that exist. Wait up to 10 seconds after each."""
+    for signal_number in (signal.SIGTERM, signal.SIGKILL):
+        for pid in pids:
+            if Path(f"/proc/{pid}").exists():
+                os.kill(pid, signal_number)
+        deadline = time.monotonic() + 10
+        while time.monotonic() < deadline and any(_is_alive(pid) for pid in pids):
+            time.sleep(0.2)
+
+
+def _running_lab_dockerd() -> int | None:
+    """Return the PID of the dockerd that the lab has started, or None if that process no longer runs."""
     try:
-        pid, started = (cache() / "dockerd.pid").read_text().split()
+        pid, start_time = (cache() / "dockerd.pid").read_text().split()
     except (OSError, ValueError):
         return None
-    return int(pid) if _alive(int(pid)) and process_start(int(pid)) == started else None
+    return int(pid) if process_start(int(pid)) == start_time else None
 
 
 def _children(pid: int) -> list[int]:
-    return [int(child) for task in Path(f"/proc/{pid}/task").glob("*/children") for child in task.read_text().split()]
+    children: list[int] = []
+    for thread_children in Path(f"/proc/{pid}/task").glob("*/children"):
+        children += map(int, thread_children.read_text().split())
+    return children
 
 
-def _stat(pid: int) -> list[str]:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        return []
-
-
-def _alive(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     return process_start(pid) is not None
 
 
 def process_start(pid: int) -> str | None:
     """Return a process's start time in clock ticks since boot, or None if it is gone. This detects PID reuse."""
-    stat = _stat(pid)
-    return stat[19] if stat and stat[0] != "Z" else None
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return None
+    # The name in parentheses can have spaces. It is followed by the state (field 3 in proc_pid_stat(5)).
+    fields = stat.rpartition(")")[2].split()
+    if not fields or fields[0] == "Z":  # a zombie
+        return None
+    return fields[19]  # starttime, field 22
 
 
-def _name(pid: int) -> str:
+def _process_name(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/comm").read_text().strip()
     except OSError:

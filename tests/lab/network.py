@@ -10,6 +10,7 @@ from tests.lab.shell import LabError, run, run_coded
 
 
 def network_name(lab: str, rack: int = 0) -> str:
+    """Return the name of a rack's Docker network. Here and below, rack 0 is the lab's flat network."""
     return f"kubefort-lab-{lab}-rack{rack}" if rack else f"kubefort-lab-{lab}"
 
 
@@ -31,7 +32,7 @@ def free_prefix() -> str:
 def _first_free(candidates: Iterable[str]) -> str:
     taken = [ipaddress.ip_network(route["dst"], strict=False) for route in _routes() if route["dst"] != "default"]
     for subnet in map(ipaddress.ip_network, candidates):
-        if not any(subnet.overlaps(other) for other in taken if other.version == 4):
+        if not any(subnet.overlaps(network) for network in taken if network.version == 4):
             return str(subnet)
     raise LabError("no free subnet from 10.77.0.0 to 10.95.255.255")
 
@@ -42,54 +43,63 @@ def _routes() -> list[dict[str, str]]:
 
 def create(lab: str, subnet: str, rack: int = 0) -> None:
     """Create a Docker network. In a rack, the gateway's address is left to the rack's router."""
-    options = [f"name={bridge_name(subnet)}", *(("inhibit_ipv4=true", "enable_ip_masquerade=false") if rack else ())]
-    run(
-        *("docker", "network", "create", "--driver=bridge", f"--subnet={subnet}"),
-        *(f"--opt=com.docker.network.bridge.{option}" for option in options),
-        network_name(lab, rack),
-    )
-    set_isolated(lab, True)
+    bridge_options = [f"name={bridge_name(subnet)}"]
+    if rack:
+        bridge_options += ["inhibit_ipv4=true", "enable_ip_masquerade=false"]
+    options = [f"--opt=com.docker.network.bridge.{option}" for option in bridge_options]
+    run("docker", "network", "create", "--driver=bridge", f"--subnet={subnet}", *options, network_name(lab, rack))
+    set_isolated(lab, isolated=True)
 
 
 def remove(lab: str, rack: int = 0) -> None:
     run_coded("docker", "network", "rm", network_name(lab, rack), check=False)
     if not rack:
-        set_isolated(lab, False)
+        set_isolated(lab, isolated=False)
 
 
-def set_isolated(lab: str, isolated: bool) -> None:
+def set_isolated(lab: str, *, isolated: bool) -> None:
     """Reject or forward the hosts' packets that would leave this machine by a default route.
 
     A packet for a Service address takes that way until kube-proxy runs, and the machine's own network may answer it.
     """
-    uplinks = {route["dev"] for route in _routes() if isolated and route["dst"] == "default" and "dev" in route}
-    rules = [f'iifname "kflab-*" oifname "{uplink}" reject with icmpx no-route' for uplink in uplinks]
+    rules = []
+    if isolated:
+        uplinks = {route["dev"] for route in _routes() if route["dst"] == "default" and "dev" in route}
+        rules = [f'iifname "kflab-*" oifname "{uplink}" reject with icmpx no-route' for uplink in uplinks]
     _set_forward_rules("inet", lab, rules)
 
 
 def cable(pid: int) -> str:
     """Return the name of the machine's end of the veth pair of the host whose init is `pid`."""
-    shown = json.loads(run("nsenter", "--target", str(pid), "--net", "ip", "-j", "link", "show", "dev", "eth0"))
-    index = shown[0]["link_index"]
+    output = run("nsenter", "--target", str(pid), "--net", "ip", "-j", "link", "show", "dev", "eth0")
+    eth0 = json.loads(output)[0]
+    peer_index = eth0["link_index"]
     for link in json.loads(run("ip", "-j", "link", "show", "type", "veth")):
-        if link["ifindex"] == index:
+        if link["ifindex"] == peer_index:
             return str(link["ifname"])
-    raise LabError(f"cannot find the veth peer (interface {index}) of the host with init process {pid}")
+    raise LabError(f"cannot find the veth peer (interface {peer_index}) of the host with init process {pid}")
 
 
-def set_cable(veth: str, plugged: bool) -> None:
+def set_cable(veth: str, *, plugged: bool) -> None:
     """Turn the carrier on or off. The host keeps its interface and addresses, as with a real cable."""
     run("ip", "link", "set", veth, "up" if plugged else "down")
 
 
 def set_partitions(lab: str, pairs: Iterable[tuple[str, str]]) -> None:
     """Drop all frames between these pairs of cables in both directions, replacing earlier partitions."""
-    rules = [f"iifname {a} oifname {b} drop" for pair in pairs for a, b in (pair, pair[::-1])]
+    rules = []
+    for a, b in pairs:
+        rules.append(f"iifname {a} oifname {b} drop")
+        rules.append(f"iifname {b} oifname {a} drop")
     _set_forward_rules("bridge", lab, rules)
 
 
 def _set_forward_rules(family: str, lab: str, rules: list[str]) -> None:
+    """Replace the lab's nftables table of a family in one transaction. Without rules, delete the table."""
     table = f"{family} kubefort_lab_{lab.replace('-', '_')}"
-    lines = [f"table {table} {{", "chain forward {", "type filter hook forward priority 0;", *rules, "}", "}"]
-    script = "\n".join([f"table {table}", f"delete table {table}", *(lines if rules else [])])
-    run("nft", "-f", "-", stdin=f"{script}\n".encode())
+    # Deleting a missing table is an error, so declare it first.
+    lines = [f"table {table}", f"delete table {table}"]
+    if rules:
+        lines += [f"table {table} {{", "chain forward {", "type filter hook forward priority 0;", *rules, "}", "}"]
+    script = "\n".join(lines) + "\n"
+    run("nft", "-f", "-", stdin=script.encode())

@@ -40,6 +40,7 @@ def observe(host: Host, kind: str) -> None:
 
 
 def note_probe(output: str) -> None:
+    """Note the host and the versions in the output of PROBE."""
     for line in output.splitlines():
         subject, _, text = line.partition(" ")
         if subject == "host":
@@ -50,8 +51,8 @@ def note_probe(output: str) -> None:
 
 def read(file: Path) -> dict[str, list[str]]:
     """Return the distinct values of each subject, sorted."""
-    found: dict[str, list[str]] = {}
+    values: dict[str, list[str]] = {}
     for line in sorted(set(file.read_text().splitlines())):
         subject, _, value = line.partition(" ")
-        found.setdefault(subject, []).append(value)
-    return found
+        values.setdefault(subject, []).append(value)
+    return values

@@ -34,12 +34,14 @@ def locked(name: str) -> Iterator[None]:
 
 def build_once(target: Path, build: Callable[[Path], None]) -> Path:
     """Return the directory `target`. If it is missing, `build` fills an empty directory that is then renamed to it."""
-    if not target.exists():
-        with locked(f"build-{target.name}-{hashlib.sha256(bytes(target)).hexdigest()[:8]}"):
-            if not target.exists():
-                partial = target.with_name(f".{target.name}.partial")
-                shutil.rmtree(partial, ignore_errors=True)
-                partial.mkdir(parents=True)
-                build(partial)
-                partial.rename(target)
+    if target.exists():
+        return target
+    path_hash = hashlib.sha256(bytes(target)).hexdigest()[:8]
+    with locked(f"build-{target.name}-{path_hash}"):
+        if not target.exists():  # another process may have built it meanwhile
+            partial = target.with_name(f".{target.name}.partial")
+            shutil.rmtree(partial, ignore_errors=True)
+            partial.mkdir(parents=True)
+            build(partial)
+            partial.rename(target)
     return target

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from collections.abc import Iterable
 from pathlib import Path
 
 from tests.lab.paths import cache, locked
@@ -29,11 +30,10 @@ PROBE_WORD = "user-space-runs"
 
 def boot_arguments(accelerator: str, image: Path, drive: str, *kernel_arguments: str) -> list[str]:
     """Return the QEMU command that boots the kernel of `image`. `drive` holds the root disk's -drive options."""
-    return [
-        *(BINARY, "-nodefaults", "-no-user-config", "-display", "none", *ACCELERATORS[accelerator], "-smp", "2"),
-        *("-kernel", str(image / "vmlinuz"), "-append", " ".join((*KERNEL_ARGUMENTS, *kernel_arguments))),
-        *("-drive", f"if=none,id=root,{drive}", "-device", "nvme,drive=root,serial=root"),
-    ]
+    command = [BINARY, "-nodefaults", "-no-user-config", "-display", "none", *ACCELERATORS[accelerator], "-smp", "2"]
+    command += ["-kernel", str(image / "vmlinuz"), "-append", " ".join((*KERNEL_ARGUMENTS, *kernel_arguments))]
+    command += ["-drive", f"if=none,id=root,{drive}", "-device", "nvme,drive=root,serial=root"]
+    return command
 
 
 def accelerator(image: Path) -> str:
@@ -41,16 +41,22 @@ def accelerator(image: Path) -> str:
 
     /dev/kvm can exist where no guest runs, so this boots `image`. The answer is cached until the machine reboots.
     """
-    answer = cache() / "vm-images" / "accelerator"
-    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    cache_file = cache() / "vm-images" / "accelerator"
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     with locked("accelerator"):
-        known = answer.read_text().split() if answer.exists() else []
-        if len(known) == 2 and known[0] == boot:
-            return known[1]
-        found = "kvm" if boots("kvm", image, PROBE_SECONDS) else "tcg"
-        say("virtual machines use KVM" if found == "kvm" else "KVM does not boot a guest here: using emulation")
-        answer.write_text(f"{boot} {found}\n")
-        return found
+        cached = cache_file.read_text().split() if cache_file.exists() else []
+        if len(cached) == 2:
+            cached_boot_id, cached_accelerator = cached
+            if cached_boot_id == boot_id:
+                return cached_accelerator
+        if boots("kvm", image, PROBE_SECONDS):
+            chosen = "kvm"
+            say("virtual machines use KVM")
+        else:
+            chosen = "tcg"
+            say("KVM does not boot a guest here: using emulation")
+        cache_file.write_text(f"{boot_id} {chosen}\n")
+        return chosen
 
 
 def boots(accelerator: str, image: Path, timeout: float) -> bool:
@@ -67,16 +73,26 @@ def boots(accelerator: str, image: Path, timeout: float) -> bool:
 
 def execute(monitor: Path, command: str, **arguments: object) -> None:
     """Run a command on the QMP socket `monitor` (QEMU's docs/interop/qmp-spec). Raises LabError."""
+    # QMP accepts commands only after the negotiation of capabilities.
+    requests = ({"execute": "qmp_capabilities"}, {"execute": command, "arguments": arguments})
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(30)
             connection.connect(str(monitor))
             with connection.makefile() as lines:
-                for request in ({"execute": "qmp_capabilities"}, {"execute": command, "arguments": arguments}):
+                for request in requests:
                     connection.sendall(json.dumps(request).encode())
-                    replies = (reply for reply in map(json.loads, lines) if "return" in reply or "error" in reply)
-                    reply = next(replies, {"error": "connection closed"})
+                    reply = _read_reply(lines)
                     if "error" in reply:
                         raise LabError(f"QEMU refused {command}: {reply['error']}")
     except OSError as error:
         raise LabError(f"cannot send {command} to QEMU at {monitor}: {error}") from error
+
+
+def _read_reply(lines: Iterable[str]) -> dict[str, object]:
+    """Return the next reply to a command. QEMU's greeting and its events are skipped."""
+    for line in lines:
+        message: dict[str, object] = json.loads(line)
+        if "return" in message or "error" in message:
+            return message
+    return {"error": "connection closed"}

@@ -17,7 +17,7 @@ import shutil
 import signal
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from tests.lab import machine, network
 from tests.lab.shell import run, run_coded, until
@@ -40,7 +40,7 @@ _SYSCTLS = (
     "net.ipv4.fib_multipath_hash_policy=3",
     "net.ipv4.fib_multipath_hash_fields=0x37",
 )
-_DARK = """
+_DROP_ALL_PACKETS = """
 table inet dark {
     chain in { type filter hook prerouting priority 0; policy drop; }
     chain out { type filter hook output priority 0; policy drop; }
@@ -81,15 +81,15 @@ class Router:
     @property
     def uplink(self) -> str:
         """The address at which the spine reaches a rack's router."""
-        return _link(self.prefix, self.number)[1]
+        return _link(self.prefix, self.number).rack_address
 
     def run(self, *argv: str | Path, stdin: str = "", check: bool = True) -> str:
         """Run a command in the router's network namespace."""
         return run("nsenter", f"--net=/run/netns/{self.namespace}", *argv, stdin=stdin.encode(), check=check)
 
-    def show(self, what: str) -> Any:
-        """Return FRR's answer to `show WHAT json`."""
-        return json.loads(run("vtysh", "-N", self.namespace, "-c", f"show {what} json"))
+    def show(self, subject: str) -> Any:
+        """Return FRR's answer to `show SUBJECT json`."""
+        return json.loads(run("vtysh", "-N", self.namespace, "-c", f"show {subject} json"))
 
     def configure(self, line: str) -> None:
         """Add a line to FRR's BGP configuration, until the next power cut."""
@@ -97,24 +97,37 @@ class Router:
 
     def next_hops(self, destination: str) -> set[str]:
         """Return the gateways of the kernel's route to exactly this address or range."""
-        routes = json.loads(self.run("ip", "-j", "route", "show", "exact", destination))
-        return {hop["gateway"] for route in routes for hop in route.get("nexthops", [route]) if "gateway" in hop}
+        gateways = set()
+        for route in self._routes_to(destination):
+            gateways |= {hop["gateway"] for hop in _hops_of(route) if "gateway" in hop}
+        return gateways
+
+    def _routes_to(self, destination: str) -> list[dict[str, Any]]:
+        return list(json.loads(self.run("ip", "-j", "route", "show", "exact", destination)))
 
     def hash_resiliently(self, destination: str) -> None:
         """Forward one address through a resilient group of its present next hops. Call it again after they change.
 
         FRR cannot give a BGP route such a group, so a rule prefers a copy of the route.
         """
-        (route,) = json.loads(self.run("ip", "-j", "route", "show", "exact", destination)) or [{}]
-        hops = {_RESILIENT + int(hop["gateway"].split(".")[3]): hop for hop in route.get("nexthops", [route]) if hop}
-        lines = [f"nexthop replace id {key} via {hop['gateway']} dev {hop['dev']}" for key, hop in hops.items()]
-        lines += [
-            f"nexthop replace id {_RESILIENT} group {'/'.join(map(str, hops))} type resilient buckets {BUCKETS}",
-            f"route replace {destination} nhid {_RESILIENT} table {_RESILIENT}",
+        hops = []
+        if routes := self._routes_to(destination):
+            (route,) = routes
+            hops = _hops_of(route)
+        # The ID of a next hop follows from the last byte of its address, so that it is the same in every call.
+        hops_by_id = {}
+        for hop in hops:
+            last_byte = int(hop["gateway"].split(".")[3])
+            hops_by_id[_RESILIENT + last_byte] = hop
+        commands = [
+            f"nexthop replace id {hop_id} via {hop['gateway']} dev {hop['dev']}" for hop_id, hop in hops_by_id.items()
         ]
+        members = "/".join(map(str, hops_by_id))
+        commands.append(f"nexthop replace id {_RESILIENT} group {members} type resilient buckets {BUCKETS}")
+        commands.append(f"route replace {destination} nhid {_RESILIENT} table {_RESILIENT}")
         if not self.run("ip", "rule", "show", "table", str(_RESILIENT)):
-            lines.append(f"rule add table {_RESILIENT}")
-        self.run("ip", "-batch", "-", stdin="\n".join([*lines, ""]))
+            commands.append(f"rule add table {_RESILIENT}")
+        self.run("ip", "-batch", "-", stdin="\n".join(commands) + "\n")
 
     def hash_plainly(self) -> None:
         """Undo hash_resiliently."""
@@ -128,15 +141,15 @@ class Router:
         shutil.rmtree(self._directory, ignore_errors=True)
         run("install", "-d", "-o", "frr", "-g", "frr", self._directory.parent, self._directory)
         for daemon in DAEMONS:
-            # A real router does not wait for the CPUs of the hosts.
             options = ("--daemon", "-N", self.namespace, "-f", os.devnull, "-P", "0")
+            # The highest priority, because a real router does not wait for the CPUs of the hosts.
             self.run("nice", "-n", "-20", FRR / daemon, *options, f"--log=file:{self._directory / daemon}.log")
         (self._directory / "frr.conf").write_text(self._configuration())
         run("vtysh", "-N", self.namespace, "-f", self._directory / "frr.conf")
 
     def disconnect(self) -> None:
         """Drop every packet, but keep the carrier, so that only BFD tells the neighbours."""
-        self.run("nft", "-f", "-", stdin=_DARK)
+        self.run("nft", "-f", "-", stdin=_DROP_ALL_PACKETS)
 
     def kill(self) -> None:
         """Kill FRR and forget what it learned."""
@@ -149,7 +162,7 @@ class Router:
     def logs(self, directory: Path) -> None:
         """Save the routes, the sessions and FRR's logs."""
         directory.mkdir(parents=True, exist_ok=True)
-        commands = (f"--command=show {what}" for what in ("ip route", "bgp ipv4", "bgp neighbors", "bfd peers"))
+        commands = (f"--command=show {subject}" for subject in ("ip route", "bgp ipv4", "bgp neighbors", "bfd peers"))
         (directory / "frr.txt").write_text(run("vtysh", "-N", self.namespace, *commands, check=False))
         for log in self._directory.glob("*.log"):
             shutil.copy(log, directory)
@@ -168,19 +181,12 @@ class Router:
         return [] if code else [int(pid) for pid in output.split()]
 
     def _configuration(self) -> str:
-        if self.number:
-            peers = {_link(self.prefix, self.number)[0]: SPINE_AS}
-            rack = [
-                "neighbor hosts peer-group",
-                f"neighbor hosts remote-as {HOST_AS}",
-                f"neighbor hosts password {PASSWORD}",
-                "neighbor hosts bfd profile fast",
-                f"bgp listen range {self.subnet} peer-group hosts",
-                f"address-family ipv4 unicast\nnetwork {self.subnet}\nexit-address-family",
-            ]
+        """Return frr.conf. The spine peers with every rack's router, and that with the spine and with its hosts."""
+        is_spine = self.number == 0
+        if is_spine:
+            peers = {_link(self.prefix, rack).rack_address: SPINE_AS + rack for rack in RACKS}
         else:
-            peers = {_link(self.prefix, number)[1]: SPINE_AS + number for number in RACKS}
-            rack = []
+            peers = {_link(self.prefix, self.number).spine_address: SPINE_AS}
         lines = [
             "log timestamp precision 3",
             "bfd\nprofile fast\nreceive-interval 100\ntransmit-interval 100\nexit\nexit",
@@ -192,9 +198,20 @@ class Router:
         ]
         for peer, asn in peers.items():
             lines += [
-                f"neighbor {peer} {what}" for what in (f"remote-as {asn}", "timers connect 1", "bfd profile fast")
+                f"neighbor {peer} remote-as {asn}",
+                f"neighbor {peer} timers connect 1",
+                f"neighbor {peer} bfd profile fast",
             ]
-        return "\n".join([*lines, *rack, ""])
+        if not is_spine:
+            lines += [
+                "neighbor hosts peer-group",
+                f"neighbor hosts remote-as {HOST_AS}",
+                f"neighbor hosts password {PASSWORD}",
+                "neighbor hosts bfd profile fast",
+                f"bgp listen range {self.subnet} peer-group hosts",
+                f"address-family ipv4 unicast\nnetwork {self.subnet}\nexit-address-family",
+            ]
+        return "\n".join(lines) + "\n"
 
 
 class Racks:
@@ -218,32 +235,44 @@ class Racks:
     def create(self) -> None:
         """Create the networks and the routers, and wait until the spine has a route to every rack."""
         machine.install({str(FRR / "bgpd"): "frr"})
+        self._turn_off_connection_tracking()
+        for router in self.all:
+            self._create_router(router)
+        run("ip", "address", "add", f"{self.client}/30", "dev", self._port(self.spine))
+        run("ip", "route", "add", f"{self.prefix}.0.0/16", "via", self.spine.address)
+        for router in self.routers.values():
+            self._connect_rack(router)
+        for router in self.all:
+            router.start()
+        subnets = [router.subnet for router in self.routers.values()]
+        until("the spine has a route to every rack", lambda: all(map(self.spine.next_hops, subnets)), timeout=60)
+
+    def _turn_off_connection_tracking(self) -> None:
         # br_netfilter shows this machine's connection tracking the same packet once in every rack that it crosses.
         rule = f'iifname "kflab-{self.prefix.replace(".", "-")}-*" notrack'
         table = f"table {self._table} {{ chain raw {{ type filter hook prerouting priority raw; {rule}; }}; }}\n"
         run("nft", "-f", "-", stdin=table.encode())
-        for router in self.all:
-            run("ip", "netns", "add", router.namespace)
-            router.run("sysctl", "-w", *_SYSCTLS)
-            # With one seed, a rack would get only the flows that it hashes to the same host. Linux 6.11 has the key.
-            router.run("sysctl", "--ignore", "-w", f"net.ipv4.fib_multipath_hash_seed={router.asn}")
-            router.run("ip", "link", "set", "lo", "up")
-            run("ip", "link", "add", self._port(router), "up", "type", "veth", "peer", "lan", "netns", router.namespace)
-            _set_up(router, "lan", f"{router.address}/{24 if router.number else 30}")
-        run("ip", "address", "add", f"{self.client}/30", "dev", self._port(self.spine))
-        run("ip", "route", "add", f"{self.prefix}.0.0/16", "via", self.spine.address)
-        for number, router in self.routers.items():
-            network.create(self.lab, router.subnet, number)
-            run("ip", "link", "set", self._port(router), "master", network.bridge_name(router.subnet))
-            above, below = _link(self.prefix, number)
-            self.spine.run("ip", "link", "add", router.name, "type", "veth", "peer", "spine", "netns", router.namespace)
-            _set_up(self.spine, router.name, f"{above}/30")
-            _set_up(router, "spine", f"{below}/30")
-            router.run("ip", "route", "add", "default", "via", above)
-        for router in self.all:
-            router.start()
-        subnets = [router.subnet for router in self.routers.values()]
-        until("the spine has a route to every rack", lambda: all(map(self.spine.next_hops, subnets)), 60)
+
+    def _create_router(self, router: Router) -> None:
+        """Create a router's network namespace, with a cable from its interface "lan" to this machine."""
+        run("ip", "netns", "add", router.namespace)
+        router.run("sysctl", "-w", *_SYSCTLS)
+        # With one seed, a rack would get only the flows that it hashes to the same host. Linux 6.11 has the key.
+        router.run("sysctl", "--ignore", "-w", f"net.ipv4.fib_multipath_hash_seed={router.asn}")
+        router.run("ip", "link", "set", "lo", "up")
+        run("ip", "link", "add", self._port(router), "up", "type", "veth", "peer", "lan", "netns", router.namespace)
+        prefix_length = 30 if router == self.spine else 24
+        _configure_interface(router, "lan", f"{router.address}/{prefix_length}")
+
+    def _connect_rack(self, router: Router) -> None:
+        """Create a rack's network, and connect its router to that network and to the spine."""
+        network.create(self.lab, router.subnet, router.number)
+        run("ip", "link", "set", self._port(router), "master", network.bridge_name(router.subnet))
+        link = _link(self.prefix, router.number)
+        self.spine.run("ip", "link", "add", router.name, "type", "veth", "peer", "spine", "netns", router.namespace)
+        _configure_interface(self.spine, router.name, f"{link.spine_address}/30")
+        _configure_interface(router, "spine", f"{link.rack_address}/30")
+        router.run("ip", "route", "add", "default", "via", link.spine_address)
 
     def remove(self) -> None:
         """Delete whatever exists of the routers and the networks."""
@@ -259,10 +288,22 @@ class Racks:
         return f"kfrtr-{self.prefix.replace('.', '-')}-{router.number}"
 
 
-def _link(prefix: str, rack: int) -> tuple[str, str]:
-    """Return the addresses of the spine and of the rack's router on the cable between them."""
-    return f"{prefix}.0.{4 * rack + 1}", f"{prefix}.0.{4 * rack + 2}"
+class _SpineLink(NamedTuple):
+    """The addresses at the two ends of the cable between the spine and a rack's router."""
+
+    spine_address: str
+    rack_address: str
 
 
-def _set_up(router: Router, device: str, address: str) -> None:
+def _link(prefix: str, rack: int) -> _SpineLink:
+    """Return the two addresses of a rack's own /30 in 10.N.0.0/24."""
+    return _SpineLink(spine_address=f"{prefix}.0.{4 * rack + 1}", rack_address=f"{prefix}.0.{4 * rack + 2}")
+
+
+def _hops_of(route: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return a route's next hops. Only a multipath route lists them; another has the fields of its one hop itself."""
+    return list(route.get("nexthops", [route]))
+
+
+def _configure_interface(router: Router, device: str, address: str) -> None:
     router.run("ip", "-batch", "-", stdin=f"address add {address} dev {device}\nlink set {device} up\n")

@@ -29,8 +29,13 @@ def grant() -> bool:
 def drop_ins(first: str, *others: str) -> Iterator[tuple[str, str]]:
     """Yield the path and content of a drop-in for each unit, which passes it its budget at every start."""
     budgets = {first: FIRST_UNIT} | dict.fromkeys(others, OTHER_UNIT)
-    for unit, own in budgets.items():
-        groups = dict.fromkeys(("", "/system.slice"), sum(budgets.values())) | {f"/system.slice/{unit}": own}
-        command = "; ".join(f"echo {budget} >{CPU}{below}/{BUDGET}" for below, budget in groups.items())
-        directory = f"/usr/local/lib/systemd/system/{unit}.d"
-        yield f"{directory}/realtime.conf", f"[Service]\nExecStartPre=+-/bin/sh -c '{command}'\n"
+    total = sum(budgets.values())
+    for unit, budget in budgets.items():
+        # A cgroup can have only what its parent has, so the budgets are set from the top down.
+        commands = [
+            f"echo {total} >{CPU}/{BUDGET}",
+            f"echo {total} >{CPU}/system.slice/{BUDGET}",
+            f"echo {budget} >{CPU}/system.slice/{unit}/{BUDGET}",
+        ]
+        path = f"/usr/local/lib/systemd/system/{unit}.d/realtime.conf"
+        yield path, f"[Service]\nExecStartPre=+-/bin/sh -c '{'; '.join(commands)}'\n"

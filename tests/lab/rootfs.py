@@ -14,10 +14,10 @@ def files(image: str, binaries: Sequence[str], directories: Sequence[str], targe
 
     Return path in the image (no leading slash) → local file. Symlinks are dereferenced.
     """
-    inside = ("docker", "run", "--rm", "--network=none", "--entrypoint")
-    linked = run(*inside, "ldd", image, *binaries, check=False, timeout=60)
-    libraries = set(re.findall(r"(/\S+) \(0x", linked))
+    run_in_image = ("docker", "run", "--rm", "--network=none", "--entrypoint")
+    ldd_output = run(*run_in_image, "ldd", image, *binaries, check=False, timeout=60)
+    libraries = set(re.findall(r"(/\S+) \(0x", ldd_output))
     target.mkdir(parents=True)
     wanted = [path.lstrip("/") for path in (*binaries, *sorted(libraries), *directories)]
-    pipe([*inside, "tar", image, "-C", "/", "-c", "-h", *wanted], ["tar", "-C", target, "-x"], timeout=120)
+    pipe([*run_in_image, "tar", image, "-C", "/", "-c", "-h", *wanted], ["tar", "-C", target, "-x"], timeout=120)
     return {str(path.relative_to(target)): path for path in sorted(target.rglob("*")) if path.is_file()}

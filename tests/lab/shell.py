@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 
 class LabError(Exception):
@@ -22,8 +23,15 @@ class CommandError(LabError):
         self.argv = tuple(argv)
         self.code = code
         self.output = output
-        how = "did not finish in time" if code is None else f"failed with exit code {code}"
-        super().__init__(f"`{' '.join(argv)[:600]}` {how}: {output.strip()[-3000:]}")
+        outcome = "did not finish in time" if code is None else f"failed with exit code {code}"
+        super().__init__(f"`{' '.join(argv)[:600]}` {outcome}: {output.strip()[-3000:]}")
+
+
+class CommandResult(NamedTuple):
+    """A command's exit code and its stdout, which is followed by its stderr if it failed."""
+
+    code: int
+    output: str
 
 
 def run(
@@ -38,7 +46,7 @@ def run(
 
     `timeout` is in seconds. Raises CommandError.
     """
-    return run_coded(*argv, timeout=timeout, check=check, stdin=stdin, env=env, cwd=cwd)[1]
+    return run_coded(*argv, timeout=timeout, check=check, stdin=stdin, env=env, cwd=cwd).output
 
 
 def run_coded(
@@ -48,11 +56,11 @@ def run_coded(
     stdin: bytes | None = None,
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
-) -> tuple[int, str]:
-    """Like `run`, but return (exit code, output)."""
+) -> CommandResult:
+    """Like `run`, but also return the exit code."""
     command = [str(word) for word in argv]
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             input=stdin,
             stdin=subprocess.DEVNULL if stdin is None else None,
@@ -65,32 +73,35 @@ def run_coded(
     except FileNotFoundError as error:
         raise CommandError(command, 127, str(error)) from error
     except subprocess.TimeoutExpired as error:
-        output = (error.stdout or b"") + (error.stderr or b"")
-        raise CommandError(command, None, output.decode(errors="replace")) from error
-    out = done.stdout.decode(errors="replace")
-    err = done.stderr.decode(errors="replace")
-    if check and done.returncode != 0:
-        raise CommandError(command, done.returncode, out + err)
-    return done.returncode, out if done.returncode == 0 else out + err
+        partial_output = (error.stdout or b"") + (error.stderr or b"")
+        raise CommandError(command, None, partial_output.decode(errors="replace")) from error
+    output = result.stdout.decode(errors="replace")
+    if result.returncode != 0:
+        output += result.stderr.decode(errors="replace")
+        if check:
+            raise CommandError(command, result.returncode, output)
+    return CommandResult(result.returncode, output)
 
 
 def pipe(producer: Sequence[str | Path], consumer: Sequence[str | Path], timeout: float) -> str:
     """Run `producer | consumer` and return the consumer's stdout."""
-    first = [str(word) for word in producer]
-    second = [str(word) for word in consumer]
-    with subprocess.Popen(first, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL) as source:
+    producer_argv = [str(word) for word in producer]
+    consumer_argv = [str(word) for word in consumer]
+    with subprocess.Popen(producer_argv, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL) as producer_process:
         try:
-            done = subprocess.run(second, stdin=source.stdout, capture_output=True, timeout=timeout, check=False)
+            consumer_result = subprocess.run(
+                consumer_argv, stdin=producer_process.stdout, capture_output=True, timeout=timeout, check=False
+            )
         except subprocess.TimeoutExpired as error:
-            source.kill()
-            raise CommandError(second, None, "") from error
-        assert source.stdout is not None
-        source.stdout.close()
-    if done.returncode != 0:
-        raise CommandError(second, done.returncode, done.stderr.decode(errors="replace"))
-    if source.returncode != 0:
-        raise CommandError(first, source.returncode, "")
-    return done.stdout.decode(errors="replace").strip()
+            producer_process.kill()
+            raise CommandError(consumer_argv, None, "") from error
+        assert producer_process.stdout is not None
+        producer_process.stdout.close()
+    if consumer_result.returncode != 0:
+        raise CommandError(consumer_argv, consumer_result.returncode, consumer_result.stderr.decode(errors="replace"))
+    if producer_process.returncode != 0:
+        raise CommandError(producer_argv, producer_process.returncode, "")
+    return consumer_result.stdout.decode(errors="replace").strip()
 
 
 def say(message: str) -> None:
@@ -107,11 +118,11 @@ def step(title: str) -> Iterator[None]:
     say(f"{title}: {time.monotonic() - start:.1f} s")
 
 
-def until(what: str, condition: object, timeout: float, interval: float = 0.1) -> None:
-    """Poll the callable `condition` until it is true; raises LabError naming `what` after `timeout` seconds."""
+def until(description: str, condition: object, timeout: float, interval: float = 0.1) -> None:
+    """Poll the callable `condition` until it is true. After `timeout` seconds, raise LabError with `description`."""
     assert callable(condition)
     deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:
-            raise LabError(f"timed out after {timeout:.0f} s waiting for: {what}")
+            raise LabError(f"timed out after {timeout:.0f} s waiting for: {description}")
         time.sleep(interval)

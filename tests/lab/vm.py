@@ -104,7 +104,7 @@ class VirtualMachine(Host):
 
     # -- commands
 
-    def login_command(self, terminal: bool) -> list[str]:
+    def login_command(self, *, terminal: bool) -> list[str]:
         self._connect()
         return self._ssh("-t" if terminal else "-T")
 
@@ -120,19 +120,23 @@ class VirtualMachine(Host):
     def _connect(self) -> None:
         """Wait for the one SSH connection that all commands of a boot share. Raises HostOff or LabError."""
 
-        def connected() -> bool:
+        def try_to_connect() -> bool:
             if not self.powered:
                 raise HostOff(f"{self.name} is off; its console is in {self.console}")
             if self._socket("ssh").exists():
                 return True
-            if b"end Kernel panic" in self.console.read_bytes().rpartition(POWER_ON)[2]:
+            output_of_this_boot = self.console.read_bytes().rpartition(POWER_ON)[2]
+            if b"end Kernel panic" in output_of_this_boot:
                 raise HostOff(f"the kernel of {self.name} has panicked; its console is in {self.console}")
             with locked(f"ssh-{self.address}"):
-                master = self._ssh("-M", "-N", "-f", "-oControlPersist=yes")
-                return self._socket("ssh").exists() or run_coded(*master, check=False, timeout=120)[0] == 0
+                if self._socket("ssh").exists():  # another process has connected meanwhile
+                    return True
+                start_master = self._ssh("-M", "-N", "-f", "-oControlPersist=yes")
+                return run_coded(*start_master, check=False, timeout=120).code == 0
 
-        if not connected():
-            until(f"{self.name} accepts SSH (see {self.console})", connected, 120 * self.time_factor, 0.5)
+        if not try_to_connect():
+            description = f"{self.name} accepts SSH (see {self.console})"
+            until(description, try_to_connect, timeout=120 * self.time_factor, interval=0.5)
 
     # -- power
 
@@ -145,29 +149,40 @@ class VirtualMachine(Host):
         self._socket("ssh").unlink(missing_ok=True)
         with self.console.open("ab") as console:
             console.write(POWER_ON)
-        prefix = self.address.rpartition(".")[0]
-        mac = "52:54:" + ":".join(f"{int(part):02x}" for part in self.address.split("."))
-        seed = self._file("seed")
-        run(
-            *qemu.boot_arguments(
-                self.accelerator,
-                self._image,
-                f"file={self.disk.file},format=raw,cache=unsafe",
-                f"systemd.hostname={self.name}",
-                *(("security=selinux",) if self.suite.endswith("+selinux") else ()),
-                f"ip={self.address}::{prefix}.1:255.255.255.0::eth0:none:{prefix}.1",
-            ),
-            *("-m", str(MEMORY_MIB), "-uuid", str(uuid.uuid5(uuid.NAMESPACE_DNS, f"{self.name}.{self.lab}"))),
-            *("-drive", f"if=virtio,file={self._file('swap')},format=raw,cache=unsafe", "-device", "virtio-rng-pci"),
-            *(("-drive", f"if=virtio,file={seed},format=raw,readonly=on") if seed.exists() else ()),
-            *("-netdev", f"tap,id=lab,ifname={self.cable()},script=no,downscript=no"),
-            *("-device", f"virtio-net-pci,netdev=lab,id=eth0,mac={mac},romfile="),
-            *("-netdev", f"user,id=ssh,ipv6=off,restrict=on,hostfwd=tcp:{self._ssh_address}:{SSH_PORT}-:22"),
-            *("-device", "virtio-net-pci,netdev=ssh,romfile="),
-            *("-chardev", f"file,id=console,path={self.console},append=on", "-serial", "chardev:console"),
-            *("-qmp", f"unix:{self._socket('qmp')},server=on,wait=off", "-daemonize", "-pidfile", self._file("pid")),
-        )
+        run(*self._qemu_command())
         run("ip", "link", "set", self.cable(), "master", network.bridge_name(self.address), "up")
+
+    def _qemu_command(self) -> list[str]:
+        """Return the command that boots this host and leaves QEMU running in the background."""
+        root_drive = f"file={self.disk.file},format=raw,cache=unsafe"
+        command = qemu.boot_arguments(self.accelerator, self._image, root_drive, *self._kernel_arguments())
+        system_uuid = uuid.uuid5(uuid.NAMESPACE_DNS, f"{self.name}.{self.lab}")
+        command += ["-m", str(MEMORY_MIB), "-uuid", str(system_uuid)]
+        command += ["-drive", f"if=virtio,file={self._file('swap')},format=raw,cache=unsafe"]
+        command += ["-device", "virtio-rng-pci"]
+        seed = self._file("seed")  # see write_seed
+        if seed.exists():
+            command += ["-drive", f"if=virtio,file={seed},format=raw,readonly=on"]
+
+        mac = "52:54:" + ":".join(f"{int(part):02x}" for part in self.address.split("."))
+        command += ["-netdev", f"tap,id=lab,ifname={self.cable()},script=no,downscript=no"]
+        command += ["-device", f"virtio-net-pci,netdev=lab,id=eth0,mac={mac},romfile="]
+        command += ["-netdev", f"user,id=ssh,ipv6=off,restrict=on,hostfwd=tcp:{self._ssh_address}:{SSH_PORT}-:22"]
+        command += ["-device", "virtio-net-pci,netdev=ssh,romfile="]
+
+        command += ["-chardev", f"file,id=console,path={self.console},append=on", "-serial", "chardev:console"]
+        command += ["-qmp", f"unix:{self._socket('qmp')},server=on,wait=off"]
+        command += ["-daemonize", "-pidfile", str(self._file("pid"))]
+        return command
+
+    def _kernel_arguments(self) -> list[str]:
+        arguments = [f"systemd.hostname={self.name}"]
+        if self.suite.endswith("+selinux"):
+            arguments.append("security=selinux")
+        gateway = self.address.rpartition(".")[0] + ".1"
+        # ip=ADDRESS:SERVER:GATEWAY:NETMASK:HOSTNAME:DEVICE:AUTOCONFIGURATION:DNS
+        arguments.append(f"ip={self.address}::{gateway}:255.255.255.0::eth0:none:{gateway}")
+        return arguments
 
     def _shut_down(self, timeout: float) -> None:
         self.run("systemctl", "poweroff", "--no-block", check=False)
@@ -198,14 +213,17 @@ class VirtualMachine(Host):
             arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         except (OSError, ValueError):
             return None
-        return pid if bytes(self._file("pid")) in arguments and process_start(pid) else None
+        is_our_qemu = bytes(self._file("pid")) in arguments
+        if is_our_qemu and process_start(pid) is not None:
+            return pid
+        return None
 
     # -- the cable
 
     def cable(self) -> str:
         return "kfvm-" + "-".join(self.address.split(".")[2:])
 
-    def _set_cable(self, plugged: bool) -> None:
+    def _set_cable(self, *, plugged: bool) -> None:
         qemu.execute(self._socket("qmp"), "set_link", name="eth0", up=plugged)
 
     # -- names

@@ -74,7 +74,8 @@ def ensure(suite: str) -> str:
     with locked("machine"):
         machine.install(TOOLS)
     recipe = "\0".join([MIRROR, str(SIZE_GIB), *PACKAGES, *SUITES[suite], CONFIGURE.read_text()])
-    recipe += CLOUD_CONFIG if "cloud-init" in SUITES[suite] else ""
+    if "cloud-init" in SUITES[suite]:
+        recipe += CLOUD_CONFIG
     name = f"{suite}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}"
 
     def build(target: Path) -> None:
@@ -88,25 +89,30 @@ def ensure(suite: str) -> str:
 
 def _install(suite: str, root: Path) -> None:
     release = suite.partition("+")[0]
-    run(
-        # In its own mount namespace, so that a killed build leaves nothing mounted.
-        *("unshare", "--mount", "mmdebstrap", "--mode=root", "--variant=minbase", f"--keyring={KEYRING}"),
+    packages = (*PACKAGES, *SUITES[suite])
+    options = [
+        "--mode=root",
+        "--variant=minbase",
+        f"--keyring={KEYRING}",
         "--aptopt=Acquire::Retries 3",
-        f"--include={','.join((*PACKAGES, *SUITES[suite]))}",
-        '--aptopt=Acquire::Check-Valid-Until "false"',  # the Release file of testing expires after a week on a mirror
-        *("--dpkgopt=force-unsafe-io", "--dpkgopt=path-exclude=/usr/share/doc/*"),
-        *(release, root, f"deb {MIRROR} {release} main"),
-        timeout=1800,
-    )
+        f"--include={','.join(packages)}",
+        # The Release file of testing expires after a week on a mirror.
+        '--aptopt=Acquire::Check-Valid-Until "false"',
+        "--dpkgopt=force-unsafe-io",
+        "--dpkgopt=path-exclude=/usr/share/doc/*",
+    ]
+    # In its own mount namespace, so that a killed build leaves nothing mounted.
+    run("unshare", "--mount", "mmdebstrap", *options, release, root, f"deb {MIRROR} {release} main", timeout=1800)
     if "cloud-init" in SUITES[suite]:
         (root / CLOUD_CONFIG_FILE).write_text(CLOUD_CONFIG)
 
 
 def _pack(root: Path, target: Path) -> None:
+    """Configure the installed system in `root`, turn it into the image's files in `target`, and delete it."""
     run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "kubefort-lab", "-f", target / "key")
     public_key = (target / "key.pub").read_text().strip()
-    inside = ("unshare", "--pid", "--fork", "--mount", "chroot", root)
-    run(*inside, "/bin/sh", "-s", public_key, stdin=CONFIGURE.read_bytes(), timeout=600)
+    in_chroot = ("unshare", "--pid", "--fork", "--mount", "chroot", root)
+    run(*in_chroot, "/bin/sh", "-s", public_key, stdin=CONFIGURE.read_bytes(), timeout=600)
     (kernel,) = (root / "boot").glob("vmlinuz-*")
     shutil.copy(kernel, target / "vmlinuz")
     # A new sparse file reads as zeros, so the guest has no inode tables to initialize.

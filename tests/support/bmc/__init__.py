@@ -2,7 +2,7 @@
 
 with running_bmc(tmp_path / "w1", "ipmi", uuid) as bmc:     # or "redfish"
     bmc.address, bmc.username, bmc.password, bmc.password_file, bmc.ca_file, bmc.certificate_sha256
-    bmc.on; bmc.set_power(False); bmc.ignore_off(); bmc.requests() == ["off", "on"]
+    bmc.on; bmc.set_power(on=False); bmc.ignore_off(); bmc.requests() == ["off", "on"]
     bmc.stop(); bmc.start(another_uuid, MORTAL)
 """
 

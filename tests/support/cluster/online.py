@@ -19,7 +19,7 @@ def hosts(lab: Lab) -> Operator:
     resolvers = next(filter(Path.exists, (Path("/run/systemd/resolve/resolv.conf"), Path("/etc/resolv.conf"))))
     first, *workers = lab.create_all(dict.fromkeys(("cp1", "w1", "w2"), "trixie"))
     operator = Operator(lab, "trixie", DEFAULT, [first], workers, f"{first.address.rpartition('.')[0]}.250")
-    network.set_isolated(lab.name, False)
+    network.set_isolated(lab.name, isolated=False)
     for host in operator.hosts:
         host.run("sh", "-ec", PURGE, timeout=120)
         host.write("/etc/resolv.conf", resolvers.read_text())

@@ -89,7 +89,7 @@ async def test_two_members_that_are_off_are_powered_on_once(tmp_path: Path, monk
 
         def cut() -> None:
             for each in bmcs:
-                each.set_power(False)
+                each.set_power(on=False)
 
         cut()
         await try_twice(tmp_path, monkeypatch, cut)
@@ -101,7 +101,7 @@ async def test_members_that_a_person_switched_off_stay_off_even_if_this_host_reb
 ) -> None:
     with replica_of_cp1(tmp_path, has_booted=False) as bmcs:
         for each in bmcs:
-            each.set_power(False)
+            each.set_power(on=False)
         await try_twice(tmp_path, monkeypatch)
         files.write(tmp_path / "boot", "later")
         monkeypatch.setattr(lost_quorum, "BOOT_ID", tmp_path / "boot")
@@ -125,7 +125,7 @@ async def test_members_that_are_left_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any], cp3_is_on: bool, expected: list[str]
 ) -> None:
     with replica_of_cp1(tmp_path, **settings) as (cp2, cp3):
-        cp2.set_power(False)
-        cp3.set_power(cp3_is_on)
+        cp2.set_power(on=False)
+        cp3.set_power(on=cp3_is_on)
         await try_twice(tmp_path, monkeypatch)
         assert (cp2.requests(), cp3.requests()) == (expected, [])

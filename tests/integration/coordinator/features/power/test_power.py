@@ -196,7 +196,7 @@ async def test_off_and_on_need_no_api_and_a_second_run_changes_nothing(rack: Rac
 @pytest.mark.slow
 async def test_without_a_leader_a_copy_of_the_state_powers_a_host_on(rack: Rack) -> None:
     bmc, directory = rack.bmc(), rack.coordinator.directory
-    bmc.set_power(False)
+    bmc.set_power(on=False)
     power.save(rack.coordinator, "w-1", fence=Fence())
     assert (await local_power(directory, "w-1", on=False, force=False)).host_state == "off"
     with pytest.raises(Refused):
@@ -212,7 +212,7 @@ async def test_the_coordinators_host_and_another_hosts_machine_are_never_switche
     for name in ("cp-1", "w-1"):
         found = [await rack.power("off", name, True), await rack.power("cycle", name, True), await rack.fence(name)]
         assert found == ["refused"] * 3
-    swapped.set_power(False)
+    swapped.set_power(on=False)
     assert [await rack.power("on"), await rack.fence()] == ["refused"] * 2
     assert (own.requests(), swapped.on, rack.record()) == ([], False, PowerRecord())
 
@@ -244,7 +244,7 @@ async def test_a_cycle_happens_once_whatever_crashes_or_resumes(rack: Rack, monk
     bmc, world = rack.bmc(protocol="redfish"), rack.running.world
     pause_once(monkeypatch, power.PowerOn, lambda: Pause("stopped"))
     state = await rack.run(PowerArguments("w-1", "cycle"))
-    bmc.set_power(True)  # as if only the BMC's answer was lost
+    bmc.set_power(on=True)  # as if only the BMC's answer was lost
     world.server.runner.resume(state.id)
     assert (await rack.running.end(state.id)).status == "succeeded"
     assert (bmc.requests().count("off"), bmc.on) == (1, True)
@@ -301,13 +301,13 @@ async def test_nothing_moves_while_the_host_may_run(rack: Rack, monkeypatch: pyt
         bmc.ignore_off()
         assert (await rack.fence(), await rack.node()) == ("failed", untouched)
         assert await rack.fence(confirm_off=True) == "refused"
-        bmc.ignore_off(False)
+        bmc.ignore_off(ignore=False)
         rack.responding.add(host.address)  # so the BMC's "off" is not about this host
         assert (await rack.fence(), await rack.node()) == ("failed", untouched)
         rack.responding.clear()
-    pause_once(monkeypatch, fence.TaintNode, lambda: bmc.set_power(True))
+    pause_once(monkeypatch, fence.TaintNode, lambda: bmc.set_power(on=True))
     assert (await rack.fence(), await rack.node()) == ("failed", untouched)
-    pause_once(monkeypatch, fence.RemovePods, lambda: bmc.set_power(True))
+    pause_once(monkeypatch, fence.RemovePods, lambda: bmc.set_power(on=True))
     assert (await rack.fence(), await rack.node()) == ("failed", (OWN, untouched[1]))
     host.start()
     await rack.running.world.until(lambda: not rack.record().off_by)

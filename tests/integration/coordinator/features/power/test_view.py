@@ -108,7 +108,7 @@ async def test_a_host_whose_power_is_cut_is_shown_as_off(
     monkeypatch.setattr(power_view, "MISSING_S", 0.0)
     with running_bmc(tmp_path / "w-1", "ipmi") as bmc:
         set_bmc(running, "w-1", bmc.address, bmc.username, bmc.password)
-        bmc.set_power(False)
+        bmc.set_power(on=False)
         running.world.start_controller("power-readings")
         await disconnect(running)
         await running.world.until(lambda: "w-1" in coordinator.memory(PowerMemory).readings)
