@@ -219,7 +219,7 @@ class Simulation:
             "kubefort_coordinator.features.backups.snapshots.SNAPSHOTS": _OnEachHost(self, paths.SNAPSHOTS),
             "kubefort.config.flag_probe.judge": lambda *_: flag_probe.FlagProbeResult(),
             "kubefort_coordinator.features.backups.snapshots.check": verified,
-            "kubefort_coordinator.core.daemon.server.Port": rpc.Port,
+            "kubefort_coordinator.core.daemon.server.GrpcPort": rpc.Port,
             "kubefort_coordinator.core.daemon.server.ServerCertificate.credentials": lambda *_, **__: None,
         }
         yield from (patch(name, value) for name, value in {**replaced, **_SHORTCUTS}.items())
