@@ -20,7 +20,7 @@ from kubefort_agent.core.components.network import pod_routes
 from kubefort_agent.system import Host
 from kubefort_agent.system.network import neighbors
 from kubefort_agent.system.network.routes import Routes
-from kubefort_agent.core.reconcile.ledger import Entry
+from kubefort_agent.core.reconcile.ledger import LedgerEntry
 from kubefort_agent.core.resources.undo import RemoveRoute
 from tests.support.agent.reconciler import Life, Wanted, stage
 
