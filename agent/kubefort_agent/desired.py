@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.kubeadm.proxy import proxy_address, proxy_mode, proxy_modules
 from kubefort.kubeadm.run_modes import run_modes, runs_proxy
 from kubefort.model.document import encode
-from kubefort.model.hosts.spec import NodeSpec, Stage, minor_of
+from kubefort.model.hosts.spec import NodeSpec, minor_of
 from kubefort.model.settings.keys import SIGNING
 from kubefort.system.etcdutl import TOOLS
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
@@ -70,7 +70,11 @@ from kubefort_agent.features.virtual_ip.handover import LeaveVipGroup, move_vip_
 from kubefort_agent.features.virtual_ip.resources import virtual_ip
 from kubefort_agent.system.facts import HostFacts
 
-# Includes the CA keys, as with kubeadm, so that a host that was off for a year can reissue its own certificates.
+KUBERNETES_COMPONENTS = tuple(name for name in CONTROL_PLANE_COMPONENTS if name != "etcd")
+"""The API server, the controller manager and the scheduler, in the order in which they start."""
+
+# The name and the file mode of each secret. They include the CA keys, as with kubeadm, so that a host that was off
+# for a year can reissue its own certificates.
 CONTROL_PLANE_SECRETS = (
     ("pki/ca.crt", 0o644),
     ("pki/ca.key", 0o600),
@@ -85,32 +89,22 @@ CONTROL_PLANE_SECRETS = (
 
 def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
     """Return all resources of the host at the spec's stage. Raises InvalidInput if the spec is incomplete."""
-    facts = replace(facts, cgroup_driver=chosen(spec.cluster).get("cgroupDriver") or facts.cgroup_driver)
+    chosen_driver = chosen(spec.cluster).get("cgroupDriver")
+    facts = replace(facts, cgroup_driver=chosen_driver or facts.cgroup_driver)
     context = Context(spec.running, planned_facts(spec.running, facts))
-    # During an upgrade keep both versions: the target, so that the rollout need not wait, and the old one for rollback.
-    versions = [
-        Context(each, planned_facts(each, facts)) for each in ((spec, spec.upgraded) if spec.upgrade else (spec,))
-    ]
-    stages: tuple[tuple[Stage, Callable[[Context], Iterator[Resource]]], ...] = (
-        ("prepared", lambda context: _prepared(context, versions)),
-        ("prepared", bird.resources),
-        ("etcd", _etcd),
-        ("control-plane", _control_plane),
-        ("node", _node),
-        ("node", lambda context: _binaries(context, versions, late=True)),
-        ("node", lambda _: _docker_images(versions)),
-        ("node", lambda _: iter(smoke_tests(spec, facts))),
-        ("node", _reboot),
-        ("node", lambda context: iter(pod_attachments(context))),  # last, so that a failure holds back nothing
-        ("node", _kubelet_settings),
-    )
-    staged = (resource for stage, make in stages if spec.reaches(stage) for resource in make(context))
-    unique = {resource.key: resource for resource in staged}.values()  # Docker and images may be needed twice
-    old = spec.cluster.kubernetes_version
-    new = context.spec.cluster.kubernetes_version
-    patched = spec.serves_api and old != new and minor_of(old) == minor_of(new)
-    ordered = with_runtime_state(_within_minor(unique, context) if patched else unique, context.spec)
-    return tuple(labelled(ordered) if facts.selinux else ordered)
+
+    # A resource such as Docker's unit or an image may be needed twice. It keeps its first position.
+    by_key = {resource.key: resource for resource in _resources_by_stage(spec, facts, context)}
+    ordered: Iterable[Resource] = by_key.values()
+
+    old_version = spec.cluster.kubernetes_version
+    new_version = context.spec.cluster.kubernetes_version
+    if spec.serves_api and old_version != new_version and minor_of(old_version) == minor_of(new_version):
+        ordered = _reorder_for_patch_upgrade(ordered, context)
+    ordered = with_runtime_state(ordered, context.spec)
+    if facts.selinux:
+        ordered = labelled(ordered)
+    return tuple(ordered)
 
 
 DESIRED = Desired(
@@ -123,28 +117,61 @@ DESIRED = Desired(
 )
 
 
-def _within_minor(found: Iterable[Resource], context: Context) -> Iterator[Resource]:
-    """Reorder a control-plane host's resources for a patch upgrade.
+def _resources_by_stage(spec: NodeSpec, facts: HostFacts, context: Context) -> Iterator[Resource]:
+    """Yield the resources of each stage up to the spec's. `context` describes the version that must run now."""
+    # During an upgrade keep both versions: the target, so that the rollout need not wait, and the old one for rollback.
+    versions = [Context(spec, planned_facts(spec, facts))]
+    if spec.upgrade:
+        versions.append(Context(spec.upgraded, planned_facts(spec.upgraded, facts)))
+
+    if spec.reaches("prepared"):
+        yield from _prepared_stage(context, versions)
+        yield from bird.resources(context)
+    if spec.reaches("etcd"):
+        yield from _etcd_stage(context)
+    if spec.reaches("control-plane"):
+        yield from _control_plane_stage(context)
+    if spec.reaches("node"):
+        yield from _node_stage(context)
+        yield from _binaries(context, versions, after_kubelet=True)
+        yield from _docker_images(versions)
+        yield from smoke_tests(spec, facts)
+        yield from _reboot(context)
+        yield from pod_attachments(context)  # near the end, so that a failure holds back no component
+        yield from _kubelet_settings(context)
+
+
+def _reorder_for_patch_upgrade(ordered: Iterable[Resource], context: Context) -> Iterator[Resource]:
+    """Move a control-plane host's API server and kubelet behind its scheduler, and do not stop the API server early.
 
     Within a minor version any order is allowed, and the new kubelet takes over running pods. So the controller manager
     and scheduler start while the old API server drains its clients, and kubelet restarts while the new one starts.
     """
-    server, scheduler = (_run(name, context)[-1] for name in ("kube-apiserver", "kube-scheduler"))
-    late = (server, kubelet(context)[-1])
-    for each in found:
-        if isinstance(each, StopBarrier) and each.name == "version":
-            yield replace(each, stopped=tuple(other for other in each.stopped if other != server))
-        elif each == scheduler:
-            yield from (each, *late)
-        elif each not in late:
-            yield each
+    api_server_runner = _runner("kube-apiserver", context)
+    scheduler_runner = _runner("kube-scheduler", context)
+    kubelet_unit = kubelet(context)[-1]
+    moved = (api_server_runner, kubelet_unit)
+    for resource in ordered:
+        if isinstance(resource, StopBarrier) and resource.name == "version":
+            still_stopped = tuple(runner for runner in resource.stopped if runner != api_server_runner)
+            yield replace(resource, stopped=still_stopped)
+        elif resource == scheduler_runner:
+            yield resource
+            yield from moved
+        elif resource not in moved:
+            yield resource
 
 
-def _prepared(context: Context, versions: Sequence[Context]) -> Iterator[Resource]:
+def _prepared_stage(context: Context, versions: Sequence[Context]) -> Iterator[Resource]:
+    """Yield what every host needs before it runs a component: its settings, the runtime, images and binaries.
+
+    `versions` has the installed Kubernetes version, followed by the target of an upgrade if there is one.
+    """
     spec = context.spec
     if not keeps_swap(spec.cluster):
         yield NoSwap()
-    yield from (Module(name) for name in (*MODULES, *proxy_modules(spec.cluster), *spec.modules))
+    for name in (*MODULES, *proxy_modules(spec.cluster), *spec.modules):
+        yield Module(name)
     yield from sysctls(spec)
     yield from host_files.resources(context)
     yield from LIMITS  # after the files, which may set them
@@ -152,106 +179,142 @@ def _prepared(context: Context, versions: Sequence[Context]) -> Iterator[Resourc
     yield from network_managers()
     yield from disks.guards(spec)
     yield from with_bundled_runtime(context, versions, runtime(context))
-    in_use = {artifact.ref for artifact in versions[0].spec.artifacts}
-    images = (artifact for version in versions for artifact in version.spec.artifacts if artifact.kind == "image")
-    yield from (Image(image, staged=image.ref not in in_use) for image in images)
-    yield from _binaries(context, versions, late=False)
+    yield from _images(versions)
+    yield from _binaries(context, versions, after_kubelet=False)
     yield from pod_network(context)
     if spec.cluster.pod_network == "routed":
         yield Masquerade(spec.cluster.pod_subnets, spec.cluster.service_subnets)
 
 
-def _binaries(context: Context, versions: Sequence[Context], *, late: bool) -> Iterator[Resource]:
-    """Yield the binaries that are installed before kubelet starts or, with `late`, after it.
+def _images(versions: Sequence[Context]) -> Iterator[Resource]:
+    """Yield the images of all versions. Those that only the target of an upgrade uses are staged."""
+    installed_refs = {artifact.ref for artifact in versions[0].spec.artifacts}
+    for version in versions:
+        for artifact in version.spec.artifacts:
+            if artifact.kind == "image":
+                yield Image(artifact, staged=artifact.ref not in installed_refs)
 
-    A worker does not need its command-line tools (150 MB), so its join does not wait for them. An upgrade does,
-    because it tries them.
+
+def _binaries(context: Context, versions: Sequence[Context], *, after_kubelet: bool) -> Iterator[Resource]:
+    """Yield the binaries that are installed before kubelet starts or after it, and the links to the running version.
+
+    A worker does not need its command-line tools (150 MB), so they come after kubelet, and its join does not wait for
+    them. An upgrade does, because it tests them.
     """
-    binaries = [
-        Binary(artifact, version.spec.cluster.kubernetes_version, background=late and len(versions) == 1)
-        for version in versions
-        for artifact in version.spec.artifacts
-        if artifact.kind == "binary"
-        and late == (artifact.name in COMMAND_LINE_TOOLS and not context.spec.is_control_plane)
-    ]
+    is_upgrading = len(versions) > 1
+    background = after_kubelet and not is_upgrading
+    binaries: list[Binary] = []
+    for version in versions:
+        for artifact in version.spec.artifacts:
+            can_wait = artifact.name in COMMAND_LINE_TOOLS and not context.spec.is_control_plane
+            if artifact.kind == "binary" and can_wait == after_kubelet:
+                binaries.append(Binary(artifact, version.spec.cluster.kubernetes_version, background=background))
     yield from binaries
-    yield from (binary.link for binary in binaries if binary.version == context.spec.cluster.kubernetes_version)
+    for binary in binaries:
+        if binary.version == context.spec.cluster.kubernetes_version:
+            yield binary.link
 
 
 def _docker_images(versions: Sequence[Context]) -> Iterator[Resource]:
-    for context in versions:
-        names = [name for name, mode in run_modes(context.spec).items() if mode == "docker"]
-        yield from (DockerImage(context.artifact("image", name)) for name in names)
+    for version in versions:
+        for name, mode in run_modes(version.spec).items():
+            if mode == "docker":
+                yield DockerImage(version.artifact("image", name))
 
 
-def _etcd(context: Context) -> Iterator[Resource]:
-    if not context.spec.is_control_plane:
+def _etcd_stage(context: Context) -> Iterator[Resource]:
+    """Yield a control-plane host's keys and certificates, its kubelet, and its etcd member."""
+    spec = context.spec
+    if not spec.is_control_plane:
         return
     yield Directory(PKI, 0o755)
-    replaced = context.spec.secrets
-    external_keys = [CA_FILES[name].with_suffix(".key") for name in context.spec.cluster.external_cas]
-    secrets = (Secret(KUBERNETES / name, name, mode, replaced.get(name, "")) for name, mode in CONTROL_PLANE_SECRETS)
-    yield from (secret for secret in secrets if secret.path not in external_keys)
-    if "kubernetes" in context.spec.rotating_keys:
-        yield Secret(KUBERNETES / SIGNING, SIGNING, 0o644, replaced.get(SIGNING, ""))
-    if context.spec.cluster.encryption_at_rest:
-        yield Secret(ENCRYPTION_CONFIG, "encryption-config", 0o600, replaced.get("encryption-config", ""))
-    yield from still_used(context.spec.cluster)
+    yield from _control_plane_secrets(spec)
+    yield from still_used(spec.cluster)
     yield from _credentials(context)
-    if external_keys:  # request kubelet's CSR with the others, so that the external CA can sign all of them at once
-        yield from (each for each in kubelet(context) if isinstance(each, CertificateFiles))
-    if not context.spec.cluster.external_etcd:
-        yield from (Directory(ETCD_DATA, 0o700), *_restore_check(context), *_origin(context), EtcdData())
-    yield from _changeover(context)
+    if spec.cluster.external_cas:
+        # Request kubelet's CSR with the others, so that the external CA can sign all of them at once.
+        yield from (resource for resource in kubelet(context) if isinstance(resource, CertificateFiles))
+    if not spec.cluster.external_etcd:
+        yield Directory(ETCD_DATA, 0o700)
+        yield from _restore_check(context)
+        yield from _etcd_origin(context)
+        yield EtcdData()
+    yield from _upgrade_barriers(context)
     yield from kubelet(context)
-    if context.spec.etcd is not None:
-        yield from _peer_redirect(context.spec)
-        yield founding(component("etcd", context), context.spec)
-        yield from _member(context)
+    if spec.etcd is not None:
+        yield from _peer_redirect(spec)
+        yield founding(component("etcd", context), spec)
+        yield from _etcd_member(context)
+
+
+def _control_plane_secrets(spec: NodeSpec) -> Iterator[Resource]:
+    """Yield the secrets that all control-plane hosts share. The key of an external CA is not among them."""
+    external_keys = [CA_FILES[name].with_suffix(".key") for name in spec.cluster.external_cas]
+    for name, mode in CONTROL_PLANE_SECRETS:
+        if KUBERNETES / name not in external_keys:
+            yield _secret(spec, name, KUBERNETES / name, mode)
+    if "kubernetes" in spec.rotating_keys:
+        yield _secret(spec, SIGNING, KUBERNETES / SIGNING, 0o644)
+    if spec.cluster.encryption_at_rest:
+        yield _secret(spec, "encryption-config", ENCRYPTION_CONFIG, 0o600)
+
+
+def _secret(spec: NodeSpec, name: str, path: Path, mode: int) -> Secret:
+    """Return the file with the named secret. If the spec has a digest for the secret, the content must match it."""
+    return Secret(path, name, mode, sha256=spec.secrets.get(name, ""))
 
 
 def _peer_redirect(spec: NodeSpec) -> Iterator[Resource]:
     """Let two members that both have a new address find each other. Otherwise one can connect, which is enough."""
-    moved = tuple((old, peer.address) for peer in spec.peers for old in peer.previous_addresses)
-    if moved and spec.node.previous_addresses:
-        yield PeerRedirect(spec.node.address, moved)
+    old_and_new_addresses: list[tuple[str, str]] = []
+    for peer in spec.peers:
+        old_and_new_addresses += [(old_address, peer.address) for old_address in peer.previous_addresses]
+    if old_and_new_addresses and spec.node.previous_addresses:
+        yield PeerRedirect(spec.node.address, tuple(old_and_new_addresses))
 
 
-def _changeover(context: Context) -> Iterator[Resource]:
+def _upgrade_barriers(context: Context) -> Iterator[Resource]:
     """Stop the control plane before the kubelet of another minor version starts, and start it afterwards, as at boot.
 
     As a result kubelet never talks to an older API server, and no pod starts twice: a kubelet of another minor version
     may restart all of its pods. That is the only reason to stop etcd here.
     """
-    if context.spec.serves_api:
-        version = context.spec.cluster.kubernetes_version
-        yield StopBarrier("version", version, tuple(_run(name, context)[-1] for name in CONTROL_PLANE_COMPONENTS[1:]))
-        if context.spec.etcd is not None:
-            yield StopBarrier("minor-version", minor_of(version), _run("etcd", context)[-1:])
+    if not context.spec.serves_api:
+        return
+    version = context.spec.cluster.kubernetes_version
+    yield StopBarrier("version", version, stopped=tuple(_runner(name, context) for name in KUBERNETES_COMPONENTS))
+    if context.spec.etcd is not None:
+        yield StopBarrier("minor-version", minor_of(version), stopped=(_runner("etcd", context),))
 
 
-def _member(context: Context) -> Iterator[Resource]:
+def _etcd_member(context: Context) -> Iterator[Resource]:
     """Stop the API server before its etcd member and start it afterwards, even if its run mode also changes.
 
     An API server that kept running would hang its clients, including kubelet, which then would not start the new etcd
     for half a minute (kubernetes#139502). Its connections would also keep the old etcd from exiting.
     """
     if not context.spec.reaches("control-plane"):
-        yield from _run("etcd", context)
+        yield from _component_resources("etcd", context)
         return
-    *server_needs, api_server = _run("kube-apiserver", context)
-    *member_needs, member = _run("etcd", context, api_server.replaces)
+    *api_server_prerequisites, api_server_runner = _component_resources("kube-apiserver", context)
+    # The API server in its previous run mode, if any, is removed before etcd in its previous run mode.
+    *etcd_prerequisites, etcd_runner = _component_resources("etcd", context, undo_first=api_server_runner.replaces)
     etcd = component("etcd", context)
-    settings = encode((etcd.image, etcd.command, etcd.restarted, context.spec.cluster.component("etcd")))
-    yield from (*server_needs, *member_needs, StopBarrier("etcd", digest(settings)[:12], (api_server,)), member)
+    etcd_settings = encode((etcd.image, etcd.command, etcd.restarted, context.spec.cluster.component("etcd")))
+    yield from api_server_prerequisites
+    yield from etcd_prerequisites
+    # Stops the API server whenever something changes that restarts etcd.
+    yield StopBarrier("etcd", digest(etcd_settings)[:12], stopped=(api_server_runner,))
+    yield etcd_runner
 
 
 def _restore_check(context: Context) -> Iterator[Resource]:
-    if (check := context.spec.restore_check) is not None:
+    check = context.spec.restore_check
+    if check is not None:
         yield RestoreVerification(check.token, check.snapshot, _restore_tool(context))
 
 
-def _origin(context: Context) -> Iterator[Resource]:
+def _etcd_origin(context: Context) -> Iterator[Resource]:
     """Yield the marker that distinguishes this etcd membership's data from that of an earlier membership."""
     spec = context.spec
     membership = context.spec.etcd
@@ -262,79 +325,97 @@ def _origin(context: Context) -> Iterator[Resource]:
 
 
 def _restore_tool(context: Context) -> Path:
-    found = {artifact.name: artifact for artifact in context.spec.artifacts if artifact.kind == "binary"}
-    tool = next((found[name] for name in TOOLS if name in found), None) or context.artifact("binary", TOOLS[0])
+    """Return the path of the best binary for restoring a snapshot. Raises InvalidInput if the bundle has none."""
+    binaries = {artifact.name: artifact for artifact in context.spec.artifacts if artifact.kind == "binary"}
+    available = [binaries[name] for name in TOOLS if name in binaries]
+    # If there is none, `artifact` raises the usual error about the preferred one.
+    tool = available[0] if available else context.artifact("binary", TOOLS[0])
     return Binary(tool, context.spec.cluster.kubernetes_version).path
 
 
 def _credentials(context: Context) -> Iterator[Resource]:
     """Yield all certificates and kubeconfigs but kubelet's. Only the first host gets super-admin.conf (no RBAC)."""
     spec = context.spec
-    algorithm = context.spec.cluster.key_algorithm
+    algorithm = spec.cluster.key_algorithm
     for certificate in certificates(spec.cluster, spec.node, spec.peers):
-        kubelets = certificate.name in ("kubelet", KUBELET_SERVING)
-        if kubelets or (certificate.name == "super-admin.conf" and not spec.is_first):
+        if certificate.name in ("kubelet", KUBELET_SERVING):
             continue
-        certificate = replace(certificate, issued_after=spec.renew_before)
-        if certificate.kubeconfig is None:
-            yield CertificateFiles(certificate, algorithm)
+        if certificate.name == "super-admin.conf" and not spec.is_first:
+            continue
+        wanted = replace(certificate, issued_after=spec.renew_before)
+        if wanted.kubeconfig is None:
+            yield CertificateFiles(wanted, algorithm)
         else:
             server = local_api(spec.node) if spec.is_control_plane else api_server(context)
-            yield Kubeconfig(certificate, algorithm, server, spec.cluster.name, PKI / "ca.crt")
+            yield Kubeconfig(wanted, algorithm, server, spec.cluster.name, PKI / "ca.crt")
 
 
-def _control_plane(context: Context) -> Iterator[Resource]:
-    if context.spec.is_control_plane:
-        for name in CONTROL_PLANE_COMPONENTS[1:] if context.spec.serves_api else ():
-            yield from _run(name, context)
-        yield from _balancer(context)
+def _control_plane_stage(context: Context) -> Iterator[Resource]:
+    if not context.spec.is_control_plane:
+        return
+    if context.spec.serves_api:
+        for name in KUBERNETES_COMPONENTS:
+            yield from _component_resources(name, context)
+    yield from _balancer(context)
 
 
 def _reboot(context: Context) -> Iterator[Resource]:
     """Yield the requested update or reboot. The control plane stops before its load balancer, and etcd stops last."""
     spec = context.spec
-    request = context.spec.reboot
-    if request is not None and request.action == "update":
+    request = spec.reboot
+    if request is None:
+        return
+    if request.action == "update":
         yield UpdatedPackages(request, context.facts.os_family)
-    elif request is not None and spec.serves_api:
-        control_plane = tuple(_run(name, context)[-1] for name in CONTROL_PLANE_COMPONENTS[1:])
-        yield Rebooted(request, (control_plane, _balancer(context)[-1:]))
-    elif request is not None:
+    elif spec.serves_api:
+        control_plane = tuple(_runner(name, context) for name in KUBERNETES_COMPONENTS)
+        balancer = (_runner(spec.balancer.kind, context),) if spec.balancer else ()
+        yield Rebooted(request, (control_plane, balancer))
+    else:
         yield Rebooted(request)
 
 
 def _kubelet_settings(context: Context) -> Iterator[Resource]:
     cluster = context.spec.cluster
-    if (flags := cluster.component("kubelet").extra_args) or cluster.kubelet:
+    flags = cluster.component("kubelet").extra_args
+    if flags or cluster.kubelet:
         yield KubeletSettings(cluster.kubelet, flags, context.spec.adopted)
 
 
 def _balancer(context: Context) -> tuple[Resource, ...]:
-    return _run(context.spec.balancer.kind, context) if context.spec.balancer else ()
+    return _component_resources(context.spec.balancer.kind, context) if context.spec.balancer else ()
 
 
-def _run(name: str, context: Context, after: tuple[str, ...] = ()) -> tuple[Resource, ...]:
-    return run(component(name, context), context.spec.cluster.component(name).run_mode, context, after)
+def _component_resources(name: str, context: Context, undo_first: tuple[str, ...] = ()) -> tuple[Resource, ...]:
+    """Return the resources of the named component in its run mode. The last one runs it."""
+    return run(component(name, context), context.spec.cluster.component(name).run_mode, context, undo_first)
 
 
-def _node(context: Context) -> Iterator[Resource]:
+def _runner(name: str, context: Context) -> Resource:
+    """Return the static pod, unit or container that runs the named component."""
+    return _component_resources(name, context)[-1]
+
+
+def _node_stage(context: Context) -> Iterator[Resource]:
+    """Yield what makes the host a node of the cluster. A control-plane host already has its kubelet by then."""
     spec = context.spec
     if not spec.is_control_plane:
-        yield Secret(PKI / "ca.crt", "pki/ca.crt", 0o644, spec.secrets.get("pki/ca.crt", ""))
+        yield _secret(spec, "pki/ca.crt", PKI / "ca.crt", 0o644)
         yield from kubelet(context)
         yield from _credentials(context)
         yield from _balancer(context)
     if runs_proxy(spec):
-        yield from _run(PROXY, context)
+        yield from _component_resources(PROXY, context)
     yield ProxyMode(proxy_mode(spec.cluster), proxy_address(spec.cluster, "metricsBindAddress"))
     yield from routes(context)
     yield from virtual_ip(context)
     if spec.is_control_plane:
         yield KubectlConfig(f"https://{spec.cluster.endpoint}")
         yield from stagger(spec)
-        yield from map(SnapshotCopy, spec.snapshots)
-    if spec.is_control_plane and spec.store_epoch:
-        yield from coordinator(spec)
+        for snapshot in spec.snapshots:
+            yield SnapshotCopy(snapshot)
+        if spec.store_epoch:  # the coordinator is replicated
+            yield from coordinator(spec)
     if spec.containerd:
         yield PackageVersion(("containerd", "containerd.io"), spec.containerd, context.facts.os_family)
     if spec.self_upgrade is not None:

@@ -14,8 +14,11 @@ from kubefort_agent.core.components.host_files import with_files
 
 def component(name: str, context: Context) -> Component:
     """Return the named component with the operator's settings applied."""
-    base: Component = import_module(f"{__name__}.{name.replace('-', '_')}").component(context)
     cluster = context.spec.cluster
+    module = import_module(f"{__name__}.{name.replace('-', '_')}")
+    built: Component = module.component(context)
     settings = on_host(cluster.component(name), context.spec.node.address)
-    custom = with_files(customise(hardened(base, cluster), settings), cluster)
-    return replace(custom, restarted=context.spec.restarts.get(name, ""))
+    built = hardened(built, cluster)
+    built = customise(built, settings)
+    built = with_files(built, cluster)
+    return replace(built, restarted=context.spec.restarts.get(name, ""))

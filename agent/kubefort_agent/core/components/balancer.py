@@ -17,16 +17,16 @@ STATUS_PORT = BALANCER_STATUS_PORT
 
 
 def balancer(
-    name: BalancerKind, context: Context, settings: LiveFile, subcommand: tuple[str, ...], stop_signal: str
+    name: BalancerKind, context: Context, settings: LiveFile, *, subcommand: tuple[str, ...], stop_signal: str
 ) -> Component:
     """Build the component. Run mode systemd uses the host package's binary; the others use the bundle's image."""
     directory = str(settings.path.parent)
     ca = str(PKI / "ca.crt")
-    packaged = context.spec.cluster.component(name).run_mode == "systemd"
+    uses_host_package = context.spec.cluster.component(name).run_mode == "systemd"
     return Component(
         name=name,
         title=f"{name} load balancer for the Kubernetes API servers",
-        image="" if packaged else _image(name, context),
+        image="" if uses_host_package else _image(name, context),
         args=(),
         subcommand=subcommand,
         port=STATUS_PORT,
@@ -38,7 +38,7 @@ def balancer(
         stop_signal=stop_signal,
         privileged=False,
         settings=(settings,),
-        replaces_unit=tuple(other for other in BALANCERS if other != name),
+        alternatives=tuple(kind for kind in BALANCERS if kind != name),
     )
 
 
@@ -56,7 +56,8 @@ def servers(balancer: Balancer) -> tuple[str, ...]:
 
 def address(balancer: Balancer) -> str:
     """Return the listen address. The default includes IPv6 only in IPv6 clusters: other hosts may reject it."""
-    default = "::" if any(":" in server for server in balancer.servers) else "0.0.0.0"  # noqa: S104
+    is_ipv6_cluster = any(":" in server for server in balancer.servers)
+    default = "::" if is_ipv6_cluster else "0.0.0.0"  # noqa: S104
     return require_address(balancer.address or default, "the address of the load balancer")
 
 

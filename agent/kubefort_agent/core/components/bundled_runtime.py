@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import fields, replace
 
 from kubefort.errors import InvalidInput
-from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.spec import Artifact, NodeSpec
 from kubefort.model.releases.runtimes import BINARIES, PARTS, TITLES, Part, artifacts_of, version_of
 
 from kubefort_agent.core.components.component import Context
@@ -60,15 +60,14 @@ def from_bundle(spec: NodeSpec, installed: InstalledParts) -> frozenset[Part]:
     With the source "auto", a part that the agent has installed stays, even if the host gets its own copy later. The
     source "host" removes installed CNI plugins only if the host has others, because some distributions package none.
     """
-    missing = set(PARTS) - installed.own
-    wanted: dict[str, Iterable[Part]] = {
-        "auto": missing | installed.bundled,
+    not_on_host = set(PARTS) - installed.own
+    wanted_by_source: dict[str, Iterable[Part]] = {
+        "auto": not_on_host | installed.bundled,
         "bundle": PARTS,
-        "host": missing & installed.bundled & {"cni"},
+        "host": not_on_host & installed.bundled & {"cni"},
     }
-    return frozenset(
-        part for part in wanted[spec.cluster.container_runtime.source] if artifacts_of(part, spec.artifacts)
-    )
+    wanted = wanted_by_source[spec.cluster.container_runtime.source]
+    return frozenset(part for part in wanted if artifacts_of(part, spec.artifacts))
 
 
 def lacking(spec: NodeSpec, installed: InstalledParts) -> frozenset[Part]:
@@ -94,39 +93,70 @@ def with_bundled_runtime(
     """
     spec = context.spec
     installed = context.facts.runtime
-    if lost := sorted(installed.bundled & lacking(spec, installed)):
+    _require_safe_change(spec, installed)
+    bundles_containerd = "containerd" in from_bundle(spec, installed)
+
+    if bundles_containerd:
+        yield ContainerdData()
+    for version in versions:
+        yield from _binaries(version.spec, installed)
+    for binary in _binaries(spec, installed):
+        yield binary.link
+    for plugin in _cni_plugins(spec, installed):
+        yield CniPlugin(plugin)
+    # Only one version of the CNI plugins can be installed. Those of the other version wait in the cache.
+    for version in versions:
+        if version.spec.artifacts != spec.artifacts:
+            for plugin in _cni_plugins(version.spec, installed):
+                yield CachedArtifact(plugin)
+    for resource in settings:
+        yield _for_bundled_containerd(resource, spec) if bundles_containerd else resource
+
+
+def _require_safe_change(spec: NodeSpec, installed: InstalledParts) -> None:
+    """Raise InvalidInput if the spec would leave the host without a part, or drop its settings for containerd."""
+    lost_parts = sorted(installed.bundled & lacking(spec, installed))
+    if lost_parts:
+        titles = " and ".join(TITLES[part] for part in lost_parts)
         raise InvalidInput(
-            f"cannot remove the bundle's {' and '.join(TITLES[part] for part in lost)}: the host has no replacement",
+            f"cannot remove the bundle's {titles}: the host has no replacement",
             "set containerRuntime.source to auto and use a bundle with a container runtime, or install the packages",
         )
-    parts = from_bundle(spec, installed)
-    if "containerd" in parts - installed.bundled and installed.blocker:
+    newly_bundled_parts = from_bundle(spec, installed) - installed.bundled
+    if "containerd" in newly_bundled_parts and installed.blocker:
         raise InvalidInput(installed.blocker, BLOCKER_HINT)
-    if "containerd" in parts:
-        yield ContainerdData()
-    yield from (binary for version in versions for binary in _binaries(version.spec, installed))
-    yield from (binary.link for binary in _binaries(spec, installed))
-    yield from map(CniPlugin, artifacts_of("cni", spec.artifacts) if "cni" in parts else ())
-    for other in (version.spec for version in versions if version.spec.artifacts != spec.artifacts):
-        yield from map(
-            CachedArtifact, artifacts_of("cni", other.artifacts) if "cni" in from_bundle(other, installed) else ()
-        )
-    for each in settings:
-        if "containerd" in parts and isinstance(each, ContainerdConfig):
-            yield replace(each, bundled=version_of("containerd", spec.artifacts))
-        else:
-            yield _unit(each, spec) if "containerd" in parts and isinstance(each, Unit) and each.name == UNIT else each
+
+
+def _cni_plugins(spec: NodeSpec, installed: InstalledParts) -> Sequence[Artifact]:
+    """Return the CNI plugins of the spec's bundle, or none if the host uses its own."""
+    return artifacts_of("cni", spec.artifacts) if "cni" in from_bundle(spec, installed) else ()
+
+
+def _for_bundled_containerd(resource: Resource, spec: NodeSpec) -> Resource:
+    """Adapt containerd's configuration or unit to the bundle's containerd. Return any other resource unchanged."""
+    if isinstance(resource, ContainerdConfig):
+        return replace(resource, bundled=version_of("containerd", spec.artifacts))
+    if isinstance(resource, Unit) and resource.name == UNIT:
+        return _bundled_unit(resource, spec)
+    return resource
 
 
 def _binaries(spec: NodeSpec, installed: InstalledParts) -> list[Binary]:
-    parts = [part for part in BINARIES if part in from_bundle(spec, installed)]
+    bundled_parts = from_bundle(spec, installed)
     version = spec.cluster.kubernetes_version
-    return [Binary(artifact, version) for part in parts for artifact in artifacts_of(part, spec.artifacts)]
+    binaries: list[Binary] = []
+    for part in BINARIES:
+        if part in bundled_parts:
+            binaries += [Binary(artifact, version) for artifact in artifacts_of(part, spec.artifacts)]
+    return binaries
 
 
-def _unit(unit: Unit, spec: NodeSpec) -> Unit:
-    """Add the unit file, and restart for a new containerd. The shim and runc start with each container."""
-    bundled = ContainerdUnit(**{field.name: getattr(unit, field.name) for field in fields(Unit)})
-    return replace(
-        bundled, content=_UNIT, restart_on=(*unit.restart_on, artifacts_of("containerd", spec.artifacts)[0].sha256)
-    )
+def _bundled_unit(unit: Unit, spec: NodeSpec) -> Unit:
+    """Return the unit with Kubefort's unit file, and with a restart whenever containerd's binary changes.
+
+    A new shim or runc needs no restart, because they start with each container.
+    """
+    unit_fields = {field.name: getattr(unit, field.name) for field in fields(Unit)}
+    containerd_binary = artifacts_of("containerd", spec.artifacts)[0]
+    restart_on = (*unit.restart_on, containerd_binary.sha256)
+    return replace(ContainerdUnit(**unit_fields), content=_UNIT, restart_on=restart_on)

@@ -19,13 +19,16 @@ from kubefort_agent.system.facts import HostFacts
 UNPRIVILEGED_ID = 65534
 """User and group ID of unprivileged containers."""
 
-SCORE = -997
+OOM_SCORE_ADJ = -997
 """The oom_score_adj that kubelet gives to system-node-critical pods."""
 
 
 @dataclass(frozen=True)
 class Mount:
-    """A host directory or file that the component can access. Names are unique within a component."""
+    """A host directory or file that the component can access. Names are unique within a component.
+
+    `kind` is the type of a hostPath volume. With "", nothing is checked or created.
+    """
 
     name: str
     host_path: str
@@ -55,12 +58,12 @@ class Component:
         other_ports: The ports that it listens on in addition to `port`.
         data: The argument that names its data directory, if two processes that share it would corrupt the data.
         subcommand: Arguments that do not have the form `--flag=value`.
-        binary: Path of the distribution package's binary, which a unit runs; "" means the bundle's binary.
-        stop_signal: The signal for a graceful shutdown; "" means the default.
+        binary: Path of the distribution package's binary, which a unit runs; None means the bundle's binary.
+        stop_signal: The signal for a graceful shutdown; None means the default.
         privileged: Whether it runs as root.
         settings: Resources that must be applied before it runs, such as configuration files that it can reload.
         filters_packets: Whether it configures the host's packet filter.
-        replaces_unit: Alternative components; a host runs only this component or one of them.
+        alternatives: Alternative components; a host runs only this component or one of them.
         restarted: When a restart was last requested; "" if never.
     """
 
@@ -81,12 +84,12 @@ class Component:
     other_ports: tuple[int, ...] = ()
     data: str = ""
     subcommand: tuple[str, ...] = ()
-    binary: str = ""
-    stop_signal: str = ""
+    binary: str | None = None
+    stop_signal: str | None = None
     privileged: bool = True
     settings: tuple[Resource, ...] = ()
     filters_packets: bool = False
-    replaces_unit: tuple[str, ...] = ()
+    alternatives: tuple[str, ...] = ()
     restarted: str = ""
 
     @property
@@ -118,6 +121,10 @@ class Context:
         """Return the reference of an image in the host's bundle. Raises InvalidInput if the image is missing."""
         return self.artifact("image", name).ref
 
+    def require_artifact(self, kind: Literal["binary", "image"], name: str) -> None:
+        """Raise InvalidInput if the host's bundle lacks the artifact."""
+        self.artifact(kind, name)
+
     def artifact(self, kind: Literal["binary", "image"], name: str) -> Artifact:
         """Return an artifact of the host's bundle. Raises InvalidInput if the artifact is missing."""
         for artifact in self.spec.artifacts:
@@ -138,13 +145,18 @@ def customise(component: Component, settings: ComponentSettings) -> Component:
         Mount(volume.name, volume.host_path, volume.mount_path, volume.read_only, volume.path_type)
         for volume in settings.extra_volumes
     ]
-    names = {volume.name for volume in volumes}
-    targets = {Path(volume.mount_path) for volume in volumes}
-    kept = [mount for mount in component.mounts if mount.name not in names and Path(mount.mount_path) not in targets]
+    replaced_names = {volume.name for volume in volumes}
+    replaced_paths = {Path(volume.mount_path) for volume in volumes}
+    kept = [
+        mount
+        for mount in component.mounts
+        if mount.name not in replaced_names and Path(mount.mount_path) not in replaced_paths
+    ]
+    environment = dict(component.environment) | settings.extra_envs
     return replace(
         component,
         args=arguments(combine(component.name, dict(component.args), settings.extra_args)),
         mounts=(*kept, *volumes),
-        environment=tuple((dict(component.environment) | settings.extra_envs).items()),
+        environment=tuple(environment.items()),
         patch=settings.patch,
     )

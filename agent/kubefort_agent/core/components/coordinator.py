@@ -17,20 +17,27 @@ from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
 
 def coordinator(spec: NodeSpec) -> tuple[Resource, ...]:
     """Return the replica's resources. Bundles come first, because it may become the leader as soon as it runs."""
-    key = f"store-key-{spec.store_epoch}"
+    key_name = f"store-key-{spec.store_epoch}"
+    key_file = CACHE_DIRECTORY / key_name
     addresses = tuple(node.address for node in spec.control_planes())
-    own_first = sorted(addresses, key=lambda address: address != spec.node.address)
     config = Coordinators(
         epoch=spec.store_epoch,
         address=spec.node.address,
         addresses=addresses,
-        key=str(CACHE_DIRECTORY / key),
-        etcd=spec.cluster.external_etcd or tuple(f"https://{host_port(each, CLIENT_PORT)}" for each in own_first),
+        key=str(key_file),
+        etcd=spec.cluster.external_etcd or _member_urls(addresses, local_address=spec.node.address),
         etcd_files=(f"{PKI}/etcd/ca.crt", f"{PKI}/apiserver-etcd-client.crt", f"{PKI}/apiserver-etcd-client.key"),
     )
+    bundles = [BundleCopy(version, parts) for version, parts in spec.bundles.items()]
     return (
-        *(BundleCopy(version, parts) for version, parts in spec.bundles.items()),
-        Secret(CACHE_DIRECTORY / key, key),
+        *bundles,
+        Secret(key_file, key_name),
         File(COORDINATORS, encode(config)),
-        CoordinatorUnit("kubefort-coordinator.service", ""),
+        CoordinatorUnit("kubefort-coordinator.service", content=""),
     )
+
+
+def _member_urls(addresses: tuple[str, ...], local_address: str) -> tuple[str, ...]:
+    """Return the client URLs of the etcd members at these addresses, the local member's first."""
+    local_first = sorted(addresses, key=lambda address: address != local_address)
+    return tuple(f"https://{host_port(address, CLIENT_PORT)}" for address in local_first)

@@ -15,8 +15,11 @@ from kubefort_agent.core.components.component import Component, Context, HttpChe
 from kubefort_agent.core.resources.etcd_founding import EtcdFounding
 
 _FOUNDING_FLAGS = (
-    *("name", "advertise-client-urls", "initial-advertise-peer-urls"),
-    *("initial-cluster", "initial-cluster-token"),
+    "name",
+    "advertise-client-urls",
+    "initial-advertise-peer-urls",
+    "initial-cluster",
+    "initial-cluster-token",
 )
 
 
@@ -28,7 +31,7 @@ def peer_url(node: Node) -> str:
 def component(context: Context) -> Component:
     """Build the host's etcd member."""
     spec = context.spec
-    table = etcd_rules(context.rules, context.image("etcd"))
+    rules = etcd_rules(context.rules, context.image("etcd"))
     node = spec.node
     pki = PKI / "etcd"
     host, port = health_listener("etcd", spec.cluster, node.address)
@@ -36,7 +39,7 @@ def component(context: Context) -> Component:
     flags = {
         **default_flags("etcd", spec.cluster, node.name, node.address),
         **_membership(context),
-        **dict(table.etcd_flags),
+        **dict(rules.etcd_flags),
     }
 
     def check(path: str) -> HttpCheck:
@@ -48,9 +51,9 @@ def component(context: Context) -> Component:
         image=context.image("etcd"),
         args=arguments(flags),
         port=port,
-        liveness=check(table.etcd_liveness_path),
-        startup=check(table.etcd_startup_path),
-        readiness=check(table.etcd_readiness_path) if table.etcd_readiness_path else None,
+        liveness=check(rules.etcd_liveness_path),
+        startup=check(rules.etcd_startup_path),
+        readiness=check(rules.etcd_readiness_path) if rules.etcd_readiness_path else None,
         mounts=(
             Mount("etcd-data", str(ETCD_DATA), str(ETCD_DATA), read_only=False),
             Mount("etcd-certs", str(pki), str(pki), read_only=False),
@@ -68,9 +71,9 @@ def founding(etcd: Component, spec: NodeSpec) -> EtcdFounding:
     A host reaches the stage "node" only after the cluster was founded, so even an agent that has lost its own state
     does not found it again. A restored member has a token, and gets its data from a snapshot.
     """
-    is_new = spec.etcd is not None and spec.etcd.initial_cluster_state == "new" and not spec.etcd.token
+    is_founder = spec.etcd is not None and spec.etcd.initial_cluster_state == "new" and not spec.etcd.token
     flags = tuple(f"--{flag}={value}" for flag, value in etcd.args if flag in _FOUNDING_FLAGS)
-    return EtcdFounding(etcd.image, flags, founded=not is_new or spec.reaches("node"))
+    return EtcdFounding(etcd.image, flags, founded=not is_founder or spec.reaches("node"))
 
 
 def _membership(context: Context) -> dict[str, str]:

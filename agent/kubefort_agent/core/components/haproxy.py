@@ -108,20 +108,29 @@ _RULES = """\
 
 def component(context: Context) -> Component:
     """Build the host's haproxy. Its master process keeps running across reloads."""
-    file = settings(balancer_spec(context), context.spec.cluster.failover)
-    return balancer("haproxy", context, file, ("-W", "-db", "-f", str(CONFIG)), "SIGUSR1")
+    config_file = settings(balancer_spec(context), context.spec.cluster.failover)
+    arguments = ("-W", "-db", "-f", str(CONFIG))  # with a master process, in the foreground
+    return balancer("haproxy", context, config_file, subcommand=arguments, stop_signal="SIGUSR1")
 
 
 def settings(spec: Balancer, failover: Failover = _DEFAULTS) -> LiveFile:
     """Return haproxy.cfg. The server names appear in haproxy's statistics."""
+    listen = f"{address(spec)}:{spec.port}"
+    if address(spec) == "::":
+        listen += " v4v6"
+    api_servers = servers(spec)
+    # A server is down after this many failed checks in a row, which take 2 s each.
+    timeouts_until_down = failover.move_after_seconds // 2
+    # Its connections are closed after this many more verdicts, of which there are two a second.
+    verdicts_until_reset = 2 * (failover.reset_after_seconds - failover.move_after_seconds) + 1
     text = _CONFIG.format(
-        listen=f"{address(spec)}:{spec.port}" + (" v4v6" if address(spec) == "::" else ""),
+        listen=listen,
         ca=PKI / "ca.crt",
-        servers="\n".join(f"    server {server} {host_port(server)}" for server in servers(spec)),
-        ready="\n\n".join(_READY.format(name=server, address=host_port(server)) for server in servers(spec)),
-        rules="\n".join(_RULES.format(name=server) for server in servers(spec)),
-        timeouts=failover.move_after_seconds // 2,
-        verdicts=2 * (failover.reset_after_seconds - failover.move_after_seconds) + 1,
+        servers="\n".join(f"    server {server} {host_port(server)}" for server in api_servers),
+        ready="\n\n".join(_READY.format(name=server, address=host_port(server)) for server in api_servers),
+        rules="\n".join(_RULES.format(name=server) for server in api_servers),
+        timeouts=timeouts_until_down,
+        verdicts=verdicts_until_reset,
         status=STATUS_PORT,
     )
     return LiveFile(CONFIG, text.encode(), "haproxy", signal.SIGUSR2)

@@ -21,18 +21,19 @@ from kubefort_agent.core.resources.secret import Secret
 def hardened(component: Component, cluster: Cluster) -> Component:
     """Return the component with what `encryptionAtRest`, `profiling` and `profile` add to it."""
     name = component.name
-    if not (flags := hardening.flags(name, cluster)):
+    flags = hardening.flags(name, cluster)
+    if not flags:
         return component
-    volumes = hardening.volumes(name, cluster)
-    documents = hardening.documents(name, cluster)
-    mounts = (Mount(volume.name, volume.host_path, volume.mount_path, volume.read_only) for volume in volumes)
-    written = (Directory(Path(volume.host_path), 0o700) for volume in volumes if not volume.read_only)
-    files = (File(path, yaml.safe_dump(content).encode(), 0o600) for path, content in documents.items())
+    mounts = list(component.mounts)
+    settings = list(component.settings)
+    for volume in hardening.volumes(name, cluster):
+        mounts.append(Mount(volume.name, volume.host_path, volume.mount_path, volume.read_only))
+        if not volume.read_only:
+            settings.append(Directory(Path(volume.host_path), 0o700))
+    for path, content in hardening.documents(name, cluster).items():
+        settings.append(File(path, yaml.safe_dump(content).encode(), 0o600))
     return replace(
-        component,
-        args=arguments(dict(component.args) | flags),
-        mounts=(*component.mounts, *mounts),
-        settings=(*component.settings, *written, *files),
+        component, args=arguments(dict(component.args) | flags), mounts=tuple(mounts), settings=tuple(settings)
     )
 
 
@@ -41,9 +42,9 @@ def still_used(cluster: Cluster) -> Iterator[Resource]:
 
     A cluster that Kubefort created has such flags after another coordinator has adopted it.
     """
-    named = {value for _, value in arguments(cluster.component("kube-apiserver").extra_args)}
-    if str(hardening.ENCRYPTION_CONFIG) in named and not cluster.encryption_at_rest:
+    flag_values = {value for _, value in arguments(cluster.component("kube-apiserver").extra_args)}
+    if str(hardening.ENCRYPTION_CONFIG) in flag_values and not cluster.encryption_at_rest:
         yield Kept(Secret(hardening.ENCRYPTION_CONFIG, ""))
     for path in (hardening.AUDIT_POLICY, hardening.ADMISSION_CONFIG):
-        if str(path) in named and path not in hardening.documents("kube-apiserver", cluster):
+        if str(path) in flag_values and path not in hardening.documents("kube-apiserver", cluster):
             yield Kept(File(path, b""))

@@ -35,15 +35,18 @@ def resources(context: Context) -> Iterator[Resource]:
     """Yield the operator's files, and the registry and proxy configuration of containerd and kubelet."""
     spec = context.spec
     cluster = context.spec.cluster
-    yield from (
-        Secret(CACHE_DIRECTORY / name, name) for name in map(host_files.secret_name, host_files.sources(cluster))
-    )
+    # The content of the operator's source files arrives as secrets, which the resources below insert.
+    for source in host_files.sources(cluster):
+        name = host_files.secret_name(source)
+        yield Secret(CACHE_DIRECTORY / name, name)
     for file in cluster.files:
-        content = Insert(host_files.secret_name(file.source)) if file.source else file.content or ""
-        yield OperatorFile(Path(file.path), (content,), int(file.mode, 8))
+        content: Insert | str = file.content or ""
+        if file.source:
+            content = Insert(host_files.secret_name(file.source))
+        yield OperatorFile(Path(file.path), (content,), mode=int(file.mode, 8))
     yield from _registries(cluster, Path(context.facts.containerd_certs_dir))
     if cluster.proxy is not None:
-        yield OperatorFile(PROXY_ENVIRONMENT, tuple(_environment(cluster.proxy, no_proxy(spec))))
+        yield OperatorFile(PROXY_ENVIRONMENT, tuple(_proxy_environment(cluster.proxy, no_proxy(spec))))
         drop_in = f"[Service]\nEnvironmentFile=-{PROXY_ENVIRONMENT}\n".encode()
         for unit in ("containerd.service", "kubelet.service"):
             yield File(Path(f"/etc/systemd/system/{unit}.d/kubefort-proxy.conf"), drop_in, unit=unit)
@@ -60,59 +63,68 @@ def with_files(component: Component, cluster: Cluster) -> Component:
 
 
 def _registries(cluster: Cluster, directory: Path) -> Iterator[Resource]:
+    """Yield each registry's CA and hosts.toml in containerd's `directory`, and its login for kubelet."""
     for name, registry in cluster.registries.items():
         if registry.ca_file:
             ca = Insert(host_files.secret_name(registry.ca_file))
             yield OperatorFile(directory / name / "kubefort-ca.pem", (ca,), 0o644)
         if registry.mirrors or registry.ca_file or registry.insecure_skip_verify or registry.plain_http:
             yield OperatorFile(directory / name / "hosts.toml", tuple(_hosts_toml(cluster, name, directory)))
-        if registry.username:  # kubelet finds Docker Hub's credentials only under this name
-            yield RegistryLogin(
-                LOGINS, "https://index.docker.io/v1/" if name == _DOCKER_HUB else name, _login(registry)
-            )
+        if registry.username:
+            # kubelet finds Docker Hub's credentials only under this URL.
+            login_name = "https://index.docker.io/v1/" if name == _DOCKER_HUB else name
+            yield RegistryLogin(LOGINS, login_name, _basic_login(registry))
 
 
 def mirror_logins(cluster: Cluster) -> tuple[tuple[str, str, str], ...]:
-    """Return the value for Needs.mirror_logins."""
-    mirrors = {
-        host: each for name in cluster.registries for host, each in host_files.mirror_logins(cluster, name).items()
-    }
-    return tuple(
-        (host, each.username, str(CACHE_DIRECTORY / host_files.secret_name(each.password_file)))
-        for host, each in mirrors.items()
-    )
+    """Return (host, user name, file with the password) for each mirror that has credentials."""
+    mirrors: dict[str, Registry] = {}
+    for name in cluster.registries:
+        mirrors.update(host_files.mirror_logins(cluster, name))
+    logins = []
+    for host, mirror in mirrors.items():
+        password_file = CACHE_DIRECTORY / host_files.secret_name(mirror.password_file)
+        logins.append((host, mirror.username, str(password_file)))
+    return tuple(logins)
 
 
-def _login(registry: Registry) -> Insert:
+def _basic_login(registry: Registry) -> Insert:
     return Insert(host_files.secret_name(registry.password_file), "basic", registry.username)
 
 
 def _hosts_toml(cluster: Cluster, name: str, directory: Path) -> Iterator[str | Insert]:
     """Yield the parts of a registry's hosts.toml (containerd, docs/hosts.md). Mirrors are tried first, in order."""
-
-    def tls(host: str) -> Iterator[str]:
-        settings = cluster.registries.get(host, Registry())
-        if settings.ca_file:
-            yield f"ca = {json.dumps(str(directory / host / 'kubefort-ca.pem'))}\n"
-        if settings.insecure_skip_verify:
-            yield "skip_verify = true\n"
-
     registry = cluster.registries[name]
     yield HOSTS_HEADER
-    if name != "_default":
+    if name != "_default":  # containerd's name for all other registries, which has no server of its own
+        scheme = "http" if registry.plain_http else "https"
         server = "registry-1.docker.io" if name == _DOCKER_HUB else name
-        yield f'server = "{"http" if registry.plain_http else "https"}://{server}"\n'
-        yield from tls(name)
+        yield f'server = "{scheme}://{server}"\n'
+        yield from _tls_settings(cluster, name, directory)
     if not registry.mirrors:  # older releases of containerd 1.6 and 1.7 ignore a file without this table
         yield "\n[host]\n"
-    for url in dict.fromkeys(each.rstrip("/") for each in registry.mirrors):
-        parts = urlsplit(url)
+    unique_mirrors = dict.fromkeys(mirror.rstrip("/") for mirror in registry.mirrors)
+    for url in unique_mirrors:
+        url_parts = urlsplit(url)
         yield f'\n[host."{url}"]\ncapabilities = ["pull", "resolve"]\n'
-        if parts.path.startswith("/v2/"):  # a project in a registry such as Harbor; containerd must not append /v2
+        if url_parts.path.startswith("/v2/"):  # a project in a registry such as Harbor; containerd must not append /v2
             yield "override_path = true\n"
-        yield from tls(parts.netloc)
-        if mirror := host_files.mirror_logins(cluster, name).get(parts.netloc):
-            yield from (f'\n[host."{url}".header]\nauthorization = "Basic ', _login(mirror), '"\n')
+        yield from _tls_settings(cluster, url_parts.netloc, directory)
+        credentials = host_files.mirror_logins(cluster, name).get(url_parts.netloc)
+        if credentials is not None:
+            yield f'\n[host."{url}".header]\nauthorization = "Basic '
+            yield _basic_login(credentials)
+            yield '"\n'
+
+
+def _tls_settings(cluster: Cluster, host: str, directory: Path) -> Iterator[str]:
+    """Yield the lines of hosts.toml that say how to verify a registry or a mirror."""
+    registry = cluster.registries.get(host, Registry())
+    if registry.ca_file:
+        ca_file = directory / host / "kubefort-ca.pem"
+        yield f"ca = {json.dumps(str(ca_file))}\n"
+    if registry.insecure_skip_verify:
+        yield "skip_verify = true\n"
 
 
 def no_proxy(spec: NodeSpec) -> tuple[str, ...]:
@@ -120,10 +132,15 @@ def no_proxy(spec: NodeSpec) -> tuple[str, ...]:
     return http_proxy.exceptions(spec.cluster, (spec.node.address, spec.node.second_address), spec.node.name)
 
 
-def _environment(proxy: Proxy, bypass: tuple[str, ...]) -> Iterator[str | Insert]:
-    login = (Insert(host_files.secret_name(proxy.password_file), "url", proxy.username), "@") if proxy.username else ()
+def _proxy_environment(proxy: Proxy, bypass: tuple[str, ...]) -> Iterator[str | Insert]:
+    """Yield the parts of proxy.env. The login in a proxy's URL is inserted from a secret."""
     for variable, url in (("HTTP_PROXY", proxy.http_proxy), ("HTTPS_PROXY", proxy.https_proxy)):
-        if url:
-            scheme, _, rest = url.partition("://")
-            yield from (f"{variable}={scheme}://", *login, f"{rest}\n")
+        if not url:
+            continue
+        scheme, _, address = url.partition("://")
+        yield f"{variable}={scheme}://"
+        if proxy.username:
+            yield Insert(host_files.secret_name(proxy.password_file), "url", proxy.username)
+            yield "@"
+        yield f"{address}\n"
     yield f"NO_PROXY={','.join(bypass)}\n"

@@ -20,9 +20,10 @@ _FLEXVOLUMES = "/usr/libexec/kubernetes/kubelet-plugins/volume/exec"
 def component(context: Context) -> Component:
     """Build the host's controller manager. With a routed pod network, the coordinator allocates pod CIDRs instead."""
     cluster = context.spec.cluster
-    table = context.rules
+    rules = context.rules
     node = context.spec.node
     flags = default_flags("kube-controller-manager", cluster, node.name, node.address)
+    # While the CA rotates, ca.crt has several certificates, and the controller manager signs with exactly one.
     if "kubernetes" in context.spec.rotating_keys and flags["cluster-signing-cert-file"]:
         flags["cluster-signing-cert-file"] = str(KUBERNETES / SIGNING)
     host, port = health_listener("kube-controller-manager", cluster, node.address)
@@ -31,7 +32,7 @@ def component(context: Context) -> Component:
         Mount("kubeconfig", KUBECONFIG, KUBECONFIG, kind="FileOrCreate"),
         *ca_mounts(context),
     ]
-    if table.flexvolume_mount:
+    if rules.flexvolume_mount:
         mounts.append(Mount("flexvolume-dir", _FLEXVOLUMES, _FLEXVOLUMES, read_only=False))
     return Component(
         name="kube-controller-manager",

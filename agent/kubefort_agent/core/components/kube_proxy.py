@@ -27,28 +27,29 @@ def component(context: Context) -> Component:
     """Build the host's kube-proxy. Its sysctls are set beforehand, because a container cannot write to /proc/sys."""
     cluster = context.spec.cluster
     directory = str(CONFIG.parent)
-    config, (address, port) = (
-        proxy_configuration(cluster, str(KUBECONFIG)),
-        proxy_address(cluster, "healthzBindAddress"),
-    )
-    sysctls = {} if proxy_mode(cluster) == "nftables" else {"net.ipv4.conf.all.route_localnet": "1"}
+    config = proxy_configuration(cluster, str(KUBECONFIG))
+    health_address, health_port = proxy_address(cluster, "healthzBindAddress")
+    sysctls: dict[str, str] = {}
+    if proxy_mode(cluster) != "nftables":
+        sysctls["net.ipv4.conf.all.route_localnet"] = "1"
     if cluster.component(PROXY).run_mode == "docker":
-        sysctls |= _conntrack(config.get("conntrack", {}), context.facts.cpus)
+        # The agent sets these instead, and kube-proxy is told to leave them alone.
+        sysctls |= _conntrack_sysctls(config.get("conntrack", {}), context.facts.cpus)
         config["conntrack"] = _CONNTRACK_UNCHANGED
     return Component(
         name=PROXY,
         title="Kubernetes network proxy",
         image=context.image(PROXY),
         args=arguments({"config": str(CONFIG), "hostname-override": context.spec.node.name}),
-        port=port,
-        liveness=HttpCheck("/healthz", address, scheme="HTTP"),
+        port=health_port,
+        liveness=HttpCheck("/healthz", health_address, scheme="HTTP"),
         mounts=(
             Mount("config", directory, directory),
             Mount("kubeconfig", str(KUBECONFIG), str(KUBECONFIG), kind="FileOrCreate"),
             Mount("run", "/run", "/run", read_only=False),
             Mount("lib-modules", "/lib/modules", "/lib/modules"),
         ),
-        other_ports=proxy_ports(cluster)[1:],
+        other_ports=proxy_ports(cluster)[1:],  # the first is the health port
         read_at_start=(CONFIG, KUBECONFIG),
         settings=(
             File(CONFIG, document(config)),
@@ -59,15 +60,17 @@ def component(context: Context) -> Component:
     )
 
 
-def _conntrack(given: Mapping[str, Any], cpus: int) -> dict[str, str]:
+def _conntrack_sysctls(settings: Mapping[str, Any], cpus: int) -> dict[str, str]:
     """Return the sysctls that kube-proxy would set for its `conntrack` settings. Zero leaves a sysctl unchanged."""
-    per_core = given.get("maxPerCore", 32768)
+    # The defaults are kube-proxy's.
+    per_core = settings.get("maxPerCore", 32768)
+    max_connections = max(per_core * cpus, settings.get("min", 131072)) if per_core else 0
     values = {
-        "max": per_core and max(per_core * cpus, given.get("min", 131072)),
-        "tcp_timeout_established": seconds(given.get("tcpEstablishedTimeout", "24h")),
-        "tcp_timeout_close_wait": seconds(given.get("tcpCloseWaitTimeout", "1h")),
-        "tcp_be_liberal": given.get("tcpBeLiberal"),
-        "udp_timeout": seconds(given.get("udpTimeout")),
-        "udp_timeout_stream": seconds(given.get("udpStreamTimeout")),
+        "max": max_connections,
+        "tcp_timeout_established": seconds(settings.get("tcpEstablishedTimeout", "24h")),
+        "tcp_timeout_close_wait": seconds(settings.get("tcpCloseWaitTimeout", "1h")),
+        "tcp_be_liberal": settings.get("tcpBeLiberal"),
+        "udp_timeout": seconds(settings.get("udpTimeout")),
+        "udp_timeout_stream": seconds(settings.get("udpStreamTimeout")),
     }
     return {f"net.netfilter.nf_conntrack_{name}": str(int(value)) for name, value in values.items() if value}

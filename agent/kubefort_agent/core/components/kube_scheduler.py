@@ -17,7 +17,7 @@ def component(context: Context) -> Component:
     """Build the host's scheduler."""
     cluster = context.spec.cluster
     node = context.spec.node
-    table = context.rules
+    rules = context.rules
     flags = default_flags("kube-scheduler", cluster, node.name, node.address)
     host, port = health_listener("kube-scheduler", cluster, node.address)
     return Component(
@@ -26,8 +26,8 @@ def component(context: Context) -> Component:
         image=context.image("kube-scheduler"),
         args=arguments(flags),
         port=port,
-        liveness=HttpCheck(table.scheduler_liveness_path, host),
-        readiness=HttpCheck(table.scheduler_readiness_path, host) if table.scheduler_readiness_path else None,
+        liveness=HttpCheck(rules.scheduler_liveness_path, host),
+        readiness=HttpCheck(rules.scheduler_readiness_path, host) if rules.scheduler_readiness_path else None,
         mounts=(Mount("kubeconfig", KUBECONFIG, KUBECONFIG, kind="FileOrCreate"),),
         requests=tuple(REQUESTS["kube-scheduler"].items()),
         read_at_start=(Path(KUBECONFIG),),

@@ -79,7 +79,7 @@ def configuration(context: Context) -> dict[str, object]:
     """Return the KubeletConfiguration, without the zero values that kubeadm's marshaller writes."""
     cluster = context.spec.cluster
     facts = context.facts
-    table = context.rules
+    rules = context.rules
     config: dict[str, object] = {
         "cgroupDriver": facts.cgroup_driver,
         "resolvConf": str(resolv_conf.PATH),
@@ -89,9 +89,9 @@ def configuration(context: Context) -> dict[str, object]:
     if settings.gets_serving_certificate(cluster):
         config["tlsCertFile"] = str(KUBELET_SERVING_CRT)
         config["tlsPrivateKeyFile"] = str(KUBELET_SERVING_CRT.with_suffix(".key"))
-    if table.runtime_endpoint_in_config:
+    if rules.runtime_endpoint_in_config:
         config["containerRuntimeEndpoint"] = runtime_endpoint(context)
-    if table.fail_cgroup_v1 and facts.cgroup_version == 1:
+    if rules.fail_cgroup_v1 and facts.cgroup_version == 1:
         config["failCgroupV1"] = False
     return settings.configuration(cluster, config)
 
@@ -99,16 +99,17 @@ def configuration(context: Context) -> dict[str, object]:
 def flags(context: Context) -> dict[str, FlagValue]:
     """Return kubelet's flags: the settings that this version's configuration file cannot hold."""
     node = context.spec.node
-    table = context.rules
-    result = {"hostname-override": node.name, "node-ip": ",".join(filter(None, (node.address, node.second_address)))}
-    if not table.runtime_endpoint_in_config:
-        result["container-runtime-endpoint"] = runtime_endpoint(context)
-    if table.pod_infra_image_flag:
-        result["pod-infra-container-image"] = context.image("pause")
+    rules = context.rules
+    node_ips = [address for address in (node.address, node.second_address) if address]
+    defaults = {"hostname-override": node.name, "node-ip": ",".join(node_ips)}
+    if not rules.runtime_endpoint_in_config:
+        defaults["container-runtime-endpoint"] = runtime_endpoint(context)
+    if rules.pod_infra_image_flag:
+        defaults["pod-infra-container-image"] = context.image("pause")
     taints = _taints(context)
     if taints:
-        result["register-with-taints"] = ",".join(f"{t.key}={t.value}:{t.effect}" for t in taints)
-    return {**result, **context.spec.cluster.component("kubelet").extra_args}
+        defaults["register-with-taints"] = ",".join(f"{taint.key}={taint.value}:{taint.effect}" for taint in taints)
+    return {**defaults, **context.spec.cluster.component("kubelet").extra_args}
 
 
 def _taints(context: Context) -> tuple[Taint, ...]:
@@ -124,11 +125,15 @@ def api_server(context: Context) -> str:
     A joining control-plane host registers through the endpoint, because its own API server does not run yet.
     """
     spec = context.spec
-    bootstraps = spec.etcd.initial_cluster_state == "new" if spec.etcd is not None else spec.serves_api
-    if spec.is_control_plane and (bootstraps or spec.reaches("node")):
+    if not spec.is_control_plane:
+        return node_api(spec.cluster, endpoint(spec.cluster, spec.node, spec.peers))
+    if spec.etcd is not None:
+        can_use_own_server = spec.etcd.initial_cluster_state == "new"  # it founds the cluster, so there is no other
+    else:
+        can_use_own_server = spec.serves_api
+    if can_use_own_server or spec.reaches("node"):
         return local_api(spec.node)
-    public = endpoint(spec.cluster, spec.node, spec.peers)
-    return f"https://{public}" if spec.is_control_plane else node_api(spec.cluster, public)
+    return f"https://{endpoint(spec.cluster, spec.node, spec.peers)}"
 
 
 def kubelet(context: Context) -> tuple[Resource, ...]:
@@ -137,40 +142,56 @@ def kubelet(context: Context) -> tuple[Resource, ...]:
     client_cert = certificate("kubelet", spec.cluster, spec.node, spec.peers)
     if client_cert is None:
         raise AssertionError("every host has a certificate for kubelet")
+    serving_cert = certificate(KUBELET_SERVING, spec.cluster, spec.node, spec.peers)
     algorithm = spec.cluster.key_algorithm
     server = api_server(context)
     config = document(configuration(context))
-    line = " ".join(f"--{flag}={value}" for flag, value in arguments(flags(context)))
-    environment = f"KUBELET_KUBEADM_ARGS={json.dumps(line, ensure_ascii=False)}\n".encode()
-    instance = document({"containerRuntimeEndpoint": runtime_endpoint(context)})
-    started_with = digest(config, environment, server.encode())
-    serving = certificate(KUBELET_SERVING, spec.cluster, spec.node, spec.peers)
+    flags_file = _flags_file(context)
     chosen = settings.chosen(spec.cluster)
     mode = hardening.file_mode(spec.cluster)
-    binary_digest = next((a.sha256 for a in spec.artifacts if a.kind == "binary" and a.name == "kubelet"), "")
-    # kubelet creates mirror pods as soon as an API server responds. The cluster's first API server rejects them until
-    # its priority classes exist, and kubelet would retry only a minute later, so restart kubelet once more.
-    # On every host, the restart also ends the backoff of kubelet's watches, which began without an API server.
-    complete = ("node",) if spec.reaches("node") else ()
-    return (
-        Directory(MANIFESTS, 0o755),
-        CertificateFiles(client_cert, algorithm),
-        *((CertificateFiles(replace(serving, issued_after=spec.renew_before), algorithm),) if serving else ()),
-        Kubeconfig(client_cert, algorithm, server, spec.cluster.name, PKI / "ca.crt"),
-        *_host_settings(context),
-        File(KUBELET_CONFIG, config, mode, unit=UNIT),
-        *((File(INSTANCE_CONFIG, instance),) if context.rules.runtime_endpoint_in_config else ()),
-        File(FLAGS_FILE, environment, unit=UNIT),
+
+    resources: list[Resource] = [Directory(MANIFESTS, 0o755), CertificateFiles(client_cert, algorithm)]
+    if serving_cert is not None:
+        resources.append(CertificateFiles(replace(serving_cert, issued_after=spec.renew_before), algorithm))
+    resources.append(Kubeconfig(client_cert, algorithm, server, spec.cluster.name, PKI / "ca.crt"))
+    resources += _host_settings(context)
+    resources.append(File(KUBELET_CONFIG, config, mode, unit=UNIT))
+    if context.rules.runtime_endpoint_in_config:
+        resources.append(File(INSTANCE_CONFIG, document({"containerRuntimeEndpoint": runtime_endpoint(context)})))
+    resources += [
+        File(FLAGS_FILE, flags_file, unit=UNIT),
         File(KUBEADM_DROP_IN, b"", mode, unit=UNIT),
         KubeletStateFiles(chosen.get("cpuManagerPolicy") or "", chosen.get("memoryManagerPolicy") or ""),
         KubeletUnit(
             UNIT,
             unit(context),
-            restart_on=(started_with, binary_digest, *complete, *context.restarted("kubelet")),
-            read_at_start=(KUBELET_SERVING_CRT,) if serving else (),  # only kubelet 1.32 and newer reloads it
+            restart_on=_restart_triggers(context, settings_digest=digest(config, flags_file, server.encode())),
+            read_at_start=(KUBELET_SERVING_CRT,) if serving_cert else (),  # only kubelet 1.32 and newer reloads it
             mode=mode,
         ),
-    )
+    ]
+    return tuple(resources)
+
+
+def _flags_file(context: Context) -> bytes:
+    """Return the content of the environment file that gives kubelet its flags."""
+    command_line = " ".join(f"--{flag}={value}" for flag, value in arguments(flags(context)))
+    return f"KUBELET_KUBEADM_ARGS={json.dumps(command_line, ensure_ascii=False)}\n".encode()
+
+
+def _restart_triggers(context: Context, settings_digest: str) -> tuple[str, ...]:
+    """Return the values whose change restarts kubelet."""
+    spec = context.spec
+    binaries = [artifact for artifact in spec.artifacts if artifact.kind == "binary" and artifact.name == "kubelet"]
+    binary_digest = binaries[0].sha256 if binaries else ""
+    triggers = [settings_digest, binary_digest]
+    # kubelet creates mirror pods as soon as an API server responds. The cluster's first API server rejects them until
+    # its priority classes exist, and kubelet would retry only a minute later, so restart kubelet once more.
+    # On every host, the restart also ends the backoff of kubelet's watches, which began without an API server.
+    if spec.reaches("node"):
+        triggers.append("node")
+    triggers += context.restarted("kubelet")
+    return tuple(triggers)
 
 
 def unit(context: Context) -> str:
@@ -198,7 +219,7 @@ def _host_settings(context: Context) -> Iterator[Resource]:
 
 
 def pod_resolv_conf(spec: NodeSpec) -> resolv_conf.PodResolvConf:
-    cluster_dns = tuple(filter(None, settings.dns_servers(spec.cluster)))
+    cluster_dns = tuple(server for server in settings.dns_servers(spec.cluster) if server)
     families = tuple(6 if ":" in subnet else 4 for subnet in spec.cluster.pod_subnets)
     return resolv_conf.PodResolvConf(spec.node.address, cluster_dns, families)
 

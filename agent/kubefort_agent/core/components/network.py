@@ -18,17 +18,25 @@ def pod_routes(spec: NodeSpec) -> PodRoutes | None:
     """Return the routes to the pods of the other hosts, or None if the host needs none."""
     if not spec.reaches("node") or spec.cluster.pod_network != "routed":
         return None
-    peers = ((cidr, via) for peer in spec.peers for cidr in peer.pod_cidrs if (via := peer.address_towards(cidr)))
-    addresses = tuple(filter(None, (spec.node.address, spec.node.second_address)))
-    use = spec.tunnel if spec.cluster.announces_pods else "send"
-    always = spec.cluster.pod_tunnel == "always"
-    return PodRoutes(spec.cluster.pod_subnets, spec.node.pod_cidrs, tuple(peers), addresses, use, always)
+    peer_routes: list[tuple[str, str]] = []
+    for peer in spec.peers:
+        for cidr in peer.pod_cidrs:
+            gateway = peer.address_towards(cidr)
+            if gateway:
+                peer_routes.append((cidr, gateway))
+    addresses = tuple(address for address in (spec.node.address, spec.node.second_address) if address)
+    # If the routers learn the pod ranges by BGP, the coordinator decides whether the tunnel is still used.
+    tunnel_use = spec.tunnel if spec.cluster.announces_pods else "send"
+    always_tunnel = spec.cluster.pod_tunnel == "always"
+    return PodRoutes(
+        spec.cluster.pod_subnets, spec.node.pod_cidrs, tuple(peer_routes), addresses, tunnel_use, always_tunnel
+    )
 
 
 def routes(context: Context) -> Iterator[Resource]:
     """Yield `pod_routes`, if the host needs them."""
-    if found := pod_routes(context.spec):
-        yield found
+    if resource := pod_routes(context.spec):
+        yield resource
 
 
 def vip_unit(context: Context) -> Unit:

@@ -18,8 +18,15 @@ NETWORK_MANAGER = "NetworkManager.service"
 NETWORKD = "systemd-networkd.service"
 
 DEVICES = (
-    *("cni0", "veth????????", tunnel.DEVICE),
-    *("flannel*", "cali*", "vxlan.calico", "vxlan-v6.calico", "cilium_*", "lxc_health"),
+    "cni0",
+    "veth????????",
+    tunnel.DEVICE,
+    "flannel*",
+    "cali*",
+    "vxlan.calico",
+    "vxlan-v6.calico",
+    "cilium_*",
+    "lxc_health",
 )
 """The devices of the routed network, flannel, Calico and Cilium. The bridge plugin appends eight digits to "veth"."""
 
@@ -39,11 +46,18 @@ class ServiceFile(File):
     reload: bool = False
 
     @property
+    def _running_link(self) -> Path:
+        """The symlink that systemd keeps for as long as the service runs."""
+        return RUNNING / f"invocation:{self.service}"
+
+    @property
     def watched(self) -> tuple[Path, ...]:
-        return (self.path, RUNNING / f"invocation:{self.service}")
+        return (self.path, self._running_link)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        return await super().diff(host) if host.path(self.watched[1]).is_symlink() else ()
+        if not host.path(self._running_link).is_symlink():
+            return ()
+        return await super().diff(host)
 
     async def apply(self, host: Host) -> None:
         await super().apply(host)
@@ -51,17 +65,20 @@ class ServiceFile(File):
             await run("systemctl", "reload", self.service, check=False)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (*await super().undo(host), *((ReloadUnit(self.service),) if self.reload else ()))
+        steps = await super().undo(host)
+        if self.reload:
+            return (*steps, ReloadUnit(self.service))
+        return steps
 
 
 def network_managers() -> tuple[Resource, ...]:
     """Return the drop-ins. systemd-networkd is not restarted for them: that could interrupt the host's network."""
-    files = (
-        ("/etc/NetworkManager/conf.d/kubefort.conf", _UNMANAGED, NETWORK_MANAGER),
-        ("/etc/systemd/networkd.conf.d/10-kubefort.conf", _FOREIGN_ROUTES, NETWORKD),
-        ("/etc/systemd/network/05-kubefort.network", _UNMANAGED_LINKS, NETWORKD),
+    return (
+        _drop_in("/etc/NetworkManager/conf.d/kubefort.conf", _UNMANAGED, NETWORK_MANAGER, reload=True),
+        _drop_in("/etc/systemd/networkd.conf.d/10-kubefort.conf", _FOREIGN_ROUTES, NETWORKD, reload=False),
+        _drop_in("/etc/systemd/network/05-kubefort.network", _UNMANAGED_LINKS, NETWORKD, reload=False),
     )
-    return tuple(
-        ServiceFile(Path(path), (_HEADER + text).encode(), service=service, reload=service == NETWORK_MANAGER)
-        for path, text, service in files
-    )
+
+
+def _drop_in(path: str, text: str, service: str, *, reload: bool) -> ServiceFile:
+    return ServiceFile(Path(path), (_HEADER + text).encode(), service=service, reload=reload)

@@ -68,17 +68,17 @@ http {{
 def component(context: Context) -> Component:
     """Build the host's nginx. Its master process keeps running across reloads."""
     arguments = ("-e", "stderr", "-c", str(CONFIG), "-g", "daemon off;")
-    return balancer("nginx", context, settings(balancer_spec(context)), arguments, "SIGQUIT")
+    return balancer("nginx", context, settings(balancer_spec(context)), subcommand=arguments, stop_signal="SIGQUIT")
 
 
 def settings(spec: Balancer) -> LiveFile:
     """Return nginx.conf."""
+    listen = host_port(address(spec), spec.port)
+    endpoints = [host_port(server) for server in servers(spec)]
     text = _CONFIG.format(
-        listen=host_port(address(spec), spec.port),
-        servers="\n".join(
-            f"        server {host_port(server)} max_fails=2 fail_timeout=3s;" for server in servers(spec)
-        ),
-        backups="\n".join(f"        server {host_port(server)} max_fails=0 backup;" for server in servers(spec)),
+        listen=listen,
+        servers="\n".join(f"        server {endpoint} max_fails=2 fail_timeout=3s;" for endpoint in endpoints),
+        backups="\n".join(f"        server {endpoint} max_fails=0 backup;" for endpoint in endpoints),
         status=STATUS_PORT,
     )
     return LiveFile(CONFIG, text.encode(), "nginx", signal.SIGHUP)

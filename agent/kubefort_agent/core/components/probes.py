@@ -38,19 +38,20 @@ def health_address(component: str, spec: NodeSpec) -> str:
 
 def probes(spec: NodeSpec) -> tuple[Probe, ...]:
     """Return the probes of all components that should run at the spec's stage."""
-    result: list[Probe] = []
-    if spec.reaches("node") or (spec.is_control_plane and spec.reaches("etcd")):
-        result.append(Probe("kubelet", healthz_url(spec.cluster)))
+    due_probes: list[Probe] = []
+    # A control-plane host starts its kubelet and its load balancer at earlier stages than a worker.
+    if spec.reaches("etcd" if spec.is_control_plane else "node"):
+        due_probes.append(Probe("kubelet", healthz_url(spec.cluster)))
     if spec.reaches("node") and runs_proxy(spec):
-        result.append(Probe(PROXY, proxy_healthz_url(spec.cluster)))
+        due_probes.append(Probe(PROXY, proxy_healthz_url(spec.cluster)))
     if spec.balancer is not None and spec.reaches("control-plane" if spec.is_control_plane else "node"):
-        result.append(Probe(spec.balancer.kind, f"http://127.0.0.1:{STATUS_PORT}/healthz"))
+        due_probes.append(Probe(spec.balancer.kind, f"http://127.0.0.1:{STATUS_PORT}/healthz"))
     if not spec.is_control_plane:
-        return tuple(result)
+        return tuple(due_probes)
     if spec.reaches("etcd") and spec.etcd is not None:
-        result.append(Probe("etcd", f"http://{health_address('etcd', spec)}/health"))
+        due_probes.append(Probe("etcd", f"http://{health_address('etcd', spec)}/health"))
     if spec.serves_api:
-        result.append(Probe("kube-apiserver", f"{local_api(spec.node)}/readyz", ca=PKI / "ca.crt"))
-        others = [name for name in PORTS if name not in ("etcd", "kube-apiserver")]
-        result += [Probe(name, f"https://{health_address(name, spec)}/healthz") for name in others]
-    return tuple(result)
+        due_probes.append(Probe("kube-apiserver", f"{local_api(spec.node)}/readyz", ca=PKI / "ca.crt"))
+        controllers = [name for name in PORTS if name not in ("etcd", "kube-apiserver")]
+        due_probes += [Probe(name, f"https://{health_address(name, spec)}/healthz") for name in controllers]
+    return tuple(due_probes)

@@ -21,7 +21,7 @@ def cgroup_driver(context: Context) -> str:
     return str(chosen(context.spec.cluster).get("cgroupDriver") or context.facts.cgroup_driver)
 
 
-def containerd_needs(context: Context, sandbox_image: str = "") -> ContainerdRequirements:
+def containerd_needs(context: Context, sandbox_image: str | None = None) -> ContainerdRequirements:
     """Return what the host needs from containerd. The default sandbox image is the bundle's pause image."""
     facts = context.facts
     network = context.spec.cluster.pod_network
@@ -39,14 +39,19 @@ def containerd_needs(context: Context, sandbox_image: str = "") -> ContainerdReq
 def runtime(context: Context) -> tuple[Resource, ...]:
     """Return the resources that configure containerd for kubelet and run it."""
     facts = context.facts
-    routed = context.spec.cluster.pod_network == "routed"
-    proxied = ("proxy",) if context.spec.cluster.proxy else ()  # without any value, a new drop-in causes no restart
-    return (
-        *(() if routed else (PluginLinks(facts.cni_bin_dir),)),
+    cluster = context.spec.cluster
+    restart_on = context.restarted("containerd")
+    if cluster.proxy:
+        restart_on = ("proxy", *restart_on)  # without any value, the proxy's new drop-in would cause no restart
+    resources: list[Resource] = []
+    if cluster.pod_network != "routed":
+        resources.append(PluginLinks(facts.cni_bin_dir))
+    resources += [
         ContainerdConfig(containerd_needs(context), facts.containerd_socket, facts.containerd_certs_dir),
-        Unit("containerd.service", "", restart_on=(*proxied, *context.restarted("containerd"))),
+        Unit("containerd.service", content="", restart_on=restart_on),
         CrictlConfig(runtime_endpoint(context)),
-    )
+    ]
+    return tuple(resources)
 
 
 def pod_network(context: Context) -> tuple[Resource, ...]:

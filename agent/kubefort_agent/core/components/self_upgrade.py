@@ -79,17 +79,10 @@ def self_upgrade_resources(self_upgrade: SelfUpgradeSpec, os_family: str) -> tup
     unit = _UNIT.format(
         version=self_upgrade.version, directory=directory, kind=kind, timeout=self_upgrade.rollback_timeout_s
     )
-    packages = (
-        StagedPackages(
-            directory,
-            "former",
-            tuple(package for package in self_upgrade.rollback_packages if package.name.endswith(kind)),
-        ),
-        StagedPackages(
-            directory, "new", tuple(package for package in self_upgrade.packages if package.name.endswith(kind))
-        ),
-    )
-    if self_upgrade.staged:
+    rollback_packages = tuple(package for package in self_upgrade.rollback_packages if package.name.endswith(kind))
+    new_packages = tuple(package for package in self_upgrade.packages if package.name.endswith(kind))
+    packages = (StagedPackages(directory, "former", rollback_packages), StagedPackages(directory, "new", new_packages))
+    if self_upgrade.staged:  # only download them for now
         return packages
     return (
         *packages,

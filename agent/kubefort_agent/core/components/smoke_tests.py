@@ -32,63 +32,101 @@ ARGUMENTS = {
     "etcdctl": ("--help",),
     "etcdutl": ("--help",),
 }
-"""The arguments that make a binary print something and exit, if they are not `--version`."""
+"""The arguments that make a binary print something and exit, if they are not DEFAULT_ARGUMENTS."""
+DEFAULT_ARGUMENTS = ("--version",)
+
+ENTRYPOINT = ""
+"""As the first word of a SmokeTest's command, it stands for the image's entrypoint."""
 
 BY_ENTRYPOINT = ("coredns", "pause")
 """The images whose pods have no command. kubelet runs them on any node."""
 
 
 def smoke_tests(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
-    """Return the artifacts to install without using them, and then their smoke tests. Those in use are left out.
-
-    So are the parts of the container runtime that the host has of its own.
-    """
+    """Return the resources that install the artifacts to test without using them, and then their smoke tests."""
     smoke_test = spec.smoke_test
     if smoke_test is None:
         return ()
+    artifacts = _artifacts_to_test(spec, smoke_test, facts)
+    # The upgrade of a single component lists only that component's artifacts. The first of each name counts.
+    future_spec = msgspec.structs.replace(spec.upgraded, artifacts=(*smoke_test.artifacts, *spec.upgraded.artifacts))
+    future = Context(future_spec, facts)
+
+    resources: list[Resource] = []
+    for artifact in artifacts:
+        if artifact.kind == "image":
+            resources += _image_test(spec, smoke_test, artifact, future)
+        else:
+            resources += _binary_test(spec, smoke_test, artifact, future)
+    installations = [resource for resource in resources if not isinstance(resource, SmokeTest)]
+    tests = [resource for resource in resources if isinstance(resource, SmokeTest)]
+    return (*installations, *tests)
+
+
+def _artifacts_to_test(spec: NodeSpec, smoke_test: SmokeTestSpec, facts: HostFacts) -> list[Artifact]:
+    """Return the listed artifacts, except those in use and the parts of the runtime that the host has of its own."""
     in_use = {artifact.ref or artifact.sha256 for artifact in spec.artifacts}
-    new = [artifact for artifact in smoke_test.artifacts if (artifact.ref or artifact.sha256) not in in_use]
-    parts = from_bundle(msgspec.structs.replace(spec, artifacts=smoke_test.artifacts), facts.runtime)
-    used = {name for part in parts for name in BINARIES.get(part, ())}
-    new = [each for each in new if each.kind != "runtime" or each.name in used]
-    # A component's own upgrade tries only its artifacts. The first of each name counts.
-    coming = msgspec.structs.replace(spec.upgraded, artifacts=(*smoke_test.artifacts, *spec.upgraded.artifacts))
-    future = Context(coming, facts)
-    found = [resource for each in new for resource in _resources(spec, smoke_test, each, future)]
-    return tuple(sorted(found, key=lambda each: isinstance(each, SmokeTest)))
+    bundled_runtime_binaries: set[str] = set()
+    for part in from_bundle(msgspec.structs.replace(spec, artifacts=smoke_test.artifacts), facts.runtime):
+        bundled_runtime_binaries.update(BINARIES.get(part, ()))
+
+    artifacts: list[Artifact] = []
+    for artifact in smoke_test.artifacts:
+        is_in_use = (artifact.ref or artifact.sha256) in in_use
+        is_unused_runtime = artifact.kind == "runtime" and artifact.name not in bundled_runtime_binaries
+        if not is_in_use and not is_unused_runtime:
+            artifacts.append(artifact)
+    return artifacts
 
 
 def _flags(context: Context, name: str) -> tuple[str, ...]:
-    """Return the flags with which a component will run."""
+    """Return the flags with which a component will run. There are none for anything else, such as a tool."""
     spec = context.spec
     if name == "kubelet":
-        found = tuple(arguments(kubelet.flags(context)))
-    elif name in (*CONTROL_PLANE_COMPONENTS, PROXY) and name in run_modes(spec) and (name != "etcd" or spec.etcd):
-        found = component(name, context).args
-    else:
+        return tuple(f"--{flag}={value}" for flag, value in arguments(kubelet.flags(context)))
+    if name not in (*CONTROL_PLANE_COMPONENTS, PROXY) or name not in run_modes(spec):
         return ()
-    return tuple(f"--{flag}={value}" for flag, value in found)
+    if name == "etcd" and spec.etcd is None:
+        return ()
+    return tuple(f"--{flag}={value}" for flag, value in component(name, context).args)
 
 
-def _resources(spec: NodeSpec, smoke_test: SmokeTestSpec, artifact: Artifact, future: Context) -> Iterator[Resource]:
+def _is_installed_by_upgrade(spec: NodeSpec, artifact: Artifact) -> bool:
+    """Return whether an upgrade has already installed the artifact, and owns its resource."""
+    return spec.upgrade is not None and any(staged.sha256 == artifact.sha256 for staged in spec.upgrade.artifacts)
+
+
+def _binary_test(spec: NodeSpec, smoke_test: SmokeTestSpec, artifact: Artifact, future: Context) -> Iterator[Resource]:
+    """Yield the binary, unless it is installed, and its test. `future` describes the host after the upgrade."""
+    flags = _flags(future, artifact.name)
+    unit = kubelet.unit(future) if artifact.name == "kubelet" else ""
+    if spec.upgrade is not None and artifact.kind in ("binary", "runtime") and _is_installed_by_upgrade(spec, artifact):
+        binary = Binary(artifact, spec.upgrade.version)
+    else:
+        binary = Binary(artifact, "smoke-test")  # in a directory of this name instead of a version's
+        yield binary
+    command = (str(binary.path), *ARGUMENTS.get(artifact.name, DEFAULT_ARGUMENTS))
+    yield SmokeTest(smoke_test.id, artifact, "host", command, flags=flags, unit=unit)
+
+
+def _image_test(spec: NodeSpec, smoke_test: SmokeTestSpec, artifact: Artifact, future: Context) -> Iterator[Resource]:
+    """Yield the image, unless it is installed, and its test. Yield nothing if the host will not run the image."""
     name = artifact.name
-    words = ARGUMENTS.get(artifact.name, ("--version",))
     flags = _flags(future, name)
-    unit = kubelet.unit(future) if name == "kubelet" else ""
-    # An upgrade has already installed the artifact, and owns its resource.
-    installed = spec.upgrade is not None and any(each.sha256 == artifact.sha256 for each in spec.upgrade.artifacts)
-    if artifact.kind != "image":
-        shared = spec.upgrade if installed and artifact.kind in ("binary", "runtime") else None
-        binary = Binary(artifact, shared.version if shared else "smoke-test")
-        yield from () if shared else (binary,)
-        yield SmokeTest(smoke_test.id, artifact, "host", (str(binary.path), *words), flags=flags, unit=unit)
-        return
-    mode = run_modes(spec).get(name, "static-pod" if name in (*BY_ENTRYPOINT, PROXY) else "")
-    command = ("" if name in BY_ENTRYPOINT else name, *words)
-    in_use = next((each for each in spec.artifacts if (each.kind, each.name) == ("image", name)), None)
+    mode = run_modes(spec).get(name)
+    if mode is None and name in (*BY_ENTRYPOINT, PROXY):
+        mode = "static-pod"  # they run as ordinary pods, which containerd runs like static ones
+    binary = ENTRYPOINT if name in BY_ENTRYPOINT else name
+    command = (binary, *ARGUMENTS.get(name, DEFAULT_ARGUMENTS))
+    current_images = [current for current in spec.artifacts if current.kind == "image" and current.name == name]
+    in_use = current_images[0] if current_images else None
+    is_installed = _is_installed_by_upgrade(spec, artifact)
+
     if mode == "docker":
-        yield from () if installed else (DockerImage(artifact),)
-        yield SmokeTest(smoke_test.id, artifact, "docker", command, in_use, flags)
+        if not is_installed:
+            yield DockerImage(artifact)
+        yield SmokeTest(smoke_test.id, artifact, "docker", command, in_use=in_use, flags=flags)
     elif mode == "static-pod":
-        yield from () if installed else (Image(artifact, staged=True),)
-        yield SmokeTest(smoke_test.id, artifact, "containerd", command, in_use, flags)
+        if not is_installed:
+            yield Image(artifact, staged=True)
+        yield SmokeTest(smoke_test.id, artifact, "containerd", command, in_use=in_use, flags=flags)

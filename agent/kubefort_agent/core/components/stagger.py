@@ -34,7 +34,8 @@ def stagger(spec: NodeSpec) -> tuple[Resource, ...]:
 
     The first host by name waits longest: it usually runs the coordinator, so it has more to start and is late anyway.
     """
-    rank = spec.control_planes()[::-1].index(spec.node)
+    start_order = list(reversed(spec.control_planes()))
+    rank = start_order.index(spec.node)
     if rank == 0 or spec.cluster.external_etcd:
         return ()
     # A delay that elapses while containerd is starting would have no effect.

@@ -43,19 +43,27 @@ RUN_MODES: Mapping[Name, RunMode] = {
 }
 
 
-def run(component: Component, mode: Name, context: Context, after: tuple[str, ...] = ()) -> tuple[Resource, ...]:
+def run(component: Component, mode: Name, context: Context, undo_first: tuple[str, ...] = ()) -> tuple[Resource, ...]:
     """Return the resources that run a component in a run mode, replacing it and its alternatives in all other modes.
 
     Args:
-        after: Keys of resources to undo before the replaced ones.
+        undo_first: Keys of resources to undo before the replaced ones.
     """
-    own = RUN_MODES[mode]
-    names = (component.name, *component.replaces_unit)
-    keys = [each.key(name) for name in names for each in RUN_MODES.values()]
-    others = tuple(key for key in keys if key != own.key(component.name))
-    volumes = () if mode == "static-pod" else context.spec.cluster.component(component.name).extra_volumes
-    sources = (source for volume in volumes if (source := volume_source(volume)))
-    return (*component.settings, *sources, *own.resources(component, context, (*after, *others)))
+    run_mode = RUN_MODES[mode]
+    runner_key = run_mode.key(component.name)
+    replaced_keys = list(undo_first)
+    for name in (component.name, *component.alternatives):
+        keys = [any_mode.key(name) for any_mode in RUN_MODES.values()]
+        replaced_keys += [key for key in keys if key != runner_key]
+
+    resources = list(component.settings)
+    if mode != "static-pod":  # for a static pod, kubelet creates the host paths of the volumes
+        for volume in context.spec.cluster.component(component.name).extra_volumes:
+            source = volume_source(volume)
+            if source is not None:
+                resources.append(source)
+    resources += run_mode.resources(component, context, tuple(replaced_keys))
+    return tuple(resources)
 
 
 def log(spec: NodeSpec, query: LogQuery, root: Path) -> Log:

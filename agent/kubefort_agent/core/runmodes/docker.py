@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kubefort.model.hosts.log import LogQuery
 
-from kubefort_agent.core.components.component import SCORE, UNPRIVILEGED_ID, Component, Context
+from kubefort_agent.core.components.component import OOM_SCORE_ADJ, UNPRIVILEGED_ID, Component, Context
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.container import DockerContainer
 from kubefort_agent.core.resources.docker_image import DockerImage
@@ -45,7 +45,7 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
             mounts=tuple((mount.host_path, mount.mount_path, mount.read_only) for mount in component.mounts),
             read_at_start=component.read_at_start,
             user="" if component.privileged else str(UNPRIVILEGED_ID),
-            score=None if context.facts.oom_restricted else SCORE,
+            score=None if context.facts.oom_restricted else OOM_SCORE_ADJ,
             capabilities=("NET_ADMIN", "NET_RAW") if component.filters_packets else (),
             replaces=replaces,
             restarted=component.restarted,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 from kubefort.config import kubectl_yaml
 from kubefort.kubeadm.names import READ_AT_START, RESTARTED_AT
@@ -54,7 +54,7 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
 
 def manifest(component: Component, context: Context) -> dict[str, object]:
     """Return the Pod manifest with the operator's patch applied."""
-    table = context.rules
+
     mounts = sorted(component.mounts, key=lambda mount: mount.name)
     metadata: dict[str, object] = {
         "labels": {"component": component.name, "tier": "control-plane"},
@@ -72,7 +72,7 @@ def manifest(component: Component, context: Context) -> dict[str, object]:
     if context.facts.selinux:  # the default type, container_t, cannot read the host's keys or write etcd's data
         security["seLinuxOptions"] = {"type": "spc_t"}
     spec: dict[str, object] = {
-        "containers": [_container(component, mounts, named_port=table.named_probe_ports)],
+        "containers": [_container(component, mounts, named_port=context.rules.named_probe_ports)],
         "hostNetwork": True,
         "priority": PRIORITY,
         "priorityClassName": "system-node-critical",
@@ -84,6 +84,7 @@ def manifest(component: Component, context: Context) -> dict[str, object]:
 
 
 def _container(component: Component, mounts: list[Mount], *, named_port: bool) -> dict[str, object]:
+    """Return the pod's container. With `named_port`, its probes refer to the port by name instead of by number."""
     port: int | str = PROBE_PORT if named_port else component.port
     startup = component.startup or component.liveness
     container: dict[str, object] = {
@@ -108,10 +109,12 @@ def _container(component: Component, mounts: list[Mount], *, named_port: bool) -
 
 
 def _probe(check: HttpCheck, port: int | str, *, failures: int, delay: int, period: int) -> dict[str, object]:
-    host = {"host": check.host} if check.host else {}
+    http_get: dict[str, object] = {"path": check.path, "port": port, "scheme": check.scheme}
+    if check.host:
+        http_get = {"host": check.host, **http_get}
     probe: dict[str, object] = {
         "failureThreshold": failures,
-        "httpGet": {**host, "path": check.path, "port": port, "scheme": check.scheme},
+        "httpGet": http_get,
         "periodSeconds": period,
         "timeoutSeconds": 15,
     }
@@ -128,10 +131,10 @@ def _volume(mount: Mount) -> dict[str, object]:
 
 
 def _volume_mount(mount: Mount) -> dict[str, object]:
-    result: dict[str, object] = {"mountPath": mount.mount_path, "name": mount.name}
+    volume_mount: dict[str, object] = {"mountPath": mount.mount_path, "name": mount.name}
     if mount.read_only:
-        result["readOnly"] = True
-    return result
+        volume_mount["readOnly"] = True
+    return volume_mount
 
 
 def merge(document: Mapping[str, object], patch: Mapping[str, object]) -> dict[str, object]:
@@ -139,27 +142,27 @@ def merge(document: Mapping[str, object], patch: Mapping[str, object]) -> dict[s
 
     Maps are merged, None deletes a key, lists of named items are merged by name, and all other values are replaced.
     """
-    result = dict(document)
-    for key, value in patch.items():
-        found = result.get(key)
-        if value is None:
-            result.pop(key, None)
-        elif isinstance(value, Mapping):
-            result[key] = merge(found if isinstance(found, Mapping) else {}, value)
-        elif isinstance(value, list) and isinstance(found, list) and value and _named(value) and _named(found):
-            result[key] = _merge_named(found, value)
+    merged = dict(document)
+    for key, new_value in patch.items():
+        old_value = merged.get(key)
+        if new_value is None:
+            merged.pop(key, None)
+        elif isinstance(new_value, Mapping):
+            merged[key] = merge(old_value if isinstance(old_value, Mapping) else {}, new_value)
+        elif _is_list_of_named(old_value) and _is_list_of_named(new_value) and new_value:  # an empty list replaces
+            merged[key] = _merge_named(old_value, new_value)
         else:
-            result[key] = value
-    return result
+            merged[key] = new_value
+    return merged
 
 
-def _named(items: list[object]) -> bool:
-    return all(isinstance(item, Mapping) and "name" in item for item in items)
+def _is_list_of_named(value: object) -> TypeGuard[list[Mapping[str, object]]]:
+    return isinstance(value, list) and all(isinstance(item, Mapping) and "name" in item for item in value)
 
 
 def _merge_named(items: list[Mapping[str, object]], patches: list[Mapping[str, object]]) -> list[dict[str, object]]:
-    result = {str(item["name"]): dict(item) for item in items}
+    by_name = {str(item["name"]): dict(item) for item in items}
     for patch in patches:
         name = str(patch["name"])
-        result[name] = merge(result.get(name, {}), patch)
-    return list(result.values())
+        by_name[name] = merge(by_name.get(name, {}), patch)
+    return list(by_name.values())

@@ -14,7 +14,7 @@ from kubefort.kubeadm import hardening
 from kubefort.kubeadm.names import unit_name
 from kubefort.model.hosts.log import LogQuery
 
-from kubefort_agent.core.components.component import SCORE, Component, Context, Mount
+from kubefort_agent.core.components.component import OOM_SCORE_ADJ, Component, Context, Mount
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.binary import DIRECTORY
 from kubefort_agent.core.resources.required_binary import RequiredBinary
@@ -95,55 +95,80 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
     )
     if component.binary:
         return (RequiredBinary(component.binary, component.name), runner)
-    context.artifact("binary", component.name)
+    context.require_artifact("binary", component.name)
     return (runner,)
 
 
 def unit(component: Component, context: Context) -> str:
     """Return the text of the unit file."""
-    binary = component.binary or str(DIRECTORY / context.spec.cluster.kubernetes_version / component.name)
-    command = " \\\n    ".join(quoted(word) for word in (binary, *component.command[1:]))
+    after = "network.target" if component.name == "etcd" else "network.target etcd.service"
     lines = [
         "[Unit]",
         f"Description={component.title} (Kubefort)",
-        f"After=network.target{'' if component.name == 'etcd' else ' etcd.service'}",
+        f"After={after}",
         "StartLimitIntervalSec=0",
         "",
         "[Service]",
-        *([guard(component.name)] if component.data else []),
-        f"ExecStart={command}",
-        *(f"Environment={quoted(f'{variable}={value}', dollar='$')}" for variable, value in component.environment),
-        *(line for mount in component.mounts for line in _mount(mount)),
-        *([f"KillSignal={component.stop_signal}"] if component.stop_signal else []),
-        *([] if component.privileged else ["DynamicUser=yes"]),
-        *([] if context.facts.oom_restricted else [f"OOMScoreAdjust={SCORE}"]),
-        *(ACCOUNTING if context.facts.cgroup_version == 2 else ()),
+        *_process_settings(component, context),
         SERVICE,
-        *(("ProtectHome=tmpfs", "") if any(_under(mount, HOMES) for mount in component.mounts) else ()),
-        *((*PACKETS, "") if component.filters_packets else ()),
-        "[Install]",
-        "WantedBy=multi-user.target",
-        "",
     ]
+    # These override settings in SERVICE.
+    if any(_is_under(mount, HOMES) for mount in component.mounts):
+        lines += ["ProtectHome=tmpfs", ""]
+    if component.filters_packets:
+        lines += [*PACKETS, ""]
+    lines += ["[Install]", "WantedBy=multi-user.target", ""]
     return "\n".join(lines)
 
 
-def quoted(word: str, dollar: str = "$$") -> str:
+def _process_settings(component: Component, context: Context) -> list[str]:
+    """Return the lines of the [Service] section that differ between components: the command and its environment."""
+    binary = component.binary or str(DIRECTORY / context.spec.cluster.kubernetes_version / component.name)
+    arguments = component.command[1:]
+    command = " \\\n    ".join(quoted(word) for word in (binary, *arguments))
+
+    lines: list[str] = []
+    if component.data:
+        lines.append(guard(component.name))  # waits for the disk with the data
+    lines.append(f"ExecStart={command}")
+    for variable, value in component.environment:
+        lines.append("Environment=" + quoted(f"{variable}={value}", in_command=False))
+    for mount in component.mounts:
+        lines += _mount_settings(mount)
+    if component.stop_signal is not None:
+        lines.append(f"KillSignal={component.stop_signal}")
+    if not component.privileged:
+        lines.append("DynamicUser=yes")
+    if not context.facts.oom_restricted:
+        lines.append(f"OOMScoreAdjust={OOM_SCORE_ADJ}")
+    if context.facts.cgroup_version == 2:
+        lines += ACCOUNTING
+    return lines
+
+
+def quoted(word: str, *, in_command: bool = True) -> str:
     """Quote a word so that systemd reads it unchanged (systemd.service(5): quoting, specifiers, variables)."""
-    word = word.replace("%", "%%").replace("$", dollar)
-    if word and not set(word) & set(" \t\n\"'\\;"):
+    word = word.replace("%", "%%")
+    if in_command:  # systemd expands variables only there
+        word = word.replace("$", "$$")
+    has_special_characters = any(character in word for character in " \t\n\"'\\;")
+    if word and not has_special_characters:
         return word
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n").replace("\t", "\\t")
     return f'"{escaped}"'
 
 
-def _under(mount: Mount, directories: tuple[str, ...]) -> bool:
+def _is_under(mount: Mount, directories: tuple[str, ...]) -> bool:
     return any(Path(mount.mount_path).is_relative_to(directory) for directory in directories)
 
 
-def _mount(mount: Mount) -> tuple[str, ...]:
+def _mount_settings(mount: Mount) -> tuple[str, ...]:
     """Return a mount's settings. The host is read-only, so only writable, remapped or hidden paths need any."""
-    if mount.host_path != mount.mount_path or _under(mount, (*HOMES, *TEMPORARY)):
-        kind = "BindReadOnlyPaths" if mount.read_only else "BindPaths"
-        return (f"{kind}={quoted(f'{mount.host_path}:{mount.mount_path}', dollar='$')}",)
-    return () if mount.read_only else (f"ReadWritePaths=-{quoted(mount.host_path, dollar='$')}",)
+    if mount.host_path != mount.mount_path or _is_under(mount, (*HOMES, *TEMPORARY)):
+        setting = "BindReadOnlyPaths" if mount.read_only else "BindPaths"
+        paths = quoted(f"{mount.host_path}:{mount.mount_path}", in_command=False)
+        return (f"{setting}={paths}",)
+    if mount.read_only:
+        return ()
+    path = quoted(mount.host_path, in_command=False)
+    return (f"ReadWritePaths=-{path}",)  # with "-", the path need not exist

@@ -300,7 +300,7 @@ async def test_restored_member_is_still_recognized_by_its_id_after_two_moves(run
         await boot(running, "cp-2", address)
         await follow(running)
     assert addresses(running)[1] == "192.0.2.51"
-    origins = desired._origin(Context(coordinator.publisher.spec("cp-2"), HostFacts()))
+    origins = desired._etcd_origin(Context(coordinator.publisher.spec("cp-2"), HostFacts()))
     assert [*origins] == [EtcdOrigin("restored-1", "cp-2", "https://192.0.2.2:2380")]
 
 
