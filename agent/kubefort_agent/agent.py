@@ -18,7 +18,7 @@ from kubefort.v1 import fleet_pb2
 
 from kubefort_agent.core.link import answers, coordinator_address
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
-from kubefort_agent.core.link.identity import common_name, follow, validity_error
+from kubefort_agent.core.link.identity import apply_trust, common_name, validity_error
 from kubefort_agent.core.link.pace import StatusPace
 from kubefort_agent.core.link.stream import Answer, CoordinatorAddresses, CoordinatorLink
 from kubefort_agent.core.link.stream_state import StreamState
@@ -126,8 +126,8 @@ class Agent:
 
     def _coordinator_addresses(self) -> CoordinatorAddresses:
         return CoordinatorAddresses(
-            known=lambda: coordinator_address.known(self._host, self._specs.spec),
-            elsewhere=lambda: control_planes(self._specs.spec),
+            configured=lambda: coordinator_address.configured(self._host, self._specs.spec),
+            control_planes=lambda: control_planes(self._specs.spec),
             announced=lambda: coordinator_address.announced(self._host, self._specs.spec),
         )
 
@@ -145,7 +145,8 @@ class Agent:
         }
 
     def _accept_spec(self, spec: NodeSpec) -> None:
-        if coordinator_address.follow(self._host, self._specs.spec, spec):
+        must_reconnect = coordinator_address.save_changes(self._host, self._specs.spec, spec)
+        if must_reconnect:
             self._link.reconnect()
         self._reconciler.accept(spec, self.name)
 
@@ -161,7 +162,7 @@ class Agent:
         self._shutdown.order(order)
 
     async def _update_trusted_cas(self, _: object, trust: fleet_pb2.Trust) -> None:
-        await follow(self._identity, self._client, trust)
+        await apply_trust(self._identity, self._client, trust)
         self._report.changed.set()  # makes the link notice the new files, and reconnect
 
     def _status_line(self) -> str:

@@ -11,6 +11,12 @@ from kubefort import __version__
 from kubefort.errors import KubefortError
 from kubefort.system import log, paths
 
+EXIT_DIFFERS = 3
+"""The exit code of `plan` if the host differs from its desired state."""
+THREAD_SWITCH_INTERVAL_S = 0.0005
+"""After each system call, the reconciler's thread waits up to this long for a busy watcher's thread."""
+
+# Command → (summary, details). Each command imports only what it needs, because units run some at every boot.
 COMMANDS = {
     "run": ("Run the agent.", "kubefort-agent.service runs this command."),
     "plan": (
@@ -39,17 +45,17 @@ COMMANDS = {
 
 def parser() -> argparse.ArgumentParser:
     """Build the argument parser."""
-    result = argparse.ArgumentParser(
+    main_parser = argparse.ArgumentParser(
         prog="kubefort-agent", description="Keep this host in the desired state that the Kubefort coordinator sends."
     )
-    result.add_argument(
+    main_parser.add_argument(
         "--log-level",
         default="info",
         choices=("debug", "info", "warning", "error"),
         help="Minimum level of log messages (default: %(default)s).",
     )
-    result.add_argument("--root", type=Path, default=Path("/"), help=argparse.SUPPRESS)
-    commands = result.add_subparsers(dest="command", required=True, title="commands", metavar="COMMAND")
+    main_parser.add_argument("--root", type=Path, default=Path("/"), help=argparse.SUPPRESS)
+    commands = main_parser.add_subparsers(dest="command", required=True, title="commands", metavar="COMMAND")
     for name, (summary, details) in COMMANDS.items():
         command = commands.add_parser(name, help=summary, description=f"{summary} {details}")
         if name == "support":
@@ -58,7 +64,7 @@ def parser() -> argparse.ArgumentParser:
         if name == "wait-for-disks":
             services = ("agent", "coordinator", "containerd", "docker", "etcd", "kubelet")
             command.add_argument("service", choices=services, metavar="SERVICE", help="One of %(choices)s.")
-    return result
+    return main_parser
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -71,14 +77,9 @@ def main(arguments: list[str] | None = None) -> int:
         from kubefort_agent.wait_for_disks import wait
 
         return wait(options.service, options.root)
-    import asyncio
 
-    log.setup(options.log_level)
     try:
-        if options.command == "support":
-            return asyncio.run(_support(options.root, options.since, options.tail))
-        commands = {"run": _run, "plan": _plan, "health": _health, "preflight": _preflight}
-        return asyncio.run(commands[options.command](options.root))
+        return _run_async_command(options)
     except KubefortError as error:
         sys.stderr.write(f"kubefort-agent: {error}\n")
         return 1
@@ -89,7 +90,23 @@ def main(arguments: list[str] | None = None) -> int:
         return 1
 
 
+def _run_async_command(options: argparse.Namespace) -> int:
+    import asyncio
+
+    log.setup(options.log_level)
+    if options.command == "support":
+        return asyncio.run(_support(options.root, options.since, options.tail))
+    commands = {"run": _run, "plan": _plan, "health": _health, "preflight": _preflight}
+    command = commands[options.command]
+    return asyncio.run(command(options.root))
+
+
+def _append_to_path(*directories: str) -> None:
+    os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), *directories))
+
+
 async def _run(root: Path) -> int:
+    """Run the agent until it is stopped."""
     from kubefort_agent.system import memory
 
     memory.limit_arenas()
@@ -101,48 +118,54 @@ async def _run(root: Path) -> int:
     from kubefort_agent.system.loop_thread import DaemonThreads
 
     asyncio.get_running_loop().set_default_executor(DaemonThreads())
-    sys.setswitchinterval(0.0005)  # after each system call, the reconciler waits this long for a busy watcher
+    sys.setswitchinterval(THREAD_SWITCH_INTERVAL_S)
     await Agent(desired.DESIRED, preflight, root).run()
     return 0
 
 
 async def _plan(root: Path) -> int:
+    """Print how the host differs from its stored spec."""
     from kubefort_agent import desired
     from kubefort_agent.core.reconcile.converge import observe
     from kubefort_agent.core.reconcile.ledger import Ledger
     from kubefort_agent.core.reconcile.spec_file import SpecFile
     from kubefort_agent.system import Host, facts
 
-    os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), "/usr/local/bin"))  # for ctr; sudo may omit it
+    _append_to_path("/usr/local/bin")  # for ctr; sudo may omit it
     host = Host(root)
     spec = SpecFile(host.path(paths.SPEC)).spec
     if spec is None:
         sys.stdout.write("This host has not received a desired state yet.\n")
         return 0
     resources = desired.resources(spec, await facts.gather(root))
-    outcome = await observe(host, resources, Ledger(host.path(paths.LEDGER), desired.DESIRED.undo_steps))
-    for each in outcome.pending:
-        sys.stdout.write(f"{each.message}\n")
-    sys.stdout.write("No changes.\n" if outcome.in_sync else f"{len(outcome.pending)} differences.\n")
-    return 0 if outcome.in_sync else 3
+    ledger = Ledger(host.path(paths.LEDGER), desired.DESIRED.undo_steps)
+    outcome = await observe(host, resources, ledger)
+    for difference in outcome.pending:
+        sys.stdout.write(f"{difference.message}\n")
+    if outcome.in_sync:
+        sys.stdout.write("No changes.\n")
+        return 0
+    sys.stdout.write(f"{len(outcome.pending)} differences.\n")
+    return EXIT_DIFFERS
 
 
 async def _support(root: Path, since: float, tail: int) -> int:
     from kubefort_agent.features.logs import support
 
-    os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), "/usr/local/bin", "/usr/sbin", "/sbin"))
+    _append_to_path("/usr/local/bin", "/usr/sbin", "/sbin")
     await support.write(root, since, tail)
     return 0
 
 
 async def _preflight(root: Path) -> int:
+    """Print the findings of the preflight checks for the spec on standard input."""
     from kubefort.model.document import decode, encode
     from kubefort.model.hosts.spec import NodeSpec
 
     from kubefort_agent.features.preflight.registry import EARLY_CHECKS, preflight
     from kubefort_agent.system import Host
 
-    os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), "/usr/sbin", "/sbin"))  # for matchpathcon; su omits them
+    _append_to_path("/usr/sbin", "/sbin")  # for matchpathcon; su omits them
     spec = decode(sys.stdin.buffer.read(), NodeSpec, "standard input")
     checks = await preflight(Host(root), spec, () if spec.artifacts else EARLY_CHECKS)
     sys.stdout.write(f"{encode(checks).decode()}\n")
@@ -150,7 +173,9 @@ async def _preflight(root: Path) -> int:
 
 
 async def _health(root: Path) -> int:
+    """Probe the components of the stored spec once, and print their conditions. Without a spec, there are none."""
     from kubefort.model.document import encode
+    from kubefort.model.hosts.status import Condition
 
     from kubefort_agent.core.components.probes import probes
     from kubefort_agent.core.reconcile.grace import GracePeriods
@@ -160,9 +185,10 @@ async def _health(root: Path) -> int:
     from kubefort_agent.system import Host
 
     spec = SpecFile(Host(root).path(paths.SPEC)).spec
-    conditions = await check_components(spec, probes(spec), root, GracePeriods(root)) if spec else ()
+    conditions: tuple[Condition, ...] = ()
     if spec is not None:
-        conditions = await TerminationLogs(root, first=0.0).add(spec, conditions)
+        conditions = await check_components(spec, probes(spec), root, GracePeriods(root))
+        conditions = await TerminationLogs(root, first_read_after_s=0.0).add(spec, conditions)
     sys.stdout.write(f"{encode(conditions).decode()}\n")
     return 1 if any(condition.failed for condition in conditions) else 0
 

@@ -68,4 +68,4 @@ async def test_key_without_an_intact_copy_is_not_used_until_it_is_fetched(host: 
 def test_damaged_configuration_does_not_end_the_search_for_the_coordinator(host: Host, damage: Damage) -> None:
     files.write(host.path(paths.AGENT_CONFIG), "coordinator: ['192.0.2.9:7444']\n")
     damage(host.path(paths.AGENT_CONFIG))
-    assert coordinator_address.known(host, SPEC) == ()
+    assert coordinator_address.configured(host, SPEC) == ()

@@ -46,7 +46,7 @@ def download(source: Path, target: Path) -> None:
     service.FetchArtifact().read = mock.AsyncMock(side_effect=[*messages, None])
     artifact = Artifact("binary", "kubelet", files.sha256(source), source.stat().st_size)
     with target.open("ab") as file:
-        asyncio.run(coordinator_client._receive(service, artifact, file, lambda: None))
+        asyncio.run(coordinator_client._append_chunks(service, artifact, file, lambda: None))
 
 
 def save_snapshot(source: Path, target: Path) -> None:

@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
 
-async def hold_etcd_requests(stub: FleetServiceAsyncStub, asked: fleet_pb2.HoldRequests) -> None:
+async def hold_etcd_requests(stub: FleetServiceAsyncStub, request: fleet_pb2.HoldRequests) -> None:
     """Hold back the API server's requests to etcd until the coordinator has transferred etcd's leadership."""
     async with loopback_delay.held(CLIENT_PORT):
-        await stub.Holding(fleet_pb2.HoldingRequest(id=asked.id), timeout=CALL_TIMEOUT)
+        await stub.Holding(fleet_pb2.HoldingRequest(id=request.id), timeout=CALL_TIMEOUT)
 
 
-async def send_keys(host: Host, stub: FleetServiceAsyncStub, asked: fleet_pb2.ReadKeys) -> None:
+async def send_keys(host: Host, stub: FleetServiceAsyncStub, request: fleet_pb2.ReadKeys) -> None:
     """Send a restored coordinator those of the named secrets that this host has."""
-    held = [fleet_pb2.HeldSecret(name=name, content=each) for name, each in secret.held(host, asked.names)]
-    await stub.ReportKeys(fleet_pb2.ReportKeysRequest(id=asked.id, secrets=held), timeout=CALL_TIMEOUT)
+    secrets = [fleet_pb2.HeldSecret(name=name, content=content) for name, content in secret.held(host, request.names)]
+    await stub.ReportKeys(fleet_pb2.ReportKeysRequest(id=request.id, secrets=secrets), timeout=CALL_TIMEOUT)

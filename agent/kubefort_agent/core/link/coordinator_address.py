@@ -44,16 +44,19 @@ def load_config(path: Path) -> AgentConfig:
     return decode(msgspec.json.encode(data), AgentConfig, str(path))
 
 
-def known(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
-    """Return the addresses (host:port) to try. A host that has lost its address first looks for its own coordinator."""
+def configured(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
+    """Return the addresses (host:port) in agent.yaml.
+
+    If this host has a coordinator and has lost its IP address, the loopback address comes before them.
+    """
     try:
-        configured = load_config(host.path(paths.AGENT_CONFIG)).coordinator
+        addresses = load_config(host.path(paths.AGENT_CONFIG)).coordinator
     except InvalidInput as error:  # the agent still tries the control-plane hosts
         _log.error("cannot read the coordinator's address; run `kfctl address reconnect ADDRESS`", error=error.message)
-        configured = ()
+        addresses = ()
     if spec is not None and host.path(paths.COORDINATOR).exists() and spec.node.address not in facts.addresses():
-        return (host_port(loopback(spec.node.address), paths.FLEET_PORT), *configured)
-    return configured
+        return (host_port(loopback(spec.node.address), paths.FLEET_PORT), *addresses)
+    return addresses
 
 
 async def announced(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
@@ -72,32 +75,49 @@ async def announced(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
     return (host_port(str(address), paths.FLEET_PORT),)
 
 
-def follow(host: Host, held: NodeSpec | None, new: NodeSpec) -> bool:
+def save_changes(host: Host, stored_spec: NodeSpec | None, new_spec: NodeSpec) -> bool:
     """Replace the addresses that a new spec changes in agent.yaml and kfctl.json. Return whether to reconnect.
 
     Call it before the spec is stored, so that a crash repeats it.
     """
-    if held is None or new.generation <= held.generation or new.term < held.term:
+    if stored_spec is None or new_spec.generation <= stored_spec.generation or new_spec.term < stored_spec.term:
         return False
-    before = {node.name: node.address for node in (held.node, *held.peers)}
-    moved = {
-        host_port(before[node.name], paths.FLEET_PORT): host_port(node.address, paths.FLEET_PORT)
-        for node in (new.node, *new.peers)
-        if before.get(node.name, node.address) != node.address
-    }
-    if not moved:
+    new_addresses = _changed_addresses(stored_spec, new_spec)
+    if not new_addresses:
         return False
-    pattern = re.compile(rf"(?<![\w.])(?:{'|'.join(map(re.escape, moved))})\b")
-    changed = False
+    has_changed_a_file = False
     for path in (paths.AGENT_CONFIG, paths.OPERATOR_CONFIG):
         try:
-            text = host.path(path).read_text()
-            if pattern.search(text):
-                mode = host.path(path).stat().st_mode & 0o777
-                files.write(host.path(path), pattern.sub(lambda found: moved[found[0]], text), mode)
-                changed = True
+            if _replace_addresses(host.path(path), new_addresses):
+                has_changed_a_file = True
         except FileNotFoundError:
             continue
         except (OSError, UnicodeDecodeError) as error:
             _log.warning("cannot save the coordinator's new address", file=str(path), error=str(error))
-    return changed or bool(new.store_epoch)
+    # The addresses of coordinator replicas come from the spec, not from these files.
+    has_replicas = bool(new_spec.store_epoch)
+    return has_changed_a_file or has_replicas
+
+
+def _changed_addresses(old_spec: NodeSpec, new_spec: NodeSpec) -> dict[str, str]:
+    """Return old host:port → new host:port for each host whose IP address differs between the specs."""
+    old_addresses = {node.name: node.address for node in (old_spec.node, *old_spec.peers)}
+    changes: dict[str, str] = {}
+    for node in (new_spec.node, *new_spec.peers):
+        old_address = old_addresses.get(node.name)
+        if old_address is not None and old_address != node.address:
+            changes[host_port(old_address, paths.FLEET_PORT)] = host_port(node.address, paths.FLEET_PORT)
+    return changes
+
+
+def _replace_addresses(file: Path, new_addresses: dict[str, str]) -> bool:
+    """Replace each old address in a text file with its new one, and return whether the file had any."""
+    any_old_address = "|".join(re.escape(address) for address in new_addresses)
+    # Match whole addresses only: 10.0.0.1:7444 is also the end of 110.0.0.1:7444.
+    pattern = re.compile(rf"(?<![\w.])(?:{any_old_address})\b")
+    text = file.read_text()
+    if not pattern.search(text):
+        return False
+    mode = file.stat().st_mode & 0o777
+    files.write(file, pattern.sub(lambda match: new_addresses[match[0]], text), mode)
+    return True

@@ -57,7 +57,7 @@ class CoordinatorClient(CoordinatorSource):
         self._loop = loop
         self._is_reconnecting = is_reconnecting
         self._on_progress = on_progress
-        self._fetching: dict[str, asyncio.Lock] = {}
+        self._download_locks: dict[str, asyncio.Lock] = {}
 
     @property
     def is_connected(self) -> bool:
@@ -67,44 +67,52 @@ class CoordinatorClient(CoordinatorSource):
         """Await `work` on the event loop of the stream, from any thread."""
         return await (on_loop(self._loop, work) if self._loop else work)
 
-    def _service(self, what: str) -> FleetServiceAsyncStub:
+    def _require_stub(self, description: str) -> FleetServiceAsyncStub:
+        """Return the stub. While disconnected, raise Unavailable with `description` as what cannot be fetched."""
         stub = self._stub()
         if stub is None:
-            raise not_reached(what)
+            raise not_reached(description)
         return stub
 
-    async def _call(self, what: str, method: Callable[[FleetServiceAsyncStub], Method[T]], request: object) -> T:
-        service = self._service(what)
+    async def _call(self, description: str, method: Callable[[FleetServiceAsyncStub], Method[T]], request: object) -> T:
+        stub = self._require_stub(description)
         with translated():
-            return await _await_call(method(service)(request, timeout=CALL_TIMEOUT))
+            return await _await_call(method(stub)(request, timeout=CALL_TIMEOUT))
 
-    async def _next_stub(self) -> FleetServiceAsyncStub | None:
+    async def _stub_after_reconnect(self) -> FleetServiceAsyncStub | None:
         while self._is_reconnecting():  # noqa: ASYNC110 - callers run on several event loops
             await asyncio.sleep(POLL_S)
         return self._stub()
 
-    async def _across_reconnect(self, fetch: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a fetch once if the stream was replaced meanwhile. Raises FetchInterrupted instead of Unavailable.
+    async def _retry_after_reconnect(self, fetch: Callable[[], Awaitable[T]]) -> T:
+        """Run `fetch`, and repeat it once if it fails because the stream was replaced.
 
-        The spec that starts further coordinators makes the agent both reconnect and copy the bundles.
+        That is a normal case: the spec that starts further coordinators makes the agent both reconnect and copy the
+        bundles. Raises FetchInterrupted instead of Unavailable, unless the error is a timeout.
         """
-        used = await self._next_stub()
+        first_stub = await self._stub_after_reconnect()
         try:
             try:
                 return await fetch()
             except Unavailable:
-                if await self._next_stub() in (used, None):
+                current_stub = await self._stub_after_reconnect()
+                has_new_stream = current_stub is not None and current_stub is not first_stub
+                if not has_new_stream:
                     raise
             return await fetch()
         except TimedOut:
-            raise  # a busy host excuses it
+            raise  # the reconciler must see a timeout as such, because it excuses one on a busy host
         except Unavailable as error:
             raise FetchInterrupted(error.message, error.hint) from error
 
     async def secret(self, name: str) -> bytes:
         request = fleet_pb2.FetchSecretRequest(name=name)
-        what = f"the secret {name}"
-        return (await self._across_reconnect(lambda: self._call(what, lambda stub: stub.FetchSecret, request))).content
+
+        async def fetch() -> fleet_pb2.FetchSecretResponse:
+            return await self._call(f"the secret {name}", lambda stub: stub.FetchSecret, request)
+
+        response = await self._retry_after_reconnect(fetch)
+        return response.content
 
     async def sign(self, name: str, request: str) -> str:
         message = fleet_pb2.SignCertificateRequest(name=name, csr=request)  # glossary: allow
@@ -119,43 +127,46 @@ class CoordinatorClient(CoordinatorSource):
         """Tell the coordinator if the host is powering off or rebooting. Gives up after `shutdown.ANNOUNCE_S`."""
         try:
             async with asyncio.timeout(shutdown.ANNOUNCE_S):
-                if self._stub() is not None and (kind := await shutdown.under_way()):
+                if not self.is_connected:
+                    return
+                kind = await shutdown.under_way()
+                if kind:
                     message = fleet_pb2.AnnounceShutdownRequest(reboot=kind == "reboot")
                     await self._call("an acknowledgement", lambda stub: stub.AnnounceShutdown, message)
         except (KubefortError, OSError) as error:
             _log.warning("cannot tell the coordinator whether this host shuts down", error=str(error) or "timeout")
 
     async def artifact(self, artifact: Artifact) -> Path:
-        return await self.on_stream_loop(self._artifact(artifact))  # watchers call this from their threads
+        return await self.on_stream_loop(self._cached_or_downloaded(artifact))  # watchers call this from their threads
 
-    async def _artifact(self, artifact: Artifact) -> Path:
+    async def _cached_or_downloaded(self, artifact: Artifact) -> Path:
         target = self._directory / artifact.sha256
-        async with self._fetching.setdefault(artifact.sha256, asyncio.Lock()):
+        async with self._download_locks.setdefault(artifact.sha256, asyncio.Lock()):
             if target.exists() and await asyncio.to_thread(sha256, target) != artifact.sha256:
                 _log.warning("stored artifact is corrupt, downloading it again", artifact=artifact.name)
                 files.remove(target)
             if not target.exists():
-                await self._across_reconnect(lambda: self._fetch(artifact, target))
+                await self._retry_after_reconnect(lambda: self._download(artifact, target))
         return target
 
     def forget(self, artifact: Artifact) -> None:
         files.remove(self._directory / artifact.sha256)
 
-    async def _fetch(self, artifact: Artifact, target: Path) -> None:
+    async def _download(self, artifact: Artifact, target: Path) -> None:
         """Download into a .part file, resuming an earlier attempt, and rename it once its digest is verified."""
-        service = self._service(f"the artifact {artifact.name}")
+        stub = self._require_stub(f"the artifact {artifact.name}")
         files.make_directory(self._directory, 0o700)
         part = target.with_name(target.name + ".part")
         with part.open("ab") as file, translated():
             offset = file.tell()
             if offset < artifact.size:
                 _log.info("fetching", artifact=artifact.name, size=artifact.size, offset=offset)
-                await _await_call(_receive(service, artifact, file, self._on_progress))
+                await _await_call(_append_chunks(stub, artifact, file, self._on_progress))
             file.flush()
             await asyncio.to_thread(os.fsync, file.fileno())
-        found = await asyncio.to_thread(sha256, part)
+        digest = await asyncio.to_thread(sha256, part)
         size = part.stat().st_size
-        if found != artifact.sha256:
+        if digest != artifact.sha256:
             if size < artifact.size:
                 raise Unavailable(
                     f"the download of artifact {artifact.name} stopped after {size} of {artifact.size} bytes",
@@ -164,21 +175,24 @@ class CoordinatorClient(CoordinatorSource):
             files.remove(part)
             raise KubefortError(
                 f"artifact {artifact.name} does not match the bundle: "
-                f"found sha256 {found} ({size} bytes), expected {artifact.sha256} ({artifact.size} bytes)",
+                f"found sha256 {digest} ({size} bytes), expected {artifact.sha256} ({artifact.size} bytes)",
                 "run `kfctl verify` on the coordinator",
             )
         os.replace(part, target)
         files.sync_directory(self._directory)
 
 
-async def _receive(
+async def _append_chunks(
     service: FleetServiceAsyncStub, artifact: Artifact, file: BinaryIO, on_progress: Callable[[], None]
 ) -> None:
     """Download the rest of the artifact and append it to the file."""
     request = fleet_pb2.FetchArtifactRequest(sha256=artifact.sha256, offset=file.tell())
     call = service.FetchArtifact(request)
     try:
-        while isinstance(message := await within(CHUNK_TIMEOUT, call.read()), fleet_pb2.FetchArtifactResponse):
+        while True:
+            message = await within(CHUNK_TIMEOUT, call.read())
+            if not isinstance(message, fleet_pb2.FetchArtifactResponse):  # the end of the stream
+                return
             file.write(message.chunk)
             on_progress()
             if files.is_sync_due(len(message.chunk), file.tell()):

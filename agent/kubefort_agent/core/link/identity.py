@@ -27,18 +27,21 @@ if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2 import Trust
 
 RENEW_BELOW = 1 / 3
+"""The certificate is renewed when less than this fraction of its lifetime remains."""
+DISCONNECTED_INTERVAL_S = 2.0
+"""Seconds between checks while disconnected, so that a renewal follows soon after the next connection."""
 LIFETIME_S = 365 * 86400.0
 """The lifetime of a client certificate. Its validity period is longer, because it starts in 1970."""
 
 _log = log.get("identity")
 
 
-def _decode(certificate: Path) -> dict[str, Any]:
-    return _read(certificate, fingerprint(certificate))
+def _certificate_fields(certificate: Path) -> dict[str, Any]:
+    return _parse_certificate(certificate, fingerprint(certificate))
 
 
 @functools.lru_cache(2)
-def _read(certificate: Path, _: object) -> dict[str, Any]:
+def _parse_certificate(certificate: Path, _: object) -> dict[str, Any]:
     """Parse the certificate. The second argument is the file's fingerprint, which invalidates the cache."""
     try:
         return dict(ssl._ssl._test_decode_cert(str(certificate)))  # type: ignore[attr-defined]
@@ -48,32 +51,37 @@ def _read(certificate: Path, _: object) -> dict[str, Any]:
 
 def common_name(certificate: Path) -> str:
     """Return the CN of the certificate in a PEM file, which is the host's name in the fleet."""
-    subject = _decode(certificate).get("subject", ())
-    return next((value for rdn in subject for name, value in rdn if name == "commonName"), "")
+    for relative_name in _certificate_fields(certificate).get("subject", ()):
+        for attribute, value in relative_name:
+            if attribute == "commonName":
+                return str(value)
+    return ""
 
 
-def validity_error(certificate: Path) -> str:
-    """Return "" if the certificate is valid, or else a message with a hint that it is expired or unreadable."""
+def validity_error(certificate: Path) -> str | None:
+    """Return a message with a hint if the certificate is expired or unreadable, or None if it is valid."""
     try:
         if lifetime_remaining(certificate) > 0:
-            return ""
+            return None
     except InvalidInput as error:
         return str(error)
-    not_after = _decode(certificate)["notAfter"]
+    not_after = _certificate_fields(certificate)["notAfter"]
     hint = readmission_hint(common_name(certificate))
     return f"this host's client certificate expired at {not_after}: {unless_clock_is_wrong(hint)}"
 
 
 def lifetime_remaining(certificate: Path) -> float:
     """Return the fraction of the certificate's lifetime that remains: 1 when new, 0 or less when expired."""
-    fields = _decode(certificate)
+    fields = _certificate_fields(certificate)
     not_before = ssl.cert_time_to_seconds(fields["notBefore"])
     not_after = ssl.cert_time_to_seconds(fields["notAfter"])
-    return min(1.0, (not_after - time.time()) / min(max(not_after - not_before, 1.0), LIFETIME_S))
+    validity_s = max(not_after - not_before, 1.0)
+    lifetime_s = min(validity_s, LIFETIME_S)
+    return min(1.0, (not_after - time.time()) / lifetime_s)
 
 
 class IdentityWatcher(HostWatcher):
-    """Renews the client certificate. It writes on the link's event loop, so never at the same time as `follow`."""
+    """Renews the client certificate. It writes on the link's event loop, so never together with `apply_trust`."""
 
     name = "client-certificate"
     interval_s = 3600.0
@@ -81,43 +89,45 @@ class IdentityWatcher(HostWatcher):
 
     async def check(self) -> None:
         directory = self._host.path(paths.IDENTITY)
-        source = self._host.source
-        assert isinstance(source, CoordinatorClient)
+        client = self._host.source
+        assert isinstance(client, CoordinatorClient)
         if (directory / PENDING).exists():
-            await source.on_stream_loop(_finish_interrupted_change(directory))
-        is_connected = source.is_connected
-        self.interval_s = IdentityWatcher.interval_s if is_connected else 2.0
+            await client.on_stream_loop(_finish_interrupted_change(directory))
+        is_connected = client.is_connected
+        self.interval_s = IdentityWatcher.interval_s if is_connected else DISCONNECTED_INTERVAL_S
         if is_connected and lifetime_remaining(directory / "tls.crt") < RENEW_BELOW:
-            await source.on_stream_loop(renew(directory, source))
+            await client.on_stream_loop(renew(directory, client))
 
 
 async def _finish_interrupted_change(directory: Path) -> None:
+    """Complete a replacement of the key and the certificates that a crash interrupted."""
     Identity.load(directory).save(directory)
 
 
-async def renew(directory: Path, source: CoordinatorClient) -> None:
+async def renew(directory: Path, client: CoordinatorClient) -> None:
     """Renew the certificate for the existing key. Only one file changes, so a crash leaves a matching pair."""
     identity = Identity.load(directory)
-    certificate = await source.renew(new_csr(identity.key, common_name(directory / "tls.crt")))
-    if Identity.load(directory).key == identity.key:  # `follow` may have replaced it meanwhile
+    certificate = await client.renew(new_csr(identity.key, common_name(directory / "tls.crt")))
+    if Identity.load(directory).key == identity.key:  # `apply_trust` may have replaced it meanwhile
         files.write(directory / "tls.crt", certificate, 0o600)
     _log.info("client certificate renewed", lifetime_remaining=lifetime_remaining(directory / "tls.crt"))
 
 
-async def follow(directory: Path, source: CoordinatorClient, trust: Trust) -> None:
+async def apply_trust(directory: Path, client: CoordinatorClient, trust: Trust) -> None:
     """Save the CAs that the coordinator sent, with a certificate for a new key if it asks. Retries until cancelled."""
-    key = new_key() if trust.new_key else ""
-    pauses = backoff(1.0, 60.0)
+    key = new_key() if trust.new_key else None
+    retry_delays = backoff(1.0, 60.0)
     while True:
         try:
-            if key:
-                certificate = await source.renew(new_csr(key, common_name(directory / "tls.crt")))
-                Identity(key, certificate, trust.ca).replace(directory)
+            if key is None:
+                identity = dataclasses.replace(Identity.load(directory), ca=trust.ca)
             else:
-                dataclasses.replace(Identity.load(directory), ca=trust.ca).replace(directory)
+                certificate = await client.renew(new_csr(key, common_name(directory / "tls.crt")))
+                identity = Identity(key, certificate, trust.ca)
+            identity.replace(directory)
         except (KubefortError, OSError) as error:
             _log.warning("cannot follow the rotation of the fleet CA", error=str(error))
-            await asyncio.sleep(next(pauses))
+            await asyncio.sleep(next(retry_delays))
         else:
             _log.info("trusted fleet CAs changed", new_key=trust.new_key)
             return

@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 import time
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -38,6 +38,10 @@ PROTOCOL = 1
 STATUS_INTERVAL_S = 10.0
 STABLE_AFTER_S = 30.0
 """After a stream has lasted this many seconds, the reconnect backoff is reset."""
+FIRST_RETRY_S = 0.5
+MAX_RETRY_S = 10.0
+QUICK_RETRY_S = 1.0
+"""The longest delay while a coordinator is expected to answer soon."""
 TIMEOUT = 30.0
 """Seconds without a coordinator before the fallback addresses are tried. Each dead address takes as long to fail."""
 LOOKUP_SPREADS = 10
@@ -66,19 +70,39 @@ class CoordinatorAddresses:
     """Where to look for the coordinator. Each function returns HOST:PORT addresses.
 
     Attributes:
-        elsewhere: The fallback addresses, at which a coordinator restored from a backup may run.
+        configured: The addresses to try first.
+        control_planes: The fallback addresses, at which a replica or a coordinator restored from a backup may run.
         announced: Looks up further fallback addresses, which takes a request.
     """
 
-    known: Callable[[], tuple[str, ...]]
-    elsewhere: Callable[[], tuple[str, ...]] = tuple
+    configured: Callable[[], tuple[str, ...]]
+    control_planes: Callable[[], tuple[str, ...]] = tuple
     announced: Callable[[], Awaitable[tuple[str, ...]]] | None = None
+
+
+@dataclass
+class _OpenStream:
+    """One call of Connect.
+
+    Attributes:
+        ping_s: The ping interval with which its channel was opened.
+        default_ping_s: The interval for its address if the coordinator asks for no longer one.
+        answered: Is set once the coordinator has sent anything.
+        tasks: The sender and the handlers of requests, which end with the stream.
+    """
+
+    address: str
+    stub: FleetServiceAsyncStub
+    ping_s: float
+    default_ping_s: float
+    answered: asyncio.Event = field(default_factory=asyncio.Event)
+    tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
 
 async def _send(
     call: StreamStreamCall[Request, fleet_pb2.ConnectResponse],
     requests: AsyncIterator[Request],
-    accepted: asyncio.Event,
+    answered: asyncio.Event,
 ) -> None:
     """Write the requests, and then close the stream. The reader of the call reports why it has ended.
 
@@ -92,7 +116,7 @@ async def _send(
         await call.write(await anext(requests))
         # If a write meets a refusal, gRPC replaces the coordinator's reason with "Internal error from Core".
         with contextlib.suppress(TimeoutError):
-            await within(ACCEPT_S, accepted.wait())
+            await within(ACCEPT_S, answered.wait())
         async for request in requests:
             await call.write(request)
     except (AioRpcError, asyncio.InvalidStateError):
@@ -136,70 +160,107 @@ class CoordinatorLink:
         self._answers = answers
         self._refused = refused
         self._routes = routes
-        self._found: tuple[str, ...] = ()
-        self._next_lookup = 0.0
-        self._routes_applied: int | None = None
         self._pace = pace or StatusPace()
-        self._left = False
-        self._outdated = False
+        self._certificate = identity / "tls.crt"
+
+        self._announced_addresses: tuple[str, ...] = ()
+        self._next_lookup_at = 0.0
+        self._unreported_routes_version: int | None = None
+        self._reconnect_requested = False
+        self._left_on_purpose = False  # whether the agent itself ended the last stream, in order to open another
 
     def reconnect(self) -> None:
         """Leave the stream and forget its address, which the coordinator's host is about to lose."""
         self.state.last_address = None
-        self._outdated = True
+        self._reconnect_requested = True
         self._report.changed.set()
 
     async def run(self) -> None:
         """Connect and reconnect until cancelled."""
-        pauses = backoff(0.5, 10.0)
+        retry_delays = backoff(FIRST_RETRY_S, MAX_RETRY_S)
         while True:
-            started = time.monotonic()
+            started_at = time.monotonic()
             await self._try_addresses()
-            if time.monotonic() - started > STABLE_AFTER_S:
-                pauses = backoff(0.5, 10.0)
-            soon = self._replicas() and self.state.seconds_since_contact() < TIMEOUT
-            pause = min(next(pauses), 1.0) if soon else next(pauses)
-            await asyncio.sleep(min(pause, 1.0) if self._left else self._pace.pause(pause))
+            if time.monotonic() - started_at > STABLE_AFTER_S:
+                retry_delays = backoff(FIRST_RETRY_S, MAX_RETRY_S)
+            await asyncio.sleep(self._reconnect_delay(next(retry_delays)))
 
-    def _replicas(self) -> str:
-        """Return the comma-separated addresses of all coordinator replicas, or "" if there is a single coordinator."""
+    def _reconnect_delay(self, backoff_s: float) -> float:
+        """Return the seconds until the next round of attempts, given the delay that the backoff has reached."""
+        if self._left_on_purpose:
+            return min(backoff_s, QUICK_RETRY_S)
+        expects_failover = self._replicas_target() is not None and self.state.seconds_since_contact() < TIMEOUT
+        least_s = min(backoff_s, QUICK_RETRY_S) if expects_failover else backoff_s
+        return self._pace.spread_delay(least_s)
+
+    def _replicas_target(self) -> str | None:
+        """Return the addresses of all coordinator replicas as one comma-separated target, or None without replicas."""
         spec = self.state.stored_spec()
-        return ",".join(self._coordinators.elsewhere()) if spec is not None and spec.store_epoch else ""
+        if spec is None or not spec.store_epoch:
+            return None
+        addresses = self._coordinators.control_planes()
+        return ",".join(addresses) if addresses else None
 
     async def _try_addresses(self) -> None:
-        """Try each address once."""
+        """Try each address once. An attempt that succeeds lasts as long as its stream."""
         try:
-            known = dict.fromkeys(filter(None, (self.state.last_address, *self._coordinators.known())))
-            # A restarted agent has forgotten which host answered last, and the coordinator may have moved there.
-            if not self.state.last_address or self.state.seconds_since_contact() > TIMEOUT:
-                known |= dict.fromkeys(self._coordinators.elsewhere())
-            elif self._replicas():
-                known = {}
-            if self._coordinators.announced is not None and self.state.seconds_since_contact() > TIMEOUT:
-                if time.monotonic() >= self._next_lookup:
-                    self._found = await self._coordinators.announced()
-                    self._next_lookup = time.monotonic() + LOOKUP_SPREADS * self._pace.spread_s
-                known |= dict.fromkeys(self._found)
-            known = dict.fromkeys(filter(None, (self._replicas(), *known)))
+            addresses = await self._addresses_to_try()
         except (KubefortError, OSError) as error:
             _log.error("cannot determine the coordinator's address", error=str(error))
             return
-        for address in known:
-            presented = fingerprint(self._identity / "tls.crt")
-            contact = self.state.last_contact
-            self._left = False
-            try:
-                await self._stream(address)
-                _log.info("disconnected from the coordinator", address=address)
-            except KubefortError as error:
-                why = validity_error(self._identity / "tls.crt") or ": ".join(filter(None, (error.message, error.hint)))
-                _log.warning("cannot connect to the coordinator", address=address, error=why)
-                if isinstance(error, Refused) and fingerprint(self._identity / "tls.crt") == presented:
-                    self._refused()
-            except Exception:  # noqa: BLE001 - the agent must keep managing the host
-                _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
-            if self._left or (self._pace.spread_s and self.state.last_contact != contact):
+        for address in addresses:
+            previous_contact = self.state.last_contact
+            await self._try_address(address)
+            if self._left_on_purpose:
+                return
+            was_connected = self.state.last_contact != previous_contact
+            is_large_fleet = self._pace.spread_s > 0
+            if was_connected and is_large_fleet:
                 return  # the whole fleet may have lost this stream, and must not try the next address at once
+
+    async def _addresses_to_try(self) -> list[str]:
+        """Return the addresses in order: the replicas, the last that answered, the configured ones, the fallbacks."""
+        last_address = self.state.last_address
+        candidates = [last_address, *self._coordinators.configured()]
+        is_coordinator_lost = self.state.seconds_since_contact() > TIMEOUT
+        # A restarted agent has forgotten which host answered last, and the coordinator may have moved there.
+        if last_address is None or is_coordinator_lost:
+            candidates += self._coordinators.control_planes()
+        elif self._replicas_target() is not None:
+            candidates = []  # the target of the replicas is enough
+        if is_coordinator_lost:
+            candidates += await self._look_up_announced_addresses()
+        candidates.insert(0, self._replicas_target())
+        return list(dict.fromkeys(address for address in candidates if address))
+
+    async def _look_up_announced_addresses(self) -> tuple[str, ...]:
+        """Return the addresses that a coordinator has announced. A large fleet reuses the last result for a while."""
+        if self._coordinators.announced is not None and time.monotonic() >= self._next_lookup_at:
+            self._announced_addresses = await self._coordinators.announced()
+            self._next_lookup_at = time.monotonic() + LOOKUP_SPREADS * self._pace.spread_s
+        return self._announced_addresses
+
+    async def _try_address(self, address: str) -> None:
+        """Run one stream to `address`, and log why it ended."""
+        presented_certificate = fingerprint(self._certificate)
+        self._left_on_purpose = False
+        try:
+            await self._stream(address)
+            _log.info("disconnected from the coordinator", address=address)
+        except KubefortError as error:
+            _log.warning("cannot connect to the coordinator", address=address, error=self._describe_failure(error))
+            # The refusal of a certificate that has been replaced meanwhile says nothing about the new one.
+            if isinstance(error, Refused) and fingerprint(self._certificate) == presented_certificate:
+                self._refused()
+        except Exception:  # noqa: BLE001 - the agent must keep managing the host
+            _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
+
+    def _describe_failure(self, error: KubefortError) -> str:
+        """Return why a stream failed. An expired or unreadable client certificate explains any error."""
+        certificate_problem = validity_error(self._certificate)
+        if certificate_problem is not None:
+            return certificate_problem
+        return ": ".join(part for part in (error.message, error.hint) if part)
 
     async def _stream(self, address: str) -> None:
         """Run one stream until it closes or fails, or the client certificate on disk changes."""
@@ -207,51 +268,60 @@ class CoordinatorLink:
         from kubefort.pki.identity import Identity, channel, ping_interval
         from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 
-        presented = fingerprint(self._identity / "tls.crt")
-        who = Identity.load(self._identity)
-        trusts = fleet_ca.digest(who.ca) if "trust" in self._answers else ""
-        ping_s = max(self._pace.ping_s, ping_interval(address))
+        presented_certificate = fingerprint(self._certificate)
+        identity = Identity.load(self._identity)
+        trusted_ca_digest = fleet_ca.digest(identity.ca) if "trust" in self._answers else ""
+        default_ping_s = ping_interval(address)
+        ping_s = max(self._pace.ping_s, default_ping_s)
         self._pace.begin_stream()
-        self._outdated = False
-        async with channel(address, who, ping_s) as open_channel:
-            stub: FleetServiceAsyncStub = FleetServiceStub(open_channel)
+        self._reconnect_requested = False
+
+        async with channel(address, identity, ping_s) as open_channel:
+            stream = _OpenStream(address, FleetServiceStub(open_channel), ping_s, default_ping_s)
             with translated():
-                call = stub.Connect()  # type: ignore[call-arg, unused-ignore]
-                accepted = asyncio.Event()
-                tasks = {asyncio.create_task(_send(call, self._requests(presented, trusts, ping_s), accepted))}
+                call = stream.stub.Connect()  # type: ignore[call-arg, unused-ignore]
+                requests = self._requests(presented_certificate, trusted_ca_digest, ping_s)
+                stream.tasks.add(asyncio.create_task(_send(call, requests, stream.answered)))
                 try:
-                    async for answer in call:
-                        accepted.set()
-                        if answer.HasField("pace"):
-                            self._pace.follow(answer.pace)
-                            self._report.changed.set()
-                            if self.state.open_stub is None and self._pace.needs_new_channel(
-                                ping_s, ping_interval(address)
-                            ):
-                                self._left = True
-                                self.state.last_address = address
-                                return
-                            continue
-                        if self.state.open_stub is None:
-                            _log.info("connected", address=address)
-                            self.state.open_stub = stub
-                            self.state.last_address = address
-                        if answer.HasField("spec"):
-                            self._receive_spec(answer.spec)
-                        elif answer.HasField("routes"):
-                            await self._receive_routes(answer.routes)
-                        else:
-                            task = asyncio.create_task(self._answer(stub, answer))
-                            tasks.add(task)
-                            task.add_done_callback(tasks.discard)
-                            await asyncio.sleep(0)  # an order to shut down counts even if the stream ends next
+                    await self._receive(stream, call)
                 finally:
                     self.state.record_end()
                     call.cancel()
-                    for task in tasks:
+                    for task in stream.tasks:
                         task.cancel()
 
+    async def _receive(self, stream: _OpenStream, messages: AsyncIterable[fleet_pb2.ConnectResponse]) -> None:
+        """Handle the coordinator's messages until the stream ends, or its channel must be replaced."""
+        async for message in messages:
+            stream.answered.set()
+            is_connected = self.state.open_stub is not None
+            if message.HasField("pace"):
+                self._pace.follow(message.pace)
+                self._report.changed.set()
+                # Replace the channel only while nothing uses it yet.
+                if not is_connected and self._pace.needs_new_channel(stream.ping_s, stream.default_ping_s):
+                    self._left_on_purpose = True
+                    self.state.last_address = stream.address
+                    return
+                continue
+
+            if not is_connected:
+                _log.info("connected", address=stream.address)
+                self.state.open_stub = stream.stub
+                self.state.last_address = stream.address
+            if message.HasField("spec"):
+                self._receive_spec(message.spec)
+            elif message.HasField("routes"):
+                await self._receive_routes(message.routes)
+            else:
+                task = asyncio.create_task(self._answer(stream.stub, message))
+                stream.tasks.add(task)
+                task.add_done_callback(stream.tasks.discard)
+                # Let the handler start, so that an order to shut down counts even if the stream ends next.
+                await asyncio.sleep(0)
+
     async def _answer(self, stub: FleetServiceAsyncStub, message: fleet_pb2.ConnectResponse) -> None:
+        """Run the handler of a request from the coordinator, and log its errors. A request without one is ignored."""
         kind = message.WhichOneof("message") or ""
         try:
             with translated():
@@ -273,8 +343,11 @@ class CoordinatorLink:
 
     async def _receive_routes(self, update: bytes) -> None:
         """Raise InvalidInput for an invalid update. That ends the stream, and the next hello gets a fitting update."""
-        if self._routes is not None and await self._routes.accept(update) and self._routes.table is not None:
-            self._routes_applied = self._routes.table.version
+        if self._routes is None:
+            return
+        is_applied = await self._routes.accept(update)
+        if is_applied and self._routes.table is not None:
+            self._unreported_routes_version = self._routes.table.version
             self._report.changed.set()
 
     def _held_routes(self) -> fleet_pb2.HeldRoutes | None:
@@ -283,42 +356,54 @@ class CoordinatorLink:
         table = self._routes.table or RouteTable(0, "")
         return fleet_pb2.HeldRoutes(version=table.version, digest=table.digest)
 
-    async def _requests(self, identity: object, trusts: str = "", ping_s: float = 0.0) -> AsyncIterator[Request]:
-        """Yield the hello, then the status on every change and at the pace, and the events."""
-        report = self._report
-        held = self.state.stored_spec()
-        self._routes_applied = None
-        yield Request(
-            hello=fleet_pb2.Hello(
-                version=__version__,
-                protocol=PROTOCOL,
-                generation=held.generation if held else 0,
-                term=held.term if held else 0,
-                time=time.time(),
-                machine_id=report.status().facts.machine_id,
-                spec=encode(held) if held else b"",
-                routes=self._held_routes(),
-                trusts=trusts,
-                ping_s=ping_s,
-            )
+    def _hello(self, trusted_ca_digest: str, ping_s: float) -> fleet_pb2.Hello:
+        spec = self.state.stored_spec()
+        hello = fleet_pb2.Hello(
+            version=__version__,
+            protocol=PROTOCOL,
+            time=time.time(),
+            machine_id=self._report.status().facts.machine_id,
+            routes=self._held_routes(),
+            trusts=trusted_ca_digest,
+            ping_s=ping_s,
         )
-        alone = not self._replicas()
-        while not (
-            self._outdated or fingerprint(self._identity / "tls.crt") != identity or (alone and self._replicas())
-        ):
+        if spec is not None:
+            hello.generation = spec.generation
+            hello.term = spec.term
+            hello.spec = encode(spec)
+        return hello
+
+    async def _requests(
+        self, presented_certificate: object, trusted_ca_digest: str, ping_s: float
+    ) -> AsyncIterator[Request]:
+        """Yield what the agent sends: the hello, and then statuses, applied routes and events. End to reconnect."""
+        report = self._report
+        self._unreported_routes_version = None
+        yield Request(hello=self._hello(trusted_ca_digest, ping_s))
+
+        had_replicas = self._replicas_target() is not None
+        while not self._must_reconnect(presented_certificate, had_replicas=had_replicas):
             report.changed.clear()
-            if self._pace.take_turn(status := report.status()):
+            status = report.status()
+            if self._pace.record_if_due(status):
                 yield Request(status=bounds.encode(status, bounds.MAX_STATUS_BYTES))
-            if self._routes_applied is not None:
-                applied = self._routes_applied
-                self._routes_applied = None
-                yield Request(routes_applied=applied)
+            if self._unreported_routes_version is not None:
+                version = self._unreported_routes_version
+                self._unreported_routes_version = None
+                yield Request(routes_applied=version)
             while report.events:
+                # An event leaves the queue only after it was sent. A full queue may have dropped it meanwhile.
                 event = report.events[0]
                 yield Request(event=bounds.encode(event, bounds.MAX_EVENT_BYTES))
                 if report.events and report.events[0] is event:
                     report.events.popleft()
             with contextlib.suppress(TimeoutError):
                 await within(STATUS_INTERVAL_S, report.changed.wait())
-        self._left = True
+        self._left_on_purpose = True
         _log.info("reconnecting: the client certificate or the coordinators' addresses changed")
+
+    def _must_reconnect(self, presented_certificate: object, *, had_replicas: bool) -> bool:
+        """Return whether the client certificate or the coordinators' addresses have changed since the stream opened."""
+        if self._reconnect_requested or fingerprint(self._certificate) != presented_certificate:
+            return True
+        return not had_replicas and self._replicas_target() is not None

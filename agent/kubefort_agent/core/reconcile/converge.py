@@ -10,6 +10,7 @@ import os
 import traceback
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from kubefort.errors import KubefortError, TimedOut, describe, describe_bug
 from kubefort.model.hosts import reasons
@@ -47,6 +48,9 @@ MAX_CONCURRENT = 2
 CLUSTER = "cluster"
 """The ledger's first entry, and so the last to be undone: what the cluster leaves on a host apart from resources."""
 
+WHOLE_HOST = ""
+"""The resource key of a Pending that concerns no single resource."""
+
 _log = log.get("converge")
 
 Progress = Callable[[str], contextlib.AbstractAsyncContextManager[None]]
@@ -56,13 +60,25 @@ BeforeApply = Callable[[Host, Resource], Awaitable[None]]
 """A feature's hook that runs just before any resource is applied, for example to move clients off a component."""
 
 
+class AppliedDiff(NamedTuple):
+    """The key of a resource that was applied, and the differences that this fixed."""
+
+    key: str
+    diff: tuple[str, ...]
+
+
+class _Differing(NamedTuple):
+    resource: Resource
+    diff: tuple[str, ...]
+
+
 @dataclass
 class Outcome:
     """The result of a pass.
 
     Attributes:
         checked: The resources that were checked.
-        applied: (resource key, the diff that was fixed) for each applied resource.
+        applied: The resources that were applied and are now in sync.
         unfinished: Resource key → its diff before it was applied, if differences have remained.
         removed: The keys of the removed resources.
         pending: The remaining differences.
@@ -73,7 +89,7 @@ class Outcome:
     """
 
     checked: list[Resource] = field(default_factory=list)
-    applied: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
+    applied: list[AppliedDiff] = field(default_factory=list)
     unfinished: dict[str, tuple[str, ...]] = field(default_factory=dict)
     removed: list[str] = field(default_factory=list)
     pending: list[Pending] = field(default_factory=list)
@@ -90,16 +106,16 @@ class Outcome:
 async def observe(host: Host, resources: Sequence[Resource], ledger: Ledger) -> Outcome:
     """Return all differences without changing anything. A resource to be removed is a line that starts with "-"."""
     outcome = Outcome()
-    wanted = {resource.key for resource in resources}
-    unwanted = [entry.key for entry in ledger.newest_first() if entry.key not in {*wanted, CLUSTER}]
-    outcome.pending += [Pending(key, reasons.UNWANTED, f"- {key}") for key in unwanted]
+    wanted_keys = {CLUSTER} | {resource.key for resource in resources}
+    for entry in ledger.newest_first():
+        if entry.key not in wanted_keys:
+            outcome.pending.append(Pending(entry.key, reasons.UNWANTED, f"- {entry.key}"))
     for resource in resources:
         try:
-            outcome.pending += _pending(host, resource, await resource.diff(host))
+            outcome.pending += _diff_as_pending(host, resource, await resource.diff(host))
         except (KubefortError, OSError) as error:
-            outcome.pending.append(
-                Pending(resource.key, reasons.RECONCILE_FAILED, f"{resource.key}: {describe(error)}")
-            )
+            message = f"{resource.key}: {describe(error)}"
+            outcome.pending.append(Pending(resource.key, reasons.RECONCILE_FAILED, message))
     return outcome
 
 
@@ -114,64 +130,107 @@ async def converge(
     vip: Collection[str] = (),
     before_apply: Sequence[BeforeApply] = (),
 ) -> Outcome:
-    """Apply the resources that are due, and check all that follow an applied one, because they may depend on it.
+    """Compare the resources with the host in order, and apply those that differ. Call `record_undo_steps` first.
 
-    Call `own` on the resources first. A failure holds back the later resources of the same chain. The routes are a
-    chain of their own, the resources with the keys `vip` are one, and all others are one. In a `repair`, when all
-    resources have been in sync before, a failure holds back nothing.
-    A replaced resource is undone immediately before its replacement is applied, to keep the gap short.
+    A failure holds back the later resources of the same chain (see `_chain_of`). A replaced resource is undone
+    immediately before its replacement is applied, to keep the gap short.
+
+    Args:
+        is_due: Returns whether a resource must be compared. Once one has been applied, all later ones are
+    compared
+            anyway, because they may depend on it.
+        repair: Whether all resources have been in sync before. A failure then holds back nothing.
+        vip: The keys of the resources of the virtual IP.
     """
-
-    def chain(resource: Resource) -> str:
-        return resource.key if isinstance(resource, PodRoutes) else "vip" if resource.key in vip else ""
-
     outcome = Outcome()
-    for _, group in itertools.groupby(resources, key=_group):
-        broken = set() if repair else {chain(each) for each in outcome.failed}
-        due = [each for each in group if chain(each) not in broken and (outcome.applied or is_due(each))]
+    for _, group in itertools.groupby(resources, key=_concurrency_group):
+        blocked_chains = set() if repair else {_chain_of(resource, vip) for resource in outcome.failed}
+        unblocked = [resource for resource in group if _chain_of(resource, vip) not in blocked_chains]
+        due = [resource for resource in unblocked if outcome.applied or is_due(resource)]
         outcome.checked += due
-        members = [resource for resource in due if await _undo_replaced(host, resource, ledger, outcome)]
-        diffs: list[tuple[Resource, tuple[str, ...]]] = []
-        observed = await asyncio.gather(*(resource.diff(host) for resource in members), return_exceptions=True)
-        for resource, diff in zip(members, observed, strict=True):
-            if isinstance(diff, Exception):
-                _failed(outcome, resource, diff)
-            elif isinstance(diff, BaseException):
-                raise diff
-            elif diff:
-                diffs.append((resource, diff))
-        gate = asyncio.Semaphore(MAX_CONCURRENT)
-        results = await asyncio.gather(
-            *(_apply(host, resource, gate, progress, before_apply) for resource, _ in diffs), return_exceptions=True
-        )
-        for (resource, found), result in zip(diffs, results, strict=True):
-            if isinstance(result, Exception):
-                outcome.pending += [Pending(resource.key, reasons.OUT_OF_SYNC, line) for line in found]
-                _failed(outcome, resource, result)
-            elif isinstance(result, BaseException):
-                raise result
-            elif result:
-                outcome.pending += result
-                outcome.unfinished[resource.key] = found
-            else:
-                outcome.applied.append((resource.key, found))
+
+        ready: list[Resource] = []
+        for resource in due:
+            if await _undo_replaced(host, resource, ledger, outcome):
+                ready.append(resource)
+        differing = await _diff_concurrently(host, ready, outcome)
+        await _apply_concurrently(host, differing, outcome, progress, before_apply)
     return outcome
 
 
-async def own(host: Host, resources: Sequence[Resource], ledger: Ledger, *, adopted: bool = False) -> None:
-    """Record in the ledger how to undo each new resource, before any of them is applied."""
-    entries = []
+def _chain_of(resource: Resource, vip_keys: Collection[str]) -> str:
+    """Return the name of the resource's chain. The routes and the virtual IP depend on nothing, so each has its own."""
+    if isinstance(resource, PodRoutes):
+        return "routes"
+    if resource.key in vip_keys:
+        return "vip"
+    return "main"
+
+
+async def _diff_concurrently(host: Host, resources: Sequence[Resource], outcome: Outcome) -> list[_Differing]:
+    """Return the resources that differ from the host. Record those that cannot be compared in `outcome`."""
+    results = await asyncio.gather(*(resource.diff(host) for resource in resources), return_exceptions=True)
+    differing: list[_Differing] = []
+    for resource, result in zip(resources, results, strict=True):
+        if isinstance(result, Exception):
+            _record_failure(outcome, resource, result)
+        elif isinstance(result, BaseException):  # such as a cancellation
+            raise result
+        elif result:
+            differing.append(_Differing(resource, diff=result))
+    return differing
+
+
+async def _apply_concurrently(
+    host: Host,
+    differing: Sequence[_Differing],
+    outcome: Outcome,
+    progress: Progress,
+    before_apply: Sequence[BeforeApply],
+) -> None:
+    """Apply the resources, and record in `outcome` whether each has failed, still differs, or is now in sync."""
+    heavy_slots = asyncio.Semaphore(MAX_CONCURRENT)
+    work = [_apply(host, resource, heavy_slots, progress, before_apply) for resource, _ in differing]
+    results = await asyncio.gather(*work, return_exceptions=True)
+    for (resource, diff), result in zip(differing, results, strict=True):
+        if isinstance(result, Exception):
+            outcome.pending += [Pending(resource.key, reasons.OUT_OF_SYNC, line) for line in diff]
+            _record_failure(outcome, resource, result)
+        elif isinstance(result, BaseException):  # such as a cancellation
+            raise result
+        elif result:  # the differences that remain
+            outcome.pending += result
+            outcome.unfinished[resource.key] = diff
+        else:
+            outcome.applied.append(AppliedDiff(resource.key, diff))
+
+
+async def record_undo_steps(
+    host: Host, resources: Sequence[Resource], ledger: Ledger, *, adopted: bool = False
+) -> None:
+    """Record in the ledger how to undo each new resource, before any of them is applied.
+
+    A reset empties the directories that are unused now. On an `adopted` host, it also empties those of kubeadm.
+    """
+    entries: list[LedgerEntry] = []
     if CLUSTER not in ledger:
-        directories = (*cleanup.unused_directories(host), *(_kubeadm_directories(resources) if adopted else ()))
-        entries.append(LedgerEntry(CLUSTER, (WipeCluster(tuple(dict.fromkeys(directories))),)))
-    fresh = [resource for resource in resources if resource.key not in ledger]
-    entries += [LedgerEntry(each.key, await each.undo(host), each.late) for each in fresh]
+        directories = list(cleanup.unused_directories(host))
+        if adopted:
+            directories += _kubeadm_directories(resources)
+        wipe = WipeCluster(tuple(dict.fromkeys(directories)))
+        entries.append(LedgerEntry(CLUSTER, (wipe,)))
+    new_resources = [resource for resource in resources if resource.key not in ledger]
+    for resource in new_resources:
+        entries.append(LedgerEntry(resource.key, await resource.undo(host), resource.late))
     ledger.add(entries)
 
 
-def _kubeadm_directories(resources: Sequence[Resource]) -> tuple[str, ...]:
+def _kubeadm_directories(resources: Sequence[Resource]) -> list[str]:
     """Return the directories that `kubeadm reset` would empty."""
-    return tuple(map(str, (KUBERNETES, KUBELET, *((ETCD_DATA,) if EtcdData() in resources else ()))))
+    directories = [str(KUBERNETES), str(KUBELET)]
+    if EtcdData() in resources:
+        directories.append(str(ETCD_DATA))
+    return directories
 
 
 async def remove_unwanted(host: Host, wanted: set[str], ledger: Ledger, *, late: bool) -> list[str]:
@@ -194,15 +253,20 @@ async def remove_all(host: Host, ledger: Ledger, *, adopted: bool) -> list[str]:
     etcd's data is renamed after etcd has stopped, and only if Kubefort ran etcd here in a directory that was unused or
     adopted. The two ledger entries that prove this are dropped last, so an interrupted reset decides the same again.
     """
-    member = EtcdData().key
-    cluster = ledger.get(CLUSTER)
-    removed = await remove_unwanted(host, {CLUSTER, member}, ledger, late=True)
-    wipes = [undo for undo in (cluster.undo if cluster else ()) if isinstance(undo, WipeCluster)]
-    if member in ledger and any(str(ETCD_DATA) in wipe.directories for wipe in wipes):
+    etcd_key = EtcdData().key
+    cluster_entry = ledger.get(CLUSTER)
+    removed = await remove_unwanted(host, {CLUSTER, etcd_key}, ledger, late=True)
+    if etcd_key in ledger and cluster_entry is not None and _wipes_etcd_data(cluster_entry):
         old_etcd_data.retire(host.path(ETCD_DATA))
-    for name in cleanup.KUBEADM_CREDENTIALS if adopted else ():
-        files.remove(host.path(KUBERNETES / name))
-    return removed + await remove_unwanted(host, set(), ledger, late=True)
+    if adopted:
+        for name in cleanup.KUBEADM_CREDENTIALS:
+            files.remove(host.path(KUBERNETES / name))
+    removed += await remove_unwanted(host, set(), ledger, late=True)
+    return removed
+
+
+def _wipes_etcd_data(entry: LedgerEntry) -> bool:
+    return any(isinstance(step, WipeCluster) and str(ETCD_DATA) in step.directories for step in entry.undo)
 
 
 async def _undo_replaced(host: Host, resource: Resource, ledger: Ledger, outcome: Outcome) -> bool:
@@ -214,7 +278,7 @@ async def _undo_replaced(host: Host, resource: Resource, ledger: Ledger, outcome
                 await _undo(host, entry, ledger)
                 outcome.removed.append(key)
     except (KubefortError, OSError) as error:
-        _failed(outcome, resource, error)
+        _record_failure(outcome, resource, error)
         return False
     return True
 
@@ -227,35 +291,50 @@ async def _undo(host: Host, entry: LedgerEntry, ledger: Ledger) -> None:
     ledger.drop(entry.key)
 
 
-def _group(resource: Resource) -> object:
-    return next((kinds for kinds in CONCURRENT_KINDS if isinstance(resource, kinds)), resource.key)
+def _concurrency_group(resource: Resource) -> object:
+    """Return a value that is equal for resources that may be applied concurrently."""
+    for kinds in CONCURRENT_KINDS:
+        if isinstance(resource, kinds):
+            return kinds
+    return resource.key
 
 
 async def _apply(
-    host: Host, resource: Resource, gate: asyncio.Semaphore, progress: Progress, before_apply: Sequence[BeforeApply]
+    host: Host,
+    resource: Resource,
+    heavy_slots: asyncio.Semaphore,
+    progress: Progress,
+    before_apply: Sequence[BeforeApply],
 ) -> list[Pending]:
     """Apply a resource and return the differences that remain."""
-    async with gate if isinstance(resource, HEAVY) else contextlib.nullcontext(), progress(resource.key):
+    slot = heavy_slots if isinstance(resource, HEAVY) else contextlib.nullcontext()
+    async with slot, progress(resource.key):
         _log.info("applying", resource=resource.key)
         for hook in before_apply:
             await hook(host, resource)
         await resource.apply(host)
         host.check_cache.pop(resource.key, None)
-    return _pending(host, resource, await resource.diff(host))
+    return _diff_as_pending(host, resource, await resource.diff(host))
 
 
-def _pending(host: Host, resource: Resource, diff: tuple[str, ...]) -> list[Pending]:
-    return [
-        Pending(resource.key, reasons.OUT_OF_SYNC if number else resource.diff_reason(host), line)
-        for number, line in enumerate(diff)
-    ]
+def _diff_as_pending(host: Host, resource: Resource, diff: tuple[str, ...]) -> list[Pending]:
+    """Return a Pending for each line of a diff. The first has the resource's own reason."""
+    if not diff:
+        return []
+    first = Pending(resource.key, resource.diff_reason(host), diff[0])
+    return [first] + [Pending(resource.key, reasons.OUT_OF_SYNC, line) for line in diff[1:]]
 
 
-def _failed(outcome: Outcome, resource: Resource, error: Exception) -> None:
-    reason = error.reason if isinstance(error, ResourceError) else reasons.RECONCILE_FAILED
-    outcome.timed_out = is_timeout(error) and (outcome.timed_out or not outcome.error)
-    outcome.interrupted = isinstance(error, FetchInterrupted) and (outcome.interrupted or not outcome.error)
-    outcome.error = outcome.error or Pending(resource.key, reason, f"{resource.key}: {describe_error(error)}")
+def _record_failure(outcome: Outcome, resource: Resource, error: Exception) -> None:
+    """Add a resource that could not be compared or applied to `outcome`, and log the error."""
+    if outcome.error is None:
+        reason = error.reason if isinstance(error, ResourceError) else reasons.RECONCILE_FAILED
+        outcome.error = Pending(resource.key, reason, f"{resource.key}: {describe_error(error)}")
+        outcome.timed_out = is_timeout(error)
+        outcome.interrupted = isinstance(error, FetchInterrupted)
+    else:  # these two describe all errors of the pass
+        outcome.timed_out = outcome.timed_out and is_timeout(error)
+        outcome.interrupted = outcome.interrupted and isinstance(error, FetchInterrupted)
     outcome.failed.append(resource)
     _log.warning("cannot apply", resource=resource.key, error=describe(error))
     if not isinstance(error, (KubefortError, OSError)):
@@ -263,7 +342,9 @@ def _failed(outcome: Outcome, resource: Resource, error: Exception) -> None:
 
 
 def is_timeout(error: Exception) -> bool:
-    return isinstance(error, (TimedOut, TimeoutError)) or (isinstance(error, CommandFailed) and error.code is None)
+    if isinstance(error, CommandFailed) and error.code is None:  # a command that timed out has no exit code
+        return True
+    return isinstance(error, (TimedOut, TimeoutError))
 
 
 def describe_error(error: Exception) -> str:

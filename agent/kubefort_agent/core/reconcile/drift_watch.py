@@ -36,83 +36,91 @@ class DriftWatcher:
         self._wake = wake
         self.since: dict[str, float] = {}
         self._resources: Sequence[Resource] = ()
-        self._keys: dict[Path, list[str]] = {}
+        self._keys_by_path: dict[Path, list[str]] = {}
         self._in_pass = False
         self._changed_in_pass: set[str] = set()
-        self._timer: asyncio.TimerHandle | None = None
-        self._woke = -APART
-        self._files: FileWatch | None = None
-        self._routes: RouteWatch | None = None
-        self._rules: asyncio.TimerHandle | None = None
+        self._wake_timer: asyncio.TimerHandle | None = None
+        self._last_wake_at = -APART  # so that the first wake is not delayed
+        self._file_watch: FileWatch | None = None
+        self._route_watch: RouteWatch | None = None
+        self._rules_timer: asyncio.TimerHandle | None = None
 
     def listen(self) -> None:
         """Subscribe to kernel notifications. Without them, resources are checked only at their regular interval."""
-        self._files = FileWatch(self._root, self._changed)
-        self._routes = RouteWatch(self._routes_changed)
+        self._file_watch = FileWatch(self._root, self._file_changed)
+        self._route_watch = RouteWatch(self._routes_changed)
         self._poll_rules(netfilter.generation())
 
     def begin(self, resources: Sequence[Resource]) -> None:
         """Mark the start of a pass. Watches are set up before the resources are checked, so no change is missed."""
         if resources is not self._resources:
             self._resources = resources
-            self._keys = defaultdict(list)
+            self._keys_by_path = defaultdict(list)
             for resource in resources:
                 for path in resource.watched:
-                    self._keys[path].append(resource.key)
-        if self._files is not None:
-            self._files.expect(self._keys)
-            self._files.read()
+                    self._keys_by_path[path].append(resource.key)
+        if self._file_watch is not None:
+            self._file_watch.expect(self._keys_by_path)
+            self._file_watch.read()
         self._in_pass = True
         self._changed_in_pass.clear()
 
     def end(self, applied: Collection[str], *, in_sync: bool) -> None:
         """Mark the end of a pass. If the host is not in sync, the next pass checks all resources anyway."""
-        if self._files is not None:
-            self._files.read()
+        if self._file_watch is not None:
+            self._file_watch.read()
             if applied:  # applying may have created a watched directory
-                self._files.expect(self._keys)
+                self._file_watch.expect(self._keys_by_path)
         self._in_pass = False
         if in_sync:
-            again = self._changed_in_pass.difference(applied)
-            self.since = dict.fromkeys(again, time.time())
-            if again:
-                self._soon()
+            # Something else modified these during the pass, possibly after the pass had checked them.
+            modified_keys = self._changed_in_pass.difference(applied)
+            self.since = dict.fromkeys(modified_keys, time.time())
+            if modified_keys:
+                self._schedule_wake()
 
-    def _changed(self, path: Path) -> None:
-        self._touch(self._keys.get(path, ()))
+    def _file_changed(self, path: Path) -> None:
+        self._mark_modified(self._keys_by_path.get(path, ()))
 
     def _routes_changed(self) -> None:
-        self._touch([resource.key for resource in self._resources if isinstance(resource, (PodRoutes, PodBridge))])
+        self._mark_modified(self._keys_of(PodRoutes, PodBridge))
 
-    def _poll_rules(self, before: int | None) -> None:
+    def _poll_rules(self, previous_generation: int | None) -> None:
+        """Mark the resources with netfilter rules if the ruleset has changed, and poll again after RULES_POLL."""
         generation = netfilter.generation()
-        if generation != before:
-            self._touch([resource.key for resource in self._resources if isinstance(resource, (Masquerade, HostPorts))])
-            if tunnel.index() and not tunnel_filter.has_rules():
+        if generation != previous_generation:
+            self._mark_modified(self._keys_of(Masquerade, HostPorts))
+            if tunnel.index() and not tunnel_filter.has_rules():  # the tunnel exists, but its rules were deleted
                 self._routes_changed()
-        self._rules = asyncio.get_running_loop().call_later(RULES_POLL, self._poll_rules, generation)
+        self._rules_timer = asyncio.get_running_loop().call_later(RULES_POLL, self._poll_rules, generation)
 
-    def _touch(self, keys: Collection[str]) -> None:
+    def _keys_of(self, *kinds: type[Resource]) -> list[str]:
+        return [resource.key for resource in self._resources if isinstance(resource, kinds)]
+
+    def _mark_modified(self, keys: Collection[str]) -> None:
         if self._in_pass:
             self._changed_in_pass.update(keys)
         elif keys:
-            self.since = dict.fromkeys(keys, time.time()) | self.since
-            self._soon()
+            now = time.time()
+            for key in keys:
+                self.since.setdefault(key, now)
+            self._schedule_wake()
 
-    def _soon(self) -> None:
-        if self._timer is None:
+    def _schedule_wake(self) -> None:
+        if self._wake_timer is None:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_at(max(loop.time() + SETTLE, self._woke + APART), self._now)
+            wake_at = max(loop.time() + SETTLE, self._last_wake_at + APART)
+            self._wake_timer = loop.call_at(wake_at, self._wake_if_modified)
 
-    def _now(self) -> None:
-        self._timer = None
+    def _wake_if_modified(self) -> None:
+        self._wake_timer = None
         if self.since and not self._in_pass:
-            self._woke = asyncio.get_running_loop().time()
+            self._last_wake_at = asyncio.get_running_loop().time()
             self._wake()
 
     def close(self) -> None:
-        if self._rules is not None:
-            self._rules.cancel()
-        for watch in (self._files, self._routes):
+        if self._rules_timer is not None:
+            self._rules_timer.cancel()
+        for watch in (self._file_watch, self._route_watch):
             if watch is not None:
                 watch.close()

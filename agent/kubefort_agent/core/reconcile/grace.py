@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import re
 import time
@@ -20,7 +19,7 @@ BUSY_LOAD = 2.0
 BUSY_PRESSURE = 25.0
 """Or if it was stalled on I/O or memory for this percentage of the last 10 s. Many processors hide that in the load."""
 
-_PROCESSES = {"docker": "dockerd"}
+_PROCESS_NAMES = {"docker": "dockerd"}
 
 
 class GracePeriods:
@@ -30,42 +29,53 @@ class GracePeriods:
         self._root = root
         self._clock = clock
         self._excused_until: dict[str, float] = {}
+        self._failed: set[str] = set()
 
     def is_busy(self) -> bool:
         """Return whether the host is overloaded. The number of runnable tasks shows that before the average does."""
         try:
-            average, _, _, tasks, _ = (self._root / "proc/loadavg").read_text().split()
+            # For example: "0.52 0.58 0.59 3/1024 12345", where 3 of 1024 tasks are runnable.
+            load_average, _, _, task_counts, _ = (self._root / "proc/loadavg").read_text().split()
         except OSError:
             return False
-        loaded = max(float(average), int(tasks.partition("/")[0])) > BUSY_LOAD * (os.cpu_count() or 1)
-        return loaded or max(map(self._pressure, ("io", "memory"))) > BUSY_PRESSURE
+        runnable_tasks = int(task_counts.partition("/")[0])
+        if max(float(load_average), runnable_tasks) > BUSY_LOAD * (os.cpu_count() or 1):
+            return True
+        return max(self._stalled_percent("io"), self._stalled_percent("memory")) > BUSY_PRESSURE
 
-    def _pressure(self, resource: str) -> float:
+    def _stalled_percent(self, resource: str) -> float:
+        """Return the percentage of the last 10 s in which all tasks waited for "io" or for "memory"."""
         text = text_or_empty(self._root / "proc/pressure" / resource)  # empty if the kernel does not measure it
-        found = re.search(r"full avg10=([\d.]+)", text)
-        return float(found[1]) if found else 0.0
+        match = re.search(r"full avg10=([\d.]+)", text)
+        return float(match[1]) if match else 0.0
 
     def has_failed(self, subject: str) -> bool:
         """Return whether the subject has failed, and has not passed since."""
-        return self._excused_until.get(subject) == -math.inf
+        return subject in self._failed
 
     def is_unknown(self, subject: str, *, ok: bool, timed_out: bool) -> bool:
         """Record the result of a probe, and return whether it shows neither health nor a fault.
 
-        That is a timeout on a busy host, for at most BUSY_GRACE_S, unless the subject had failed before.
+        That is a timeout on a busy host, for at most BUSY_GRACE_S from the first one. Any other result that is not `ok`
+        is a failure, and nothing is excused after it until the subject has passed again.
         """
         if ok:
             self._excused_until.pop(subject, None)
+            self._failed.discard(subject)
             return False
         now = self._clock()
-        until = self._excused_until.setdefault(subject, now + BUSY_GRACE_S)
-        if timed_out and now < until and self.is_busy() and not self._is_stopped(subject):
+        excused_until = self._excused_until.setdefault(subject, now + BUSY_GRACE_S)
+        is_in_grace_period = subject not in self._failed and now < excused_until
+        if timed_out and is_in_grace_period and self.is_busy() and not self._is_stopped(subject):
             return True
-        self._excused_until[subject] = -math.inf
+        self._failed.add(subject)
         return False
 
     def _is_stopped(self, subject: str) -> bool:
+        """Return whether a signal has stopped the subject's process, so that it would not answer on an idle host
+        either.
+        """
         with contextlib.suppress(OSError):
-            pids = processes.named(_PROCESSES.get(subject, subject), self._root)
+            pids = processes.named(_PROCESS_NAMES.get(subject, subject), self._root)
             return any(processes.is_stopped(pid, self._root) for pid in pids)
         return False

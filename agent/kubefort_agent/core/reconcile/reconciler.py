@@ -1,4 +1,9 @@
-"""The reconcile loop: take a spec, make the host match it, report the status. Level-triggered: it needs no history."""
+"""The reconcile loop: take a spec, make the host match it, report the status. Level-triggered: it needs no history.
+
+One attempt to make the host match its spec is a *pass*. `Reconciler.run` decides when a pass runs, `cycle` runs
+one and
+reports its outcome, and `_run_pass` chooses its work by the spec's stage.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from kubefort.errors import KubefortError
 from kubefort.model.hosts.reasons import (
@@ -28,13 +33,15 @@ from kubefort_agent.core.components.network import routes
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.reconcile.converge import (
     CLUSTER,
+    WHOLE_HOST,
     BeforeApply,
     Outcome,
+    Progress,
     converge,
     describe_error,
     is_timeout,
     observe,
-    own,
+    record_undo_steps,
     remove_all,
     remove_unwanted,
 )
@@ -55,8 +62,9 @@ from kubefort_agent.system.fingerprint import fingerprint
 
 TICK = 15.0
 """Seconds between checks for drift that causes no notification, such as a changed kernel parameter."""
-RETRY = 7.0
-"""Maximum seconds between a failed pass and the next one."""
+FIRST_RETRY_S = 0.5
+MAX_RETRY_S = 7.0
+"""The delay between a failed pass and the next one grows from FIRST_RETRY_S to this."""
 
 _log = log.get("reconcile")
 
@@ -94,6 +102,31 @@ class Desired:
 Preflight = Callable[[Host, NodeSpec], Awaitable[tuple[Check, ...]]]
 
 
+class _InSync(NamedTuple):
+    """A resource as it was when the host last matched it, and the monotonic time of its next check."""
+
+    resource: Resource
+    next_check_at: float
+
+
+class _UnreportedChange(NamedTuple):
+    """The event for an applied resource. `drifted_at` is the Unix time of the drift, or None if none was seen."""
+
+    diff: tuple[str, ...]
+    reason: str
+    drifted_at: float | None
+
+
+class _PreflightRun(NamedTuple):
+    generation: int
+    checks: tuple[Check, ...]
+
+
+class _DerivedResources(NamedTuple):
+    spec: NodeSpec
+    resources: tuple[Resource, ...]
+
+
 class Reconciler:
     """Makes all changes to the host. It receives specs through `accept` and publishes results to `report`."""
 
@@ -115,24 +148,31 @@ class Reconciler:
         self._preflight = preflight
         self.report = report
         self._after_pass = after_pass
+
         self._wake = asyncio.Event()
         self._drift = DriftWatcher(host.root, self._wake.set)
-        self._synced: dict[str, tuple[Resource, float]] = {}
-        self._expiring: dict[str, object] = {}  # the files of the resources that expire, when last in sync
-        self._unreported: dict[str, tuple[tuple[str, ...], str, float]] = {}  # the arguments of Report.applied
-        self._checked: tuple[int, tuple[Check, ...]] | None = None
-        self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
-        self._busy = True
-        self._routes_due = False
-        self._data = DataGate(host, report)
+        self._data_gate = DataGate(host, report)
         self.routes = RouteFollower(host, specs, ledger, self._recheck_routes)
 
-    def accept(self, spec: NodeSpec, own_name: str) -> None:
+        # What earlier passes found, by resource key.
+        self._in_sync: dict[str, _InSync] = {}
+        self._fingerprints_in_sync: dict[str, object] = {}
+        self._unreported: dict[str, _UnreportedChange] = {}
+
+        self._last_preflight: _PreflightRun | None = None
+        self._derived: _DerivedResources | None = None
+        self._last_pass_was_idle = False
+        self._routes_due = False
+
+    def accept(self, spec: NodeSpec, host_name: str) -> None:
         """Store a spec durably and trigger a pass. Raises Refused if the spec is outdated or for another host."""
-        held = self._specs.spec
-        if held is not None and spec.term > held.term and (kept := keep_replica(self._host, held.term)):
-            self.report.event("CoordinatorStateKept", f"copied this host's previous coordinator state to {kept}")
-        if self._specs.accept(spec, own_name, bare=len(self._ledger) == 0):
+        stored_spec = self._specs.spec
+        if stored_spec is not None and spec.term > stored_spec.term:
+            copy = keep_replica(self._host, stored_spec.term)
+            if copy:
+                self.report.event("CoordinatorStateKept", f"copied this host's previous coordinator state to {copy}")
+        is_new = self._specs.accept(spec, host_name, bare=len(self._ledger) == 0)
+        if is_new:
             _log.info("spec accepted", generation=spec.generation, stage=spec.stage)
             self._wake.set()
 
@@ -145,220 +185,295 @@ class Reconciler:
 
         Return if the disk with the agent's own state goes away, so that the agent waits in its unit and writes nothing.
         """
-        pauses = backoff(0.5, RETRY)
-        seen = self._specs.spec
+        retry_delays = backoff(FIRST_RETRY_S, MAX_RETRY_S)
+        previous_spec = self._specs.spec
         self._drift.listen()
         try:
             while True:
-                before = seen
-                seen = self._specs.spec
+                is_new_spec = self._specs.spec is not previous_spec
+                previous_spec = self._specs.spec
                 self._wake.clear()
-                ok = await self.cycle()
-                if self._data.lacks_own_state:
+                in_sync = await self.cycle()
+                if self._data_gate.lacks_own_state:
                     return
-                if ok or seen is not before:
-                    pauses = backoff(0.5, RETRY)
+                if in_sync or is_new_spec:
+                    retry_delays = backoff(FIRST_RETRY_S, MAX_RETRY_S)
+                delay = TICK if in_sync else next(retry_delays)
                 with contextlib.suppress(TimeoutError):
-                    await within(TICK if ok else next(pauses), self._wake.wait())
+                    await within(delay, self._wake.wait())
         finally:
             self._drift.close()
 
     async def cycle(self) -> bool:
-        """Run one pass over the current spec and return whether the host matches it."""
+        """Run one pass over the current spec, report its outcome, and return whether the host matches the spec."""
         spec = self._specs.spec
         if spec is None:
             return True
         self._host.clear_caches()
         if self._routes_due:
-            self._synced = {key: known for key, known in self._synced.items() if not isinstance(known[0], PodRoutes)}
-            self._routes_due = False
+            self._make_routes_due()
         self.report.begin(spec)
-        try:
-            outcome = await self._pass(spec)
-        except (KubefortError, OSError) as error:
-            outcome = Outcome(error=Pending("", RECONCILE_FAILED, describe_error(error)), timed_out=is_timeout(error))
-        except Exception as error:  # noqa: BLE001 - reporting a bug is better than a crash loop
-            _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
-            outcome = Outcome(error=Pending("", RECONCILE_FAILED, describe_error(error)))
+
+        outcome = await self._run_pass_catching_errors(spec)
+
         if not outcome.in_sync and not is_paused(spec):
-            self._built = None
-        self._drift.end([key for key, _ in outcome.applied], in_sync=outcome.in_sync)
+            self._derived = None  # the cause may be that the host's facts have changed, so derive the resources again
+        self._drift.end([change.key for change in outcome.applied], in_sync=outcome.in_sync)
         self._release_memory_if_idle(outcome)
         await self._after_pass(spec, outcome)
-        # A check that timed out on a busy host has found no difference, so a host that was in sync stays so.
-        unchecked = outcome.timed_out and not outcome.pending and self.report.converged
-        unknown = self.report.grace.is_unknown(RECONCILE_FAILED, ok=outcome.in_sync, timed_out=unchecked)
-        if self._specs.is_current(spec) and not unknown:
-            self.report.record_outcome(spec, outcome, self._checked[1] if self._checked else None)
+        self._report_outcome(spec, outcome)
         return outcome.in_sync
+
+    def _make_routes_due(self) -> None:
+        """Forget that the pod routes were in sync, so that the pass compares them."""
+        self._in_sync = {key: last for key, last in self._in_sync.items() if not isinstance(last.resource, PodRoutes)}
+        self._routes_due = False
+
+    def _report_outcome(self, spec: NodeSpec, outcome: Outcome) -> None:
+        """Put the outcome of a pass into the status, unless it is outdated or shows only that the host is busy.
+
+        A host that was in sync keeps that status if the pass found no difference, all of its errors were timeouts, and
+        the host is overloaded. That excuse lasts for a grace period, after which the failure is reported.
+        """
+        only_checks_timed_out = outcome.timed_out and not outcome.pending
+        may_be_excused = only_checks_timed_out and self.report.converged
+        # Every outcome goes to the grace period, because a successful pass resets it and a real failure ends it.
+        is_excused = self.report.grace.is_unknown(RECONCILE_FAILED, ok=outcome.in_sync, timed_out=may_be_excused)
+        if not self._specs.is_current(spec):  # a newer spec arrived during the pass, and the next pass reports on it
+            return
+        if is_excused:
+            return
+        preflight_checks = self._last_preflight.checks if self._last_preflight else None
+        self.report.record_outcome(spec, outcome, preflight_checks)
 
     def _release_memory_if_idle(self, outcome: Outcome) -> None:
         """Release free memory at the first idle pass after a busy one."""
-        idle = outcome.in_sync and not outcome.applied and not outcome.removed
-        if idle and self._busy:
+        is_idle = outcome.in_sync and not outcome.applied and not outcome.removed
+        if is_idle and not self._last_pass_was_idle:
             memory.release_free_memory()
-        self._busy = not idle
+        self._last_pass_was_idle = is_idle
 
-    async def _pass(self, spec: NodeSpec) -> Outcome:
-        missing = await self._data.blocker(spec)
-        waiting = Outcome(error=missing)
+    async def _run_pass_catching_errors(self, spec: NodeSpec) -> Outcome:
+        try:
+            return await self._run_pass(spec)
+        except (KubefortError, OSError) as error:
+            return Outcome(error=_host_error(describe_error(error)), timed_out=is_timeout(error))
+        except Exception as error:  # noqa: BLE001 - reporting a bug is better than a crash loop
+            _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
+            return Outcome(error=_host_error(describe_error(error)))
+
+    async def _run_pass(self, spec: NodeSpec) -> Outcome:
+        """Do what the spec asks for: only observe, reset, run preflight, or apply. A missing disk holds that back."""
+        disk_problem = await self._data_gate.blocker(spec)
+
         if is_paused(spec):
-            return waiting if missing else await observe(self._host, await self._resources(spec), self._ledger)
+            if disk_problem is not None:
+                return Outcome(error=disk_problem)
+            return await observe(self._host, await self._derive_resources(spec), self._ledger)
+
         if spec.stage == "absent":
-            return waiting if missing and missing.reason != DATA_MISSING else await self._reset(spec)
+            # A reset spares the directories of missing disks. It waits only if it is unknown which ones are missing.
+            if disk_problem is not None and disk_problem.reason != DATA_MISSING:
+                return Outcome(error=disk_problem)
+            return await self._reset(spec)
+
         if spec.stage == "enrolled":
-            return await self._check(spec)
-        self._checked = None
-        if not missing:
-            return await self._apply(spec)
-        if not self._data.lacks_own_state:
-            await self._keep_network(spec)
-        return waiting
+            await self._run_preflight_if_due(spec)
+            return Outcome()
 
-    async def _apply(self, spec: NodeSpec) -> Outcome:
+        self._last_preflight = None
+        if disk_problem is None:
+            return await self._apply_spec(spec)
+        if not self._data_gate.lacks_own_state:
+            await self._apply_network_only(spec)
+        return Outcome(error=disk_problem)
+
+    async def _apply_spec(self, spec: NodeSpec) -> Outcome:
         """Remove what the spec does not want, apply its resources, and then remove what had to wait for them."""
-        vip = self._virtual_ip(spec)
-        resources = await self._own_resources(spec)
-        wanted = {CLUSTER, *(resource.key for resource in resources)}
-        replaced = {key for resource in resources for key in resource.replaces}
-        removed, stuck = await self._remove(wanted | replaced, late=False)
+        vip_keys = self._virtual_ip_resources(spec).keys()
+        resources = await self._prepare_resources(spec)
+        wanted_keys = {CLUSTER} | {resource.key for resource in resources}
 
-        repair = self._specs.was_reached(spec)
-        intact = self._intact(resources)
-        background = {resource.key for resource in resources if resource.background}
-        postponed = set() if repair else background - self._synced.keys()
+        # A replaced resource stays for now: `converge` removes it just before it applies the replacement.
+        replaced_keys = {key for resource in resources for key in resource.replaces}
+        removed_keys, removal_error = await self._remove_all_except(wanted_keys | replaced_keys, late=False)
 
-        def progress(key: str) -> contextlib.AbstractAsyncContextManager[None]:
-            return contextlib.nullcontext() if key in background else self.report.in_progress(key)
+        # If the host has matched this very spec before, any difference is drift.
+        is_repair = self._specs.was_reached(spec)
+        untouched_keys = self._untouched_expiring_keys(resources)
+        # New background resources wait for a second pass, so that the host can report first that it has converged.
+        background_keys = {resource.key for resource in resources if resource.background}
+        postponed_keys = set() if is_repair else background_keys - self._in_sync.keys()
 
         async with self._desired.follower(self._host, self._specs, self._ledger, spec) as follower:
-            current = follower.current(resource for resource in resources if resource.key not in postponed)
             outcome = await converge(
                 self._host,
-                current,
+                follower.current(resource for resource in resources if resource.key not in postponed_keys),
                 self._ledger,
-                progress,
+                self._progress_except(background_keys),
                 is_due=self._is_due,
-                repair=repair,
-                vip=vip,
+                repair=is_repair,
+                vip=vip_keys,
                 before_apply=self._desired.before_apply,
             )
         if outcome.applied:
-            await self._data.remember(spec)
+            await self._data_gate.remember(spec)
         if outcome.in_sync:
             self._specs.mark_reached(spec)
-            if postponed:
-                self._wake.set()  # for a second pass, after this one has been reported
+            if postponed_keys:
+                self._wake.set()
 
-        if outcome.in_sync and not follower.acted:  # otherwise this would remove what the newer spec needs
-            more, stuck = await self._remove(wanted, late=True)
-            removed += more
-            if outcome.applied or removed:
-                cleanup.prune_artifacts(self._host, _artifacts(resources))
+        # If the follower has applied a part of a newer spec, this removal would undo that part.
+        if outcome.in_sync and not follower.acted:
+            late_keys, removal_error = await self._remove_all_except(wanted_keys, late=True)
+            removed_keys += late_keys
+            if outcome.applied or removed_keys:
+                cleanup.prune_artifacts(self._host, _artifact_digests(resources))
 
-        _add_removals(outcome, removed, stuck)
-        self._report_applied(outcome, intact, repair=repair)
-        self._remember(resources, outcome)
+        _add_removals(outcome, removed_keys, removal_error)
+        self._report_changes(outcome, untouched_keys, is_repair=is_repair)
+        self._schedule_checks(resources, outcome)
         return outcome
 
-    async def _own_resources(self, spec: NodeSpec) -> tuple[Resource, ...]:
+    def _progress_except(self, background_keys: Collection[str]) -> Progress:
+        """Return a function that shows a resource in the status while it is applied, unless it is a background one."""
+
+        def progress(key: str) -> contextlib.AbstractAsyncContextManager[None]:
+            return contextlib.nullcontext() if key in background_keys else self.report.in_progress(key)
+
+        return progress
+
+    async def _prepare_resources(self, spec: NodeSpec) -> tuple[Resource, ...]:
         """Return the spec's resources, recorded in the ledger. If that fails, keep the network up and raise."""
         try:
-            resources = await self._resources(spec)
+            resources = await self._derive_resources(spec)
             self._drift.begin(resources)
-            await own(self._host, resources, self._ledger, adopted=spec.adopted)
+            await record_undo_steps(self._host, resources, self._ledger, adopted=spec.adopted)
         except Exception:
-            await self._keep_network(spec)
+            await self._apply_network_only(spec)
             raise
-        await self._data.remember(spec)  # after `own`, which would take a marker for a file of the owner
+        # This writes markers into directories. `record_undo_steps` would take them for files of the host's owner.
+        await self._data_gate.remember(spec)
         return resources
 
-    def _virtual_ip(self, spec: NodeSpec) -> dict[str, Resource]:
-        return {each.key: each for each in self._desired.virtual_ip(Context(spec.running, HostFacts()))}
+    def _virtual_ip_resources(self, spec: NodeSpec) -> dict[str, Resource]:
+        context = Context(spec.running, HostFacts())
+        return {resource.key: resource for resource in self._desired.virtual_ip(context)}
 
-    async def _keep_network(self, spec: NodeSpec) -> None:
+    async def _apply_network_only(self, spec: NodeSpec) -> None:
         """Apply only the routes and the virtual IP. Nothing is removed, because the other resources are unknown."""
         if CLUSTER not in self._ledger:  # the host has not been set up yet
             return
-        vip = self._virtual_ip(spec)
-        repair = self._specs.was_reached(spec)
-        resources = (*routes(Context(spec.running, HostFacts())), *vip.values())
-        await own(self._host, resources, self._ledger)
-        progress = self.report.in_progress
+        vip_resources = self._virtual_ip_resources(spec)
+        reason = DRIFT_REPAIRED if self._specs.was_reached(spec) else CHANGE_APPLIED
+        resources = (*routes(Context(spec.running, HostFacts())), *vip_resources.values())
+        await record_undo_steps(self._host, resources, self._ledger)
         outcome = await converge(
-            self._host, resources, self._ledger, progress, is_due=lambda _: True, repair=False, vip=vip
+            self._host,
+            resources,
+            self._ledger,
+            self.report.in_progress,
+            is_due=lambda _: True,
+            repair=False,
+            vip=vip_resources.keys(),
         )
-        for key, diff in outcome.applied:
-            self.report.applied(key, diff, DRIFT_REPAIRED if repair else CHANGE_APPLIED)
+        for change in outcome.applied:
+            self.report.applied(change.key, change.diff, reason)
 
-    async def _remove(self, wanted: set[str], *, late: bool) -> tuple[list[str], Pending | None]:
-        """Return the removed keys and the error, if any. A failed removal must not block repairing the rest."""
+    async def _remove_all_except(self, kept_keys: set[str], *, late: bool) -> tuple[list[str], Pending | None]:
+        """Remove the other resources, and return their keys and the error, if any. For `late`, see Resource.
+
+        The error is returned instead of raised, because a failed removal must not block repairing the rest.
+        """
         try:
-            return await remove_unwanted(self._host, wanted, self._ledger, late=late), None
+            removed_keys = await remove_unwanted(self._host, kept_keys, self._ledger, late=late)
         except (KubefortError, OSError) as error:
-            return [], Pending("", RECONCILE_FAILED, f"cannot remove unwanted resources: {describe_error(error)}")
+            return [], _host_error(f"cannot remove unwanted resources: {describe_error(error)}")
+        return removed_keys, None
 
-    async def _resources(self, spec: NodeSpec) -> tuple[Resource, ...]:
-        """Return the resources, rebuilt for a new spec and after an error, when the host's facts may have changed."""
-        if self._built is None or self._built[0] is not spec:
-            self._built = (spec, self._desired.resources(spec, await facts.gather(self._host.root)))
-        return self._built[1]
+    async def _derive_resources(self, spec: NodeSpec) -> tuple[Resource, ...]:
+        """Return the spec's resources. They are cached until a new spec arrives or a pass fails."""
+        if self._derived is None or self._derived.spec is not spec:
+            host_facts = await facts.gather(self._host.root)
+            self._derived = _DerivedResources(spec, self._desired.resources(spec, host_facts))
+        return self._derived.resources
+
+    def _is_new_or_redefined(self, resource: Resource) -> bool:
+        """Return whether the resource differs from the one with its key that the host last matched, if any."""
+        last = self._in_sync.get(resource.key)
+        return last is None or last.resource != resource
 
     def _is_due(self, resource: Resource) -> bool:
-        known = self._synced.get(resource.key)
-        touched = resource.key in self._drift.since
-        return touched or known is None or known[0] != resource or time.monotonic() >= known[1]
+        """Return whether this pass must compare the resource with the host."""
+        if resource.key in self._drift.since or self._is_new_or_redefined(resource):
+            return True
+        return time.monotonic() >= self._in_sync[resource.key].next_check_at
 
-    def _files_that_expire(self, resources: Sequence[Resource]) -> dict[str, object]:
-        return {r.key: [fingerprint(self._host.resolve(path)) for path in r.watched] for r in resources if r.expires}
+    def _fingerprint_expiring(self, resources: Sequence[Resource]) -> dict[str, object]:
+        """Return key → the fingerprints of its files, for each resource that expires, such as a certificate."""
+        fingerprints: dict[str, object] = {}
+        for resource in resources:
+            if resource.expires:
+                fingerprints[resource.key] = [fingerprint(self._host.resolve(path)) for path in resource.watched]
+        return fingerprints
 
-    def _intact(self, resources: Sequence[Resource]) -> set[str]:
+    def _untouched_expiring_keys(self, resources: Sequence[Resource]) -> set[str]:
         """Return the keys of the resources that expire, if their files are unchanged since they were last in sync."""
-        return {key for key, files in self._files_that_expire(resources).items() if self._expiring.get(key) == files}
+        current = self._fingerprint_expiring(resources)
+        return {key for key in current if current[key] == self._fingerprints_in_sync.get(key)}
 
-    def _report_applied(self, outcome: Outcome, intact: Collection[str], *, repair: bool) -> None:
-        """Say why each resource was applied. With `repair`, the host has been in sync with this spec before.
+    def _report_changes(self, outcome: Outcome, untouched_keys: Collection[str], *, is_repair: bool) -> None:
+        """Emit an event for each applied resource, which says whether the change was planned or repaired drift.
 
-        Nothing has changed the files of the `intact` resources, so they were due for renewal. A resource that still
-        differs is reported once it is in sync, which may need no second change.
+        Args:
+            untouched_keys: Expiring resources whose files nothing had changed, so that applying one was a renewal.
+            is_repair: Whether the host has been in sync with this spec before, possibly before the agent started.
         """
-        after_plan = False
-        applied = dict(outcome.applied)
-        changed = applied | outcome.unfinished
-        for resource in (each for each in outcome.checked if each.key in changed):
-            key = resource.key
-            known = self._synced.get(resource.key)
-            touched = self._drift.since.get(key, 0.0)
-            if repair and not self._synced:
+        finished_diffs = {change.key: change.diff for change in outcome.applied}
+        diffs = finished_diffs | outcome.unfinished
+        is_repair_after_start = is_repair and not self._in_sync
+        follows_planned_change = False
+        for resource in outcome.checked:
+            if resource.key not in diffs:
+                continue
+            drifted_at = self._drift.since.get(resource.key)
+            is_renewal = resource.key in untouched_keys
+            # Resources are in dependency order, so a planned change may make the later ones differ.
+            is_consequence = follows_planned_change and drifted_at is None
+            if is_repair_after_start:
                 reason = RESTORED_AT_START
-            elif known is None or known[0] != resource or key in intact or (after_plan and not touched):
-                reason, after_plan = CHANGE_APPLIED, True  # the resources that follow may depend on this one
+            elif self._is_new_or_redefined(resource) or is_renewal or is_consequence:
+                reason = CHANGE_APPLIED
+                follows_planned_change = True
             else:
                 reason = DRIFT_REPAIRED
-            self._unreported.setdefault(key, (changed[key], reason, touched))
-        for key in [each for each in self._unreported if outcome.in_sync or each in applied]:
-            self.report.applied(key, *self._unreported.pop(key))
+            self._unreported.setdefault(resource.key, _UnreportedChange(diffs[resource.key], reason, drifted_at))
 
-    def _remember(self, resources: Sequence[Resource], outcome: Outcome) -> None:
-        """Schedule each resource's next check: the next pass, unless all are in sync."""
+        # The event of a resource that still differs waits until it is in sync, which may need no second change.
+        for key in list(self._unreported):
+            if outcome.in_sync or key in finished_diffs:
+                change = self._unreported.pop(key)
+                self.report.applied(key, change.diff, change.reason, change.drifted_at)
+
+    def _schedule_checks(self, resources: Sequence[Resource], outcome: Outcome) -> None:
+        """Set when each resource is compared again: after its interval if all are in sync, else in the next pass."""
         now = time.monotonic()
-        if outcome.in_sync:
-            self._expiring = self._files_that_expire(resources)
-            keys = {resource.key for resource in resources}
-            self._synced = {key: known for key, known in self._synced.items() if key in keys}
-            self._synced.update(
-                {resource.key: (resource, now + resource.check_interval_s) for resource in outcome.checked}
-            )
-        else:
+        if not outcome.in_sync:
             # Resources before the failed one are in sync, but checks are cheap and errors are rare.
-            self._synced = {key: (known[0], now) for key, known in self._synced.items()}
+            self._in_sync = {key: _InSync(last.resource, now) for key, last in self._in_sync.items()}
+            return
+        self._fingerprints_in_sync = self._fingerprint_expiring(resources)
+        wanted_keys = {resource.key for resource in resources}
+        self._in_sync = {key: last for key, last in self._in_sync.items() if key in wanted_keys}
+        for resource in outcome.checked:
+            self._in_sync[resource.key] = _InSync(resource, now + resource.check_interval_s)
 
     async def _reset(self, spec: NodeSpec) -> Outcome:
         """Handle stage absent: undo everything that the agent created."""
-        self._synced.clear()
-        self._checked = None
+        self._in_sync.clear()
+        self._last_preflight = None
         self._specs.forget_reached()
-        self._data.release(self._ledger)
+        self._data_gate.release(self._ledger)
         if len(self._ledger) == 0:
             return Outcome()
         await cleanup.stop(self._host)
@@ -366,23 +481,32 @@ class Reconciler:
         self.report.event("Reset", f"removed {len(removed)} resources", diff=tuple(f"- {key}" for key in removed))
         return Outcome(removed=removed)
 
-    async def _check(self, spec: NodeSpec) -> Outcome:
-        """Handle stage enrolled: run preflight, and repeat it at every tick until the operator has fixed all errors."""
-        done = self._checked
-        if done is None or done[0] != spec.generation or any(check.severity == "error" for check in done[1]):
-            self._checked = (spec.generation, await self._preflight(self._host, spec))
-        return Outcome()
+    async def _run_preflight_if_due(self, spec: NodeSpec) -> None:
+        """Run preflight for a new generation, and repeat it in every pass until the operator has fixed all errors."""
+        last_run = self._last_preflight
+        if last_run is not None and last_run.generation == spec.generation:
+            has_errors = any(check.severity == "error" for check in last_run.checks)
+            if not has_errors:
+                return
+        self._last_preflight = _PreflightRun(spec.generation, await self._preflight(self._host, spec))
 
 
-def _artifacts(resources: Sequence[Resource]) -> set[str]:
+def _host_error(message: str) -> Pending:
+    return Pending(WHOLE_HOST, RECONCILE_FAILED, message)
+
+
+def _artifact_digests(resources: Sequence[Resource]) -> set[str]:
     """Return the SHA-256 of each artifact that the resources use."""
-    return {artifact.sha256 for resource in resources if (artifact := getattr(resource, "artifact", None))}
+    artifacts = [getattr(resource, "artifact", None) for resource in resources]
+    return {artifact.sha256 for artifact in artifacts if artifact}
 
 
-def _add_removals(outcome: Outcome, removed: Sequence[str], stuck: Pending | None) -> None:
+def _add_removals(outcome: Outcome, removed_keys: Sequence[str], removal_error: Pending | None) -> None:
     """Add the removed keys and the failed removal to `outcome`. An error in applying a resource takes precedence."""
-    outcome.removed = [*outcome.removed, *removed]
-    if stuck and outcome.error:
-        outcome.pending.append(stuck)
-    elif stuck:
-        outcome.error = stuck
+    outcome.removed.extend(removed_keys)
+    if removal_error is None:
+        return
+    if outcome.error is None:
+        outcome.error = removal_error
+    else:
+        outcome.pending.append(removal_error)

@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
-from typing import Literal, TypedDict, Unpack
+from typing import Literal, NamedTuple, TypedDict, Unpack
 
 import msgspec
 from kubefort import __version__
@@ -33,14 +33,18 @@ from kubefort.model.hosts.status import (
 from kubefort.model.reports.crash_signatures import explain
 from kubefort.system import log
 
-from kubefort_agent.core.reconcile.converge import Outcome
+from kubefort_agent.core.reconcile.converge import WHOLE_HOST, Outcome
 from kubefort_agent.core.reconcile.grace import GracePeriods
 from kubefort_agent.core.resources import restore_check
 from kubefort_agent.system import boot, facts
 from kubefort_agent.system.loop_thread import SharedEvent
 
 MAX_EVENTS = 500
+MAX_ERROR_CHARS = 2000
+MAX_SUMMARY_CHARS = 200
+MAX_LOGGED_DIFF_LINES = 10
 SLOW_S = 60.0
+"""Seconds for which a component that has exited without a known cause may just be slow to start."""
 REPORT_INTERVAL_S = 3600.0
 """Seconds after which a crash with the same cause is reported again."""
 
@@ -69,6 +73,13 @@ class Published(TypedDict, total=False):
     vip_unknown: bool
 
 
+class _ReportedCrash(NamedTuple):
+    """The last event about a component's exit. `cause` is None if it was unknown, and `at` is a monotonic time."""
+
+    cause: str | None
+    at: float
+
+
 class StatusReporter:
     """Collects status and events, which queue while disconnected. Watchers call it from their threads.
 
@@ -95,25 +106,31 @@ class StatusReporter:
         self._read_kubelet_files = read_kubelet_files
         self._boot_id = boot.boot_id(root)
         self._root = root
+        # From the reconciler.
         self._spec: NodeSpec | None = None
         self._outcome = Outcome()
-        self._checks: tuple[Check, ...] | None = None
+        self._comparing = Outcome()  # stands in for the outcome until the first pass over a generation has ended
+        self._preflight_checks: tuple[Check, ...] | None = None
+        self._applying: dict[str, Pending] = {}
+
+        # From the watchers.
         self.last_conditions: tuple[Condition, ...] = ()
         self._published: Published = {}
         self._warnings: dict[str, tuple[Check, ...]] = {}
+
+        # What has already caused an event.
         self._reported_error: Pending | None = None
-        self._crashes: dict[str, tuple[str, float]] = {}
-        self._applying: dict[str, Pending] = {}
-        self._comparing = Outcome()
+        self._reported_crashes: dict[str, _ReportedCrash] = {}
 
     def begin(self, spec: NodeSpec) -> None:
         """Start a pass. For a new generation, discard the results of the previous one."""
         if self._spec is not None and self._spec.generation == spec.generation:
             return
         self._spec = spec
-        self._checks = None
-        comparing = Pending("", reasons.COMPARING, f"comparing the host with generation {spec.generation}")
-        self._outcome = self._comparing = Outcome(pending=[comparing])
+        self._preflight_checks = None
+        comparing = Pending(WHOLE_HOST, reasons.COMPARING, f"comparing the host with generation {spec.generation}")
+        self._comparing = Outcome(pending=[comparing])
+        self._outcome = self._comparing
         self.changed.set()
 
     @contextlib.asynccontextmanager
@@ -140,48 +157,52 @@ class StatusReporter:
 
     def record_outcome(self, spec: NodeSpec, outcome: Outcome, checks: tuple[Check, ...] | None) -> None:
         """Record the outcome of a pass, and emit an event for a new error."""
-        old = self._summary()
+        fields_before = self._urgent_fields()
         self._spec = spec
         self._outcome = outcome
-        self._checks = checks
-        if self._summary() != old:
+        self._preflight_checks = checks
+        if self._urgent_fields() != fields_before:
             self.changed.set()
-        if outcome.error and outcome.error != self._reported_error and outcome.error.reason != reasons.DATA_MISSING:
-            self.event("Failed", outcome.error.message[:2000], kind="Warning")
-        self._reported_error = outcome.error
+        error = outcome.error
+        # Missing data has its own event.
+        if error is not None and error != self._reported_error and error.reason != reasons.DATA_MISSING:
+            self.event("Failed", error.message[:MAX_ERROR_CHARS], kind="Warning")
+        self._reported_error = error
 
     def conditions(self, conditions: Sequence[Condition]) -> None:
         """Record probe results. An unhealthy condition keeps the time at which it first became unhealthy."""
-        since = {condition.name: condition.since for condition in self.last_conditions if not condition.ok}
-        found = tuple(
-            each if each.ok else msgspec.structs.replace(each, since=since.get(each.name) or time.time())
-            for each in conditions
-        )
-        for condition in found:
-            self._crashed(condition)
-        if found != self.last_conditions:
-            self.last_conditions = found
+        unhealthy_since = {condition.name: condition.since for condition in self.last_conditions if not condition.ok}
+        dated_conditions: list[Condition] = []
+        for condition in conditions:
+            if condition.ok:
+                dated_conditions.append(condition)
+            else:
+                since = unhealthy_since.get(condition.name) or time.time()
+                dated_conditions.append(msgspec.structs.replace(condition, since=since))
+        for condition in dated_conditions:
+            self._report_crash(condition)
+        if tuple(dated_conditions) != self.last_conditions:
+            self.last_conditions = tuple(dated_conditions)
             self.changed.set()
 
-    def _crashed(self, condition: Condition) -> None:
+    def _report_crash(self, condition: Condition) -> None:
         """Emit an event for each new cause of a component's exit, so that a crash loop produces only one.
 
         If the cause is unknown, wait SLOW_S first: the component may just be slow to start.
         """
-        cause = explain(condition.name, condition.log)
+        signature = explain(condition.name, condition.log)
         now = time.monotonic()
-        if not condition.log or (cause is None and time.time() - condition.since < SLOW_S):
+        if not condition.log:  # only a component that has exited has one
             return
-        known = cause.summary if cause else ""
-        reported = self._crashes.get(condition.name)
-        if reported is None or reported[0] != known or now - reported[1] > REPORT_INTERVAL_S:
-            self._crashes[condition.name] = (known, now)
-            self.event(
-                "ComponentExited",
-                f"{condition.name} exited: {known or condition.log[-1]}",
-                diff=condition.log,
-                kind="Warning",
-            )
+        if signature is None and time.time() - condition.since < SLOW_S:
+            return
+        cause = signature.summary if signature else None
+        last = self._reported_crashes.get(condition.name)
+        if last is not None and last.cause == cause and now - last.at <= REPORT_INTERVAL_S:
+            return
+        self._reported_crashes[condition.name] = _ReportedCrash(cause, now)
+        message = f"{condition.name} exited: {cause or condition.log[-1]}"
+        self.event("ComponentExited", message, diff=condition.log, kind="Warning")
 
     def publish(self, *, urgent: bool = True, **fields: Unpack[Published]) -> None:
         """Set fields of the status. A change is sent at once if it is `urgent`, and otherwise with the next status."""
@@ -192,26 +213,28 @@ class StatusReporter:
 
     def warn(self, topic: str, warnings: tuple[Check, ...]) -> None:
         """Replace the warnings on one topic. The status is sent at once only if their names change."""
-        before = self._warnings.get(topic, ())
+        previous = self._warnings.get(topic, ())
         self._warnings[topic] = warnings
-        if [warning.name for warning in warnings] != [each.name for each in before]:
+        if [warning.name for warning in warnings] != [warning.name for warning in previous]:
             self.changed.set()
 
-    def applied(self, key: str, diff: tuple[str, ...], reason: str, touched: float = 0.0) -> None:
-        """Emit an event with one of reasons.APPLIED. `touched` is the Unix time of the drift, or 0 if unknown."""
+    def applied(self, key: str, diff: tuple[str, ...], reason: str, drifted_at: float | None = None) -> None:
+        """Emit an event with one of reasons.APPLIED. `drifted_at` is the Unix time of the drift, if it is known."""
         if reason == reasons.DRIFT_REPAIRED:
-            when = time.strftime(", changed at %H:%M:%S", time.localtime(touched)) if touched else ""
-            self.event(reason, f"{key}: restored{when}", diff=diff, kind="Warning")
+            message = f"{key}: restored"
+            if drifted_at is not None:
+                message += time.strftime(", changed at %H:%M:%S", time.localtime(drifted_at))
+            self.event(reason, message, diff=diff, kind="Warning")
         elif reason == reasons.RESTORED_AT_START:
             self.event(reason, f"{key}: restored when the agent started", diff=diff)
         else:  # the diff of a planned change would read like damage, such as "is missing"
-            _log.info("changed", resource=key, diff=list(diff[:10]))
+            _log.info("changed", resource=key, diff=list(diff[:MAX_LOGGED_DIFF_LINES]))
             self.event(reason, f"{key}: applied as planned")
 
     def event(
         self, reason: str, message: str, *, diff: tuple[str, ...] = (), kind: Literal["Normal", "Warning"] = "Normal"
     ) -> None:
-        _log.info(reason, message=message, diff=list(diff[:10]))
+        _log.info(reason, message=message, diff=list(diff[:MAX_LOGGED_DIFF_LINES]))
         self.events.append(Event(time.time(), self.host_name, reason, message, kind, diff[:MAX_LINES]))
         self.changed.set()
 
@@ -222,24 +245,20 @@ class StatusReporter:
     def status(self) -> NodeStatus:
         """Return the current status."""
         spec = self._spec
-        outcome = self._outcome
-        remaining = () if self._applying and outcome is self._comparing else outcome.pending
-        # The error comes first: a waiting operator sees only the first few lines, and the cause matters most.
-        pending = (*((outcome.error,) if outcome.error else ()), *self._applying.values(), *remaining)
-        waits = spec is not None and spec.adopted and (spec.stage == "enrolled" or is_paused(spec))
-        if len(pending) > MAX_LINES:
-            more = f"and {len(pending) - MAX_LINES + 1} more lines; run `kubefort-agent plan` on the host to see all"
-            pending = (*pending[: MAX_LINES - 1], Pending("", reasons.OUT_OF_SYNC, more))
+        # The dictionaries are copied, because watchers change them from their threads.
+        warnings: list[Check] = []
+        for topic_warnings in self._warnings.copy().values():
+            warnings += topic_warnings
         return NodeStatus(
             observed_generation=spec.generation if spec else 0,
             converged=self.converged,
             facts=facts.report(self._root, spec.node.address if spec else ""),
             conditions=self.last_conditions,
-            pending=pending,
-            preflight=self._checks,
+            pending=self._pending_lines(),
+            preflight=self._preflight_checks,
             version=__version__,
-            warnings=tuple(warning for warnings in self._warnings.copy().values() for warning in warnings),
-            kubelet=self._read_kubelet_files(self._root, spec) if spec and waits else None,
+            warnings=tuple(warnings),
+            kubelet=self._kubelet_awaiting_adoption(),
             boot_id=self._boot_id,
             booted=self.reboot.booted,
             reboot_required=self.reboot.reasons(),
@@ -247,6 +266,30 @@ class StatusReporter:
             busy=self.grace.is_busy(),
             **self._published.copy(),
         )
+
+    def _pending_lines(self) -> tuple[Pending, ...]:
+        """Return the error, the resources being applied and the remaining differences, in at most MAX_LINES lines."""
+        outcome = self._outcome
+        lines: list[Pending] = []
+        # The error comes first: a waiting operator sees only the first few lines, and the cause matters most.
+        if outcome.error is not None:
+            lines.append(outcome.error)
+        lines += self._applying.values()
+        has_moved_on_from_comparing = outcome is self._comparing and bool(self._applying)
+        if not has_moved_on_from_comparing:
+            lines += outcome.pending
+        if len(lines) <= MAX_LINES:
+            return tuple(lines)
+        shown = lines[: MAX_LINES - 1]
+        message = f"and {len(lines) - len(shown)} more lines; run `kubefort-agent plan` on the host to see all"
+        return (*shown, Pending(WHOLE_HOST, reasons.OUT_OF_SYNC, message))
+
+    def _kubelet_awaiting_adoption(self) -> KubeletFiles | None:
+        """Return the running kubelet's files if the host is adopted but not managed at the moment, otherwise None."""
+        spec = self._spec
+        if spec is not None and spec.adopted and (spec.stage == "enrolled" or is_paused(spec)):
+            return self._read_kubelet_files(self._root, spec)
+        return None
 
     def summary(self) -> str:
         """Return the one-line status that `systemctl status` shows."""
@@ -259,12 +302,18 @@ class StatusReporter:
             until = time.strftime("%Y-%m-%d %H:%M", time.localtime(self._spec.paused_until))
             return f"{prefix}: paused until {until}, pending differences: {len(self._outcome.pending)}"
         if self._applying:
-            return f"{prefix}: {', '.join(each.message for each in self._applying.values())}"[:200]
+            activities = ", ".join(pending.message for pending in self._applying.values())
+            return f"{prefix}: {activities}"[:MAX_SUMMARY_CHARS]
         if not self._outcome.in_sync:
-            return f"{prefix}: {(self._outcome.error or self._outcome.pending[0]).message.splitlines()[0]}"[:200]
-        bad = [condition.name for condition in self.last_conditions if condition.failed]
-        return f"{prefix}: unhealthy: {', '.join(bad)}" if bad else f"{prefix}: in sync"
+            problem = self._outcome.error or self._outcome.pending[0]
+            first_line = problem.message.splitlines()[0]
+            return f"{prefix}: {first_line}"[:MAX_SUMMARY_CHARS]
+        unhealthy = [condition.name for condition in self.last_conditions if condition.failed]
+        if unhealthy:
+            return f"{prefix}: unhealthy: {', '.join(unhealthy)}"
+        return f"{prefix}: in sync"
 
-    def _summary(self) -> object:
+    def _urgent_fields(self) -> object:
+        """Return the results of a pass whose change must be sent at once, as a value to compare."""
         generation = self._spec.generation if self._spec else 0
-        return generation, self._outcome.pending, self._outcome.error, self._checks, self.converged
+        return generation, self._outcome.pending, self._outcome.error, self._preflight_checks, self.converged

@@ -35,24 +35,31 @@ class RouteFollower:
         return self._host.route_file.table
 
     async def accept(self, data: bytes) -> bool:
-        """Apply an encoded RouteUpdate, and return whether that succeeded. Raises InvalidInput and changes nothing."""
-        file = self._host.route_file
+        """Apply an encoded RouteUpdate, and return whether that succeeded.
+
+        Raises InvalidInput for an invalid update, and then changes nothing.
+        """
+        route_file = self._host.route_file
         spec = self._specs.spec
-        table = updated(file.table, decode_update(data))
-        changed = difference(file.routes, table.routes)
-        is_first = file.table is None
-        file.replace(table)
+        table = updated(route_file.table, decode_update(data))
+        changed = difference(route_file.routes, table.routes)
+        is_first_table = route_file.table is None
+        route_file.replace(table)
         _log.info("pod routes received", version=table.version, routes=len(table.routes), changed=len(changed))
+
         routes = pod_routes(spec) if spec is not None else None
-        is_left = spec is not None and routes is not None and (is_paused(spec) or routes.key not in self._ledger)
+        can_apply_now = False
+        if spec is not None and routes is not None:
+            # A paused host must not change, and routes may be added only once the ledger records how to undo them.
+            can_apply_now = not is_paused(spec) and routes.key in self._ledger
         try:
-            if routes is not None and not is_left:
+            if routes is not None and can_apply_now:
                 await routes.follow(self._host, changed)
-            file.save()
+            route_file.save()
         except (KubefortError, OSError) as error:
             _log.warning("cannot apply the pod routes", error=str(error))
             self._recheck()
             return False
-        if is_left or (routes is not None and is_first):
+        if routes is not None and (is_first_table or not can_apply_now):
             self._recheck()
         return True

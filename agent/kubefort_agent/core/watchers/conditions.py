@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Condition
@@ -23,8 +24,26 @@ WAIT_S = 20.0
 """The longest that a reconcile pass waits for the probes: those under way and the new ones may both time out."""
 
 
+class _ProbeTarget(NamedTuple):
+    """The spec of the last pass, or None before the first, and its probes.
+
+    Every pass that changes something creates a new target, so a result counts only if its target `is` the current one.
+    """
+
+    spec: NodeSpec | None
+    probes: Sequence[Probe]
+
+
+def _unhealthy_intervals() -> Iterator[float]:
+    """Return the seconds between probes while a component is unhealthy. They grow slowly, as it may be starting."""
+    return backoff(0.5, 5.0, 1.02)
+
+
 class ConditionWatcher(HostWatcher):
-    """Probes the components after each reconcile pass that changed something, and periodically in between."""
+    """Probes the components after each reconcile pass that changed something, and periodically in between.
+
+    `expect` runs in the reconciler's thread, and `check` in the watcher's own.
+    """
 
     name = "components"
     interval_s = HEALTHY_INTERVAL_S
@@ -35,43 +54,63 @@ class ConditionWatcher(HostWatcher):
         self._prober = ComponentProber(self._host.root, grace=self._report.grace)
         self._termination_logs = TerminationLogs(self._host.root)
         self._probes_of = scope.probes
-        self._expected: tuple[NodeSpec | None, Sequence[Probe]] = None, ()
-        self._pauses = backoff(0.5, 5.0, 1.02)
+        self._target = _ProbeTarget(spec=None, probes=())
+        self._reported_target: _ProbeTarget | None = None
+        self._unhealthy_intervals = _unhealthy_intervals()
         self._probed = SharedEvent()
         self._lock = threading.Lock()
-        self._reported_for: object = None
 
     async def expect(self, spec: NodeSpec, outcome: Outcome, keeps_failing: Callable[[], bool]) -> None:
-        """Set the probes after a pass. If the spec or the host changed, old results are void: wait for new ones."""
-        if spec is self._expected[0] and not (outcome.applied or outcome.removed):
+        """Probe again if a pass had a new spec or changed the host, and wait for the results.
+
+        The earlier results are outdated then. If no new ones arrive, the components are reported as unknown.
+
+        Args:
+            keeps_failing: Returns whether this watcher's checks keep failing, so that waiting is pointless.
+        """
+        has_changed_host = bool(outcome.applied or outcome.removed)
+        if spec is self._target.spec and not has_changed_host:
             return
-        self._expected = (spec, self._probes_of(spec))
-        self._pauses = backoff(0.5, 5.0, 1.02)
+        target = _ProbeTarget(spec, self._probes_of(spec))
+        self._target = target
+        self._unhealthy_intervals = _unhealthy_intervals()
         self.due.set()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(WAIT_S):
-                while self._expected[1] and self._reported_for is not self._expected and not keeps_failing():
-                    self._probed.clear()
-                    await self._probed.wait()
-        if self._reported_for is not self._expected:
+        if target.probes:
+            await self._wait_for_results(keeps_failing)
+        if not self._has_current_results():
             self.forget()
 
+    def _has_current_results(self) -> bool:
+        return self._reported_target is self._target
+
+    async def _wait_for_results(self, keeps_failing: Callable[[], bool]) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_S):
+                while not self._has_current_results() and not keeps_failing():
+                    self._probed.clear()
+                    await self._probed.wait()
+
     async def check(self) -> None:
-        spec, probes = expected = self._expected
-        conditions = await self._prober.check(probes)
-        if spec is not None and expected is self._expected:
-            conditions = await self._termination_logs.add(spec, conditions)
+        """Probe the components. Discard the results if a pass has set a new target meanwhile."""
+        target = self._target
+        conditions = await self._prober.check(target.probes)
+        if target.spec is not None and target is self._target:
+            conditions = await self._termination_logs.add(target.spec, conditions)
         with self._lock:
-            if expected is self._expected:
+            if target is self._target:
                 self._report.conditions(conditions)
-                self._reported_for = expected
+                self._reported_target = target
         self._probed.set()
-        self.interval_s = HEALTHY_INTERVAL_S if all(condition.ok for condition in conditions) else next(self._pauses)
+        all_healthy = all(condition.ok for condition in conditions)
+        self.interval_s = HEALTHY_INTERVAL_S if all_healthy else next(self._unhealthy_intervals)
 
     def forget(self) -> None:
         """Report the components as unknown, except those that have failed."""
         with self._lock:
             failed = {condition.name: condition for condition in self._report.last_conditions if condition.failed}
-            unknown = (Condition(each.component, False, "not probed", unknown=True) for each in self._expected[1])
-            self._report.conditions([failed.get(each.name, each) for each in unknown])
+            conditions: list[Condition] = []
+            for probe in self._target.probes:
+                unknown = Condition(probe.component, ok=False, message="not probed", unknown=True)
+                conditions.append(failed.get(probe.component, unknown))
+            self._report.conditions(conditions)
         self._probed.set()

@@ -8,6 +8,7 @@ import http.client
 import os
 import ssl
 from collections.abc import Iterable
+from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -27,6 +28,10 @@ WRITES_TO = {"etcd": ETCD_DATA, "kube-apiserver": ETCD_DATA, "kubelet": Path("/v
 MIN_FREE_BYTES = 64 * 2**20
 """etcd's WAL grows by this many bytes at a time, and etcd exits if it cannot."""
 MAX_METRICS_BYTES = 8 * 2**20
+MAX_BODY_BYTES = 4096
+MAX_DETAIL_CHARS = 300
+FAILED_CHECK_PREFIX = "[-]"
+"""Marks the failed checks in the response of a Kubernetes health endpoint, such as "[-]etcd failed: reason"."""
 
 
 class ComponentProber:
@@ -41,34 +46,38 @@ class ComponentProber:
     async def check(self, probes: Iterable[Probe]) -> tuple[Condition, ...]:
         loop = asyncio.get_running_loop()
         work = [loop.run_in_executor(self._threads, self._probe, probe) for probe in probes]
-        return tuple(weighed(each, self._grace) for each in await asyncio.gather(*work))
+        return tuple(weighed(condition, self._grace) for condition in await asyncio.gather(*work))
 
     def _probe(self, probe: Probe) -> Condition:
         """Run one probe. If it fails and the component's disk is full, report the full disk as the cause."""
-        found = self._get(probe)
+        condition = self._request_with_retry(probe)
         directory = WRITES_TO.get(probe.component)
-        if found.ok or directory is None:
-            return found
+        if condition.ok or directory is None:
+            return condition
         try:
             disk = os.statvfs(self._rooted(directory))
         except OSError:
-            return found
-        if disk.f_bfree * disk.f_frsize >= MIN_FREE_BYTES:
-            return found
+            return condition
+        free_bytes = disk.f_bfree * disk.f_frsize
+        if free_bytes >= MIN_FREE_BYTES:
+            return condition
         return msgspec.structs.replace(
-            found, message=f"no space left for {directory} (`df -h {directory}`): {found.message}"
+            condition, message=f"no space left for {directory} (`df -h {directory}`): {condition.message}"
         )
 
-    def _get(self, probe: Probe) -> Condition:
-        reused = probe.url in self._connections
-        found = self._attempt(probe)
-        if isinstance(found, Exception) and (
-            not self._grace.has_failed(probe.component) if isinstance(found, TimeoutError) else reused
-        ):
-            found = self._attempt(probe)
-        if isinstance(found, Condition):
-            return found
-        return Condition(probe.component, False, _describe(probe.url, found), unknown=isinstance(found, TimeoutError))
+    def _request_with_retry(self, probe: Probe) -> Condition:
+        """Send the probe's request, at most twice. A timeout gives a condition that is `unknown`."""
+        had_open_connection = probe.url in self._connections
+        result = self._attempt(probe)
+        if isinstance(result, TimeoutError):
+            if not self._grace.has_failed(probe.component):
+                result = self._attempt(probe)
+        elif isinstance(result, Exception) and had_open_connection:
+            result = self._attempt(probe)  # the server may just have closed the idle connection
+        if isinstance(result, Condition):
+            return result
+        message = _describe_failure(probe.url, result)
+        return Condition(probe.component, ok=False, message=message, unknown=isinstance(result, TimeoutError))
 
     def _attempt(self, probe: Probe) -> Condition | Exception:
         try:
@@ -79,21 +88,25 @@ class ComponentProber:
     def _request(self, probe: Probe) -> Condition:
         """Send the request over the open connection or a new one. A connection that fails is closed."""
         url = urlsplit(probe.url)
+        path = f"{url.path}?{url.query}" if url.query else url.path
         connection = self._connections.pop(probe.url, None) or self._connect(probe)
         try:
-            connection.request("GET", url.path + (f"?{url.query}" if url.query else ""))
+            connection.request("GET", path)
             response = connection.getresponse()
-            body = response.read(4096).decode(errors="replace").strip()
+            body = response.read(MAX_BODY_BYTES).decode(errors="replace").strip()
         except BaseException:
             connection.close()
             raise
-        if response.isclosed() and not response.will_close:
+        # The response is closed once all of its body has been read.
+        is_reusable = response.isclosed() and not response.will_close
+        if is_reusable:
             self._connections[probe.url] = connection
         else:
             connection.close()
-        ok = response.status == 200
-        message = "" if ok else f"{probe.url}: HTTP {response.status}: {_last_line(body)}"
-        return Condition(probe.component, ok, message, unknown=not ok and _only_etcd_failed(body))
+        if response.status == HTTPStatus.OK:
+            return Condition(probe.component, ok=True)
+        message = f"{probe.url}: HTTP {response.status}: {_failure_detail(body)}"
+        return Condition(probe.component, ok=False, message=message, unknown=_only_etcd_failed(body))
 
     def _connect(self, probe: Probe) -> http.client.HTTPConnection:
         url = urlsplit(probe.url)
@@ -124,19 +137,23 @@ def read_metrics(address: str, timeout: float = 5.0) -> str:
         return connection.getresponse().read(MAX_METRICS_BYTES).decode(errors="replace")
 
 
-def weighed(found: Condition, grace: GracePeriods) -> Condition:
-    """Take a condition that is `unknown` if its probe timed out, and return it as failed if nothing excuses that."""
-    unknown = grace.is_unknown(found.name, ok=found.ok, timed_out=found.unknown)
-    return msgspec.structs.replace(found, unknown=unknown)
+def weighed(condition: Condition, grace: GracePeriods) -> Condition:
+    """Record a probe's result in `grace`. A condition that timed out stays `unknown` only if `grace` excuses it."""
+    is_excused = grace.is_unknown(condition.name, ok=condition.ok, timed_out=condition.unknown)
+    return msgspec.structs.replace(condition, unknown=is_excused)
+
+
+def _failed_checks(body: str) -> list[str]:
+    return [line for line in body.splitlines() if line.startswith(FAILED_CHECK_PREFIX)]
 
 
 def _only_etcd_failed(body: str) -> bool:
     """Return whether an API server blames only etcd, which it does after a single timeout of two seconds."""
-    failed = {line.split()[0] for line in body.splitlines() if line.startswith("[-]")}
-    return bool(failed) and failed <= {"[-]etcd", "[-]etcd-readiness"}
+    names = {line.split()[0].removeprefix(FAILED_CHECK_PREFIX) for line in _failed_checks(body)}
+    return bool(names) and names <= {"etcd", "etcd-readiness"}
 
 
-def _describe(url: str, error: Exception) -> str:
+def _describe_failure(url: str, error: Exception) -> str:
     """Describe why a probe got no response."""
     if isinstance(error, ConnectionRefusedError):
         return f"not running (connection refused at {url})"
@@ -145,6 +162,9 @@ def _describe(url: str, error: Exception) -> str:
     return f"{url}: {describe(error)}"
 
 
-def _last_line(body: str) -> str:
-    failed = [line for line in body.splitlines() if line.startswith("[-]")]
-    return "; ".join(failed)[:300] or body[-300:]
+def _failure_detail(body: str) -> str:
+    """Return the failed checks in the body of a response, or its end if it lists none."""
+    failed_checks = _failed_checks(body)
+    if failed_checks:
+        return "; ".join(failed_checks)[:MAX_DETAIL_CHARS]
+    return body[-MAX_DETAIL_CHARS:]

@@ -18,40 +18,42 @@ from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 
 W = TypeVar("W", bound=HostWatcher)
 
+MAX_ERROR_CHARS = 400
+
 
 class Watchers:
     """One watcher of each of the `kinds`."""
 
     def __init__(self, kinds: Iterable[type[HostWatcher]], scope: Scope) -> None:
-        self._all = [kind(dataclasses.replace(scope, host=scope.host.for_thread())) for kind in kinds]
+        self._watchers = [kind(dataclasses.replace(scope, host=scope.host.for_thread())) for kind in kinds]
         self._report = scope.report
         self.supervisor = Supervisor(self._report_failures)
 
     def __getitem__(self, kind: type[W]) -> W:
-        return next(each for each in self._all if isinstance(each, kind))
+        return next(watcher for watcher in self._watchers if isinstance(watcher, kind))
 
     async def run(self) -> None:
         """Run until cancelled."""
-        await asyncio.gather(*map(self._run, self._all))
+        await asyncio.gather(*map(self._supervise, self._watchers))
 
     async def after_pass(self, spec: NodeSpec, outcome: Outcome) -> None:
         """Tell the watchers of a reconcile pass, before its outcome is reported."""
-        for each in self._all:
-            if outcome.applied and each.follows_changes:
-                each.due.set()
-        await self[ConditionWatcher].expect(spec, outcome, lambda: ConditionWatcher.name in self.supervisor.failing)
+        for watcher in self._watchers:
+            if outcome.applied and watcher.follows_changes:
+                watcher.due.set()
+        await self[ConditionWatcher].expect(
+            spec, outcome, keeps_failing=lambda: ConditionWatcher.name in self.supervisor.failing
+        )
 
-    async def _run(self, watcher: HostWatcher) -> None:
+    async def _supervise(self, watcher: HostWatcher) -> None:
         try:
             await self.supervisor.run(watcher, lambda: watcher.thread.run(watcher.check_and_report()))
         finally:
             watcher.thread.close()
 
     def _report_failures(self) -> None:
-        found = (
-            WATCHER_FAILED.check(
-                f"the watcher {name} keeps failing: {quoted('its error', error[:400])}", parameter=name
-            )
-            for name, error in sorted(self.supervisor.failing.items())
-        )
-        self._report.warn("supervisor", tuple(found))
+        warnings = []
+        for name, error in sorted(self.supervisor.failing.items()):
+            message = f"the watcher {name} keeps failing: {quoted('its error', error[:MAX_ERROR_CHARS])}"
+            warnings.append(WATCHER_FAILED.check(message, parameter=name))
+        self._report.warn("supervisor", tuple(warnings))

@@ -36,42 +36,57 @@ READ_TIMEOUT_S = 10.0
 class TerminationLogs:
     """Caches termination logs between checks, because a crash-looping component runs intermittently."""
 
-    def __init__(self, root: Path = Path("/"), first: float = FIRST_S) -> None:
+    def __init__(self, root: Path = Path("/"), first_read_after_s: float = FIRST_S) -> None:
         self._root = root
-        self._first = first
-        self._due: dict[str, float] = {}
+        self._first_read_after_s = first_read_after_s
+        self._next_read_at: dict[str, float] = {}
         self._logs: dict[str, tuple[str, ...]] = {}
         self._restarts: dict[str, int] = {}
-        self._data_version = ""
+        self._etcd_data_version = ""
 
     async def add(self, spec: NodeSpec, conditions: Iterable[Condition]) -> tuple[Condition, ...]:
         """Return the conditions with each exited component's log. Add containerd's if it has exited with kubelet."""
-        found = await asyncio.gather(*(self._one(spec, condition) for condition in conditions))
-        if any(each.name == "containerd" for each in found):
-            return tuple(found)
-        suspected = any(each.name == "kubelet" and each.log for each in found)
-        runtime = await self._one(spec, Condition("containerd", not suspected, "not running"))
-        return (*found, runtime) if runtime.log else tuple(found)
+        results = tuple(await asyncio.gather(*(self._with_log(spec, condition) for condition in conditions)))
+        if any(condition.name == "containerd" for condition in results):
+            return results
+        # containerd has no probe here, but the kubelet exits without it. So read its log if the kubelet has exited.
+        has_kubelet_exited = any(condition.name == "kubelet" and condition.log for condition in results)
+        suspect = Condition("containerd", ok=not has_kubelet_exited, message="not running")
+        containerd = await self._with_log(spec, suspect)
+        return (*results, containerd) if containerd.log else results
 
-    async def _one(self, spec: NodeSpec, condition: Condition) -> Condition:
+    async def _with_log(self, spec: NodeSpec, condition: Condition) -> Condition:
+        """Return the condition with the component's log and restart count if it has exited, and otherwise unchanged."""
         name = condition.name
         now = time.monotonic()
-        if not condition.failed or name not in ALL or self._is_stable(name):
-            self._due.pop(name, None)
+        has_exited = condition.failed and name in ALL and not self._has_long_running_process(name)
+        if not has_exited:
+            self._next_read_at.pop(name, None)
             self._logs.pop(name, None)
             self._restarts.pop(name, None)
             return condition
-        if now >= self._due.setdefault(name, now + self._first):
-            self._due[name] = now + RETRY_INTERVAL_S
-            with contextlib.suppress(TimeoutError, KubefortError, OSError):  # reading a log must not delay repairs
-                self._logs[name] = termination_log(name, await within(READ_TIMEOUT_S, self._tail(spec, name)))
-            with contextlib.suppress(TimeoutError, KubefortError, OSError):
-                self._restarts[name] = await within(READ_TIMEOUT_S, runmodes.restarts(spec, name, self._root))
-            if name == "etcd":
-                self._data_version = await self._read_data_version()
-        log = self._logs.get(name, ())
-        version = self._data_version if name == "etcd" and name in self._logs else ""
-        return msgspec.structs.replace(condition, log=log, restarts=self._restarts.get(name), data_version=version)
+
+        read_at = self._next_read_at.setdefault(name, now + self._first_read_after_s)
+        if now >= read_at:
+            self._next_read_at[name] = now + RETRY_INTERVAL_S
+            await self._refresh(spec, name)
+        has_etcd_log = name == "etcd" and name in self._logs
+        return msgspec.structs.replace(
+            condition,
+            log=self._logs.get(name, ()),
+            restarts=self._restarts.get(name),
+            data_version=self._etcd_data_version if has_etcd_log else "",
+        )
+
+    async def _refresh(self, spec: NodeSpec, name: str) -> None:
+        """Read a component's log and restart count again. Errors are ignored, because this must not delay repairs."""
+        with contextlib.suppress(TimeoutError, KubefortError, OSError):
+            lines = await within(READ_TIMEOUT_S, self._read_last_lines(spec, name))
+            self._logs[name] = termination_log(name, lines)
+        with contextlib.suppress(TimeoutError, KubefortError, OSError):
+            self._restarts[name] = await within(READ_TIMEOUT_S, runmodes.restarts(spec, name, self._root))
+        if name == "etcd":
+            self._etcd_data_version = await self._read_data_version()
 
     async def _read_data_version(self) -> str:
         """Return the cluster version in etcd's database, which says whether the previous etcd can still read it."""
@@ -81,15 +96,19 @@ class TerminationLogs:
             return bolt.text(bucket, "clusterVersion")
         return ""
 
-    async def _tail(self, spec: NodeSpec, name: str) -> list[str]:
+    async def _read_last_lines(self, spec: NodeSpec, name: str) -> list[str]:
         """Return the last lines of a component's log, from the current or the previous run."""
         if name in RUNTIMES or run_modes(spec).get(name) == "systemd":
-            run = await journal.last_run(f"{name}.service")
-            return list(run.lines) if run.failed or name not in RUNTIMES else []
-        batches = runmodes.log(spec, LogQuery(name, tail=LINES), self._root)
-        return [line.text for batch in [batch async for batch in batches] for line in batch]
+            last_run = await journal.last_run(f"{name}.service")
+            if name in RUNTIMES and not last_run.failed:  # it did not crash
+                return []
+            return list(last_run.lines)
+        lines: list[str] = []
+        async for batch in runmodes.log(spec, LogQuery(name, tail=LINES), self._root):
+            lines += [line.text for line in batch]
+        return lines
 
-    def _is_stable(self, name: str) -> bool:
+    def _has_long_running_process(self, name: str) -> bool:
         with contextlib.suppress(OSError):  # the process has just exited
             pids = processes.named("dockerd" if name == "docker" else name, self._root)
             return any(processes.age(pid, self._root) > ALIVE_S for pid in pids)

@@ -33,7 +33,8 @@ class Scope:
 
     def require_spec(self) -> NodeSpec:
         """Return the spec. Raises Unavailable if the host has none."""
-        if (spec := self.spec()) is None:
+        spec = self.spec()
+        if spec is None:
             raise Unavailable(f"{self.report.host_name} has not received its spec yet", "try again in a moment")
         return spec
 
@@ -57,14 +58,15 @@ class HostWatcher(Watcher):
         self.thread = LoopThread(self.name)
 
     async def check(self) -> Found:
-        """Check once, and return the findings. Give other results to `Report.publish`, and reset them in `forget`."""
+        """Check once, and return the findings. Give other results to `report.publish`, and reset them in `forget`."""
         raise NotImplementedError
 
     async def check_and_report(self) -> None:
         """Check once in the caller's thread, and put the findings into the status."""
         self._host.clear_caches()
-        if (found := await self.check()) is not None:
-            self._report.warn(self.name, tuple(found))
+        findings = await self.check()
+        if findings is not None:
+            self._report.warn(self.name, tuple(findings))
 
     def _spec_to_heal(self) -> NodeSpec | None:
         """Return the spec, or None while a disk may be missing: what is in its place is not damaged state."""

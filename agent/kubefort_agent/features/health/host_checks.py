@@ -106,7 +106,7 @@ async def check_components(
 ) -> tuple[Condition, ...]:
     """Return the current conditions of the components and of the container runtimes that they need."""
     components, runtimes = await asyncio.gather(_probe(probes, root, grace), _runtimes(spec, probes, root, grace))
-    return (*components, *await TerminationLogs(root, first=0.0).add(spec, runtimes))
+    return (*components, *await TerminationLogs(root, first_read_after_s=0.0).add(spec, runtimes))
 
 
 async def _runtimes(spec: NodeSpec, probes: Sequence[Probe], root: Path, grace: GracePeriods) -> Sequence[Condition]:

@@ -11,7 +11,7 @@ from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import log
 
 from kubefort_agent.core.components.component import Context
-from kubefort_agent.core.reconcile.converge import CLUSTER, converge, own, remove_unwanted
+from kubefort_agent.core.reconcile.converge import CLUSTER, converge, record_undo_steps, remove_unwanted
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import is_paused
 from kubefort_agent.core.reconcile.spec_file import SpecFile
@@ -67,7 +67,7 @@ class AddressFollower:
         if not resources:
             others = {each.key for each in self._ledger.newest_first()} - {ServicesConfig(spec).key}
             await remove_unwanted(self._host, others, self._ledger, late=False)
-        await own(self._host, resources, self._ledger)
+        await record_undo_steps(self._host, resources, self._ledger)
         outcome = await converge(
             self._host, resources, self._ledger, lambda _: contextlib.nullcontext(), is_due=lambda _: True, repair=False
         )

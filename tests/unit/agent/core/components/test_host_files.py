@@ -15,7 +15,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.settings.cluster import ComponentSettings, HostFile, Proxy, Registry, Volume
 from kubefort.model.settings.host_files import secret_name
 from kubefort_agent.core.components import component, host_files
-from kubefort_agent.core.reconcile.converge import CLUSTER, own, remove_unwanted
+from kubefort_agent.core.reconcile.converge import CLUSTER, record_undo_steps, remove_unwanted
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
@@ -101,7 +101,7 @@ async def test_removed_credentials_never_come_back(host: Host, place: Place) -> 
         wanted = [
             each for each in host_files.resources(make_context(registries=registries)) if type(each) is not Secret
         ]
-        await own(host, wanted, ledger)
+        await record_undo_steps(host, wanted, ledger)
         await remove_unwanted(host, {CLUSTER, *(each.key for each in wanted)}, ledger, late=True)
         await converge(host, registries=registries)
         assert json.loads(config.read_text())["auths"] == theirs["auths"] | {name: {"auth": BASIC} for name in names}

@@ -31,10 +31,10 @@ def test_saved_addresses_follow_the_coordinators_host(
     host = Host(tmp_path)
     files.write(host.path(paths.AGENT_CONFIG), json.dumps({"coordinator": before.split(",")}))
     files.write(host.path(paths.OPERATOR_CONFIG), json.dumps({"address": before}), 0o600)
-    assert not coordinator_address.follow(host, spec(2, old), spec(1, new))
-    assert not coordinator_address.follow(host, replace(spec(1, old), term=9), spec(2, new))
-    assert coordinator_address.follow(host, spec(1, old), spec(2, new)) == (before != after)
-    assert coordinator_address.known(host, None) == tuple(after.split(","))
+    assert not coordinator_address.save_changes(host, spec(2, old), spec(1, new))
+    assert not coordinator_address.save_changes(host, replace(spec(1, old), term=9), spec(2, new))
+    assert coordinator_address.save_changes(host, spec(1, old), spec(2, new)) == (before != after)
+    assert coordinator_address.configured(host, None) == tuple(after.split(","))
     assert json.loads(host.path(paths.OPERATOR_CONFIG).read_text()) == {"address": after}
     assert host.path(paths.OPERATOR_CONFIG).stat().st_mode & 0o777 == 0o600
 
@@ -44,7 +44,7 @@ def test_only_a_coordinators_host_that_lost_its_address_uses_loopback(
 ) -> None:
     host, moved = Host(tmp_path), spec(1, "10.0.0.1", own="10.0.0.8")
     monkeypatch.setattr(facts, "addresses", lambda: ("10.0.0.9",))
-    assert coordinator_address.known(host, moved) == ()
+    assert coordinator_address.configured(host, moved) == ()
     host.path(paths.COORDINATOR).mkdir(parents=True)
-    assert coordinator_address.known(host, moved) == ("127.0.0.1:7444",)
-    assert coordinator_address.known(host, spec(1, "10.0.0.1")) == ()
+    assert coordinator_address.configured(host, moved) == ("127.0.0.1:7444",)
+    assert coordinator_address.configured(host, spec(1, "10.0.0.1")) == ()

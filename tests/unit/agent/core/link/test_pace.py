@@ -20,7 +20,7 @@ def test_status_is_sent_if_it_changed_is_due_is_requested_or_the_clock_stepped(m
 
     def sends(now: float, *, ahead: float = 0.0, converged: bool = True) -> bool:
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now))
-        return pace.take_turn(NodeStatus(1, converged, Facts("w1", "id", "10.0.0.1", time=1e9 + now + ahead)))
+        return pace.record_if_due(NodeStatus(1, converged, Facts("w1", "id", "10.0.0.1", time=1e9 + now + ahead)))
 
     assert [sends(0), sends(10)] == [True, True]
     pace.follow(SLOW)
@@ -45,9 +45,9 @@ def test_channel_is_replaced_only_if_it_is_far_off(told: float, used: float, def
 
 def test_attempts_are_spread_and_intervals_are_bounded() -> None:
     pace = StatusPace()
-    assert pace.pause(0.5) == 0.5
+    assert pace.spread_delay(0.5) == 0.5
     pace.follow(SLOW)
-    assert {int(pace.pause(0.5) // 10) for _ in range(500)} == {0, 1, 2}
+    assert {int(pace.spread_delay(0.5) // 10) for _ in range(500)} == {0, 1, 2}
     pace.follow(fleet_pb2.Pace(ping_s=math.inf, report_s=math.nan, spread_s=-1))
     assert (pace.ping_s, pace.report_s, pace.spread_s) == (60, 0, 0)
 

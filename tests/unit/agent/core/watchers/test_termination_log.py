@@ -45,7 +45,7 @@ async def test_static_pod_logs_of_recent_runs_are_read_in_order(host: Host, plac
     for age, (pod, start, said) in enumerate((("b", 1, "now"), ("b", 0, "before"), ("a", 7, "long ago"))):
         log = place(LOG.format(pod, start), f"2026-12-22T14:45:20.13Z stderr F {said} it ended\n")
         os.utime(log, (1000 - age, 1000 - age))
-    (found,) = await TerminationLogs(host.root, first=0.0).add(spec(), (DEAD,))
+    (found,) = await TerminationLogs(host.root, first_read_after_s=0.0).add(spec(), (DEAD,))
     assert found.log == ("long ago it ended", "before it ended", "now it ended")
     assert found.restarts == 1
 
@@ -53,7 +53,7 @@ async def test_static_pod_logs_of_recent_runs_are_read_in_order(host: Host, plac
 async def test_unit_log_is_read_from_the_journal(host: Host, binaries: FakeBinaries) -> None:
     binaries.add("journalctl", f"print({entry('panic: cannot use none as id')!r})")
     binaries.add("systemctl", "print(4 if {'--property=NRestarts', 'etcd.service'} <= {*argv} else '')")
-    (found,) = await TerminationLogs(host.root, first=0.0).add(spec("systemd"), (DEAD,))
+    (found,) = await TerminationLogs(host.root, first_read_after_s=0.0).add(spec("systemd"), (DEAD,))
     assert found.restarts == 4
     assert found.log == ("panic: cannot use none as id",)
     assert "--unit=etcd.service" in binaries.calls("journalctl")[0]
@@ -65,7 +65,7 @@ async def test_containerd_is_reported_if_it_caused_kubelet_to_exit(host: Host, b
         "--unit=kubelet.service": entry("validate CRI v1 runtime API"),
     }
     binaries.add("journalctl", f"print(next(said for unit, said in {said!r}.items() if unit in argv))")
-    found = await TerminationLogs(host.root, first=0.0).add(
+    found = await TerminationLogs(host.root, first_read_after_s=0.0).add(
         spec(), (Condition("kubelet", False), Condition("etcd", True))
     )
     assert [(each.name, each.ok) for each in found] == [("kubelet", False), ("etcd", True), ("containerd", False)]
@@ -85,13 +85,13 @@ async def test_unit_log_ends_with_its_own_last_error(
     host: Host, binaries: FakeBinaries, name: str, journal: list[str], log: tuple[str, ...]
 ) -> None:
     binaries.add("journalctl", f"print(*{journal!r}, sep=chr(10)) if '--unit={name}.service' in argv else None")
-    (found,) = await TerminationLogs(host.root, first=0.0).add(spec(), (Condition(name, False),))
+    (found,) = await TerminationLogs(host.root, first_read_after_s=0.0).add(spec(), (Condition(name, False),))
     assert found.log == log
 
 
 async def test_healthy_or_hung_component_has_no_termination_log(host: Host, place: Place) -> None:
     place(LOG.format("a", 0), "2026-12-22T14:45:20.13Z stderr F old\n")
-    logs = TerminationLogs(host.root, first=0.0)
+    logs = TerminationLogs(host.root, first_read_after_s=0.0)
     assert (await logs.add(spec(), (Condition("etcd", True),)))[0].log == ()
     process(host.root, 7, "etcd", started=100)
     for uptime, log in ((110, ("old",)), (130, ())):
