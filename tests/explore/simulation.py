@@ -94,7 +94,7 @@ _SHORTCUTS: dict[str, Any] = {
     # These take most of the time, and decide nothing here.
     "kubefort.config.kubectl_yaml.dump": lambda value: _dump(pickle.dumps(value)),
     "kubefort.model.bounds.bounded": lambda value, *_: value,
-    "kubefort_coordinator.core.desired.credentials.Credentials.client_tls": lambda *_: (b"", b"", b""),
+    "kubefort_coordinator.core.desired.credentials.VersionedCredentials.client_tls": lambda *_: (b"", b"", b""),
     "kubefort_coordinator.core.util.memory.trim": bool,
     "kubefort_coordinator.features.address_changes.controller.HostAddresses.delay_s": 240.0,
     "kubefort_coordinator.features.address_changes.controller.HostAddresses.interval_s": 240.0,
