@@ -9,10 +9,8 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-
-from kubefort_coordinator.features.registry import with_features
 
 # gRPC logs every failed handshake and malformed call, without a limit. It reads this variable when it is imported.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
@@ -35,51 +33,58 @@ from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
+from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.features.backups import backup, backup_file, backup_origin, snapshots
 from kubefort_coordinator.features.etcd_repair import etcd_status
 from kubefort_coordinator.features.metrics.endpoint import Endpoint
 from kubefort_coordinator.features.power.lost_quorum import local_power
+from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 from kubefort_coordinator.features.restore import prepare as restore_cluster
+
+_AddCommand = Callable[[str, str, str], argparse.ArgumentParser]
+"""Adds a command with a name, a summary and details, and returns its parser."""
 
 
 def parser() -> argparse.ArgumentParser:
     """Build the argument parser."""
-    result = argparse.ArgumentParser(
+    main_parser = argparse.ArgumentParser(
         prog="kubefort-coordinator",
         description="Store the desired state of a Kubefort cluster and roll out changes to its hosts. "
         "systemd and kfctl run these commands for you.",
     )
-    result.add_argument(
+    main_parser.add_argument(
         "--state-dir",
         type=Path,
         default=paths.COORDINATOR,
         metavar="DIR",
         help="Directory for the coordinator state (default: %(default)s).",
     )
-    result.add_argument(
+    main_parser.add_argument(
         "--log-level",
         default="info",
         choices=("debug", "info", "warning", "error"),
         help="Minimum level of log messages (default: %(default)s).",
     )
-    commands = result.add_subparsers(dest="command", required=True, title="commands", metavar="COMMAND")
+    commands = main_parser.add_subparsers(dest="command", required=True, title="commands", metavar="COMMAND")
 
     def add_command(name: str, summary: str, details: str) -> argparse.ArgumentParser:
         return commands.add_parser(name, help=summary, description=f"{summary} {details}")
 
-    def add_trust(command: argparse.ArgumentParser) -> None:
-        text = "Accept only a backup with this fleet CA. Can be repeated."
-        command.add_argument("--ca-cert-hash", action="append", default=[], dest="trusted", metavar="HASH", help=text)
+    _add_service_commands(add_command)
+    _add_backup_commands(add_command)
+    _add_outage_commands(add_command)
+    return main_parser
 
-    address_help = "IP address at which agents reach this host."
+
+def _add_service_commands(add_command: _AddCommand) -> None:
     command = add_command(
         "setup",
         "Create the coordinator's CA and state.",
         "Existing keys and state are kept. The command prints the CA certificate hash.",
     )
-    command.add_argument("--address", required=True, help=address_help)
+    _add_address_option(command)
     command.add_argument("--operator-csr", type=Path, metavar="FILE", help="CSR to sign for an operator.")
     command.add_argument(
         "--operator-cert-out",
@@ -100,6 +105,8 @@ def parser() -> argparse.ArgumentParser:
         )
     command.add_argument("--no-metrics", action="store_true", help="Do not open the metrics port.")
 
+
+def _add_backup_commands(add_command: _AddCommand) -> None:
     command = add_command(
         "backup",
         "Save an encrypted backup of etcd, the state, CAs and keys.",
@@ -114,8 +121,8 @@ def parser() -> argparse.ArgumentParser:
         "The passphrase or age private key is read from standard input.",
     )
     command.add_argument("file", type=Path, metavar="FILE", help="Backup to restore.")
-    add_trust(command)
-    command.add_argument("--address", required=True, help=address_help)
+    _add_trust_option(command)
+    _add_address_option(command)
 
     add_command(
         "prepare-restore",
@@ -132,8 +139,11 @@ def parser() -> argparse.ArgumentParser:
     )
     command.add_argument("--s3-endpoint", default="", metavar="URL", help="URL of the store, for a backup in S3.")
     command.add_argument("--downloads", default="", metavar="DIR", help="Directory that keeps the backup from S3.")
-    add_trust(command)
+    _add_trust_option(command)
 
+
+def _add_outage_commands(add_command: _AddCommand) -> None:
+    """Add the commands that work while no coordinator is the leader."""
     add_command("snapshots", "List the etcd snapshots in this host's copy of the state.", "The output is JSON.")
 
     add_command("etcd-status", "Ask the etcd members for their status without a leader.", "The output is JSON.")
@@ -142,11 +152,22 @@ def parser() -> argparse.ArgumentParser:
     command.add_argument("host", metavar="HOST", help="Name of the host.")
     command.add_argument("--on", action="store_true", help="Also power the host on.")
     command.add_argument("--force", action="store_true", help="Power on a fenced host that may still have pods.")
-    return result
+
+
+def _add_address_option(command: argparse.ArgumentParser) -> None:
+    command.add_argument("--address", required=True, help="IP address at which agents reach this host.")
+
+
+def _add_trust_option(command: argparse.ArgumentParser) -> None:
+    text = "Accept only a backup with this fleet CA. Can be repeated."
+    command.add_argument("--ca-cert-hash", action="append", default=[], dest="trusted", metavar="HASH", help=text)
 
 
 def write_backup(state_dir: Path, file: Path, secret: str) -> str:
-    """Write a backup to `file`, encrypted with `secret` (a passphrase or age public keys). Return a warning, or ""."""
+    """Write a backup to `file`, encrypted with `secret` (a passphrase or age public keys).
+
+    Return the text of its warning, which is empty if there is none.
+    """
     with audit.local_command(state_dir, "Backup", file=str(file)):
         return asyncio.run(backup.save(state_dir, file, secret))
 
@@ -174,19 +195,30 @@ def prepare_restore(state_dir: Path, secret: str, request: RestoreRequest) -> Re
         return asyncio.run(restore_cluster.prepare(state_dir, request, secret))
 
 
-def describe_state(
-    state_dir: Path, source: str = "", s3_endpoint: str = "", downloads: str = "", trusted: Sequence[str] = ()
-) -> StoredState:
-    """Describe the backup `source`, or else a copy of the state in `state_dir`."""
-    if source:
-        return asyncio.run(
-            restore_cluster.describe_backup(state_dir, source, s3_endpoint, downloads, _read_secret(), trusted)
-        )
+@contextlib.contextmanager
+def _open_copy_of_state(state_dir: Path) -> Iterator[Coordinator]:
+    """Yield a coordinator that works on a copy of this host's state, so that the running one is not disturbed."""
     with (
         backup_file.opened(state_dir, copy_database(backup_file.database(state_dir))) as store,
         contextlib.closing(Coordinator(state_dir, store)) as coordinator,
     ):
+        yield coordinator
+
+
+def describe_state(state_dir: Path) -> StoredState:
+    """Describe the state on this host."""
+    with _open_copy_of_state(state_dir) as coordinator:
         return restore_cluster.describe(coordinator)
+
+
+def _describe_backup(arguments: argparse.Namespace) -> StoredState:
+    """Unpack the backup that --backup names into the empty state directory, and describe it."""
+    secret = _read_secret()
+    return asyncio.run(
+        restore_cluster.describe_backup(
+            arguments.state_dir, arguments.backup, arguments.s3_endpoint, arguments.downloads, secret, arguments.trusted
+        )
+    )
 
 
 def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
@@ -195,18 +227,16 @@ def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
         raise Refused(f"no copy of the state in etcd found in {state_dir}", "run `kfctl etcd snapshot list`")
     with contextlib.closing(SqliteStore(state_dir / paths.REPLICA.name)) as store:
         return tuple(
-            msgspec.convert(each, SnapshotOverview, from_attributes=True)
-            for each in snapshots.listed(state_dir, Records(store))
+            msgspec.convert(snapshot, SnapshotOverview, from_attributes=True)
+            for snapshot in snapshots.listed(state_dir, Records(store))
         )
 
 
 async def local_etcd_status(state_dir: Path) -> EtcdStatus:
-    """Return the status of the etcd members. Uses a copy of the state, so no agent can vouch for a slow member."""
-    with (
-        backup_file.opened(state_dir, copy_database(backup_file.database(state_dir))) as store,
-        contextlib.closing(Coordinator(state_dir, store)) as coordinator,
-    ):
+    """Return the status of the etcd members, without the help of a leader."""
+    with _open_copy_of_state(state_dir) as coordinator:
         members = (await etcd_status.read(coordinator)).members
+    # No agent is connected to this copy, so none can vouch for a member that is only slow.
     return EtcdStatus(tuple(msgspec.structs.replace(member, unknown=False) for member in members))
 
 
@@ -219,58 +249,95 @@ def _read_secret() -> str:
 
 def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path | None) -> str:
     """Create any missing keys and state, sign an operator's CSR if one is given, and return the CA certificate hash."""
-    if (state_dir / paths.REPLICA.name).exists() and not (state_dir / paths.DATABASE.name).exists():
+    is_state_in_etcd = (state_dir / paths.REPLICA.name).exists() and not (state_dir / paths.DATABASE.name).exists()
+    if is_state_in_etcd:
         raise Refused(
             "this host already runs a coordinator whose state is stored in etcd",
             f"root can use kfctl on this host without {paths.OPERATOR_CONFIG}; delete that file if it no longer works",
         )
-    coordinator = Coordinator(state_dir)
-    try:
-        fleet = coordinator.pki.ensure_fleet_ca()
+    with contextlib.closing(Coordinator(state_dir)) as coordinator:
+        fleet_ca = coordinator.pki.ensure_fleet_ca()
         snapshots.ensure_key(coordinator)
-        try:
-            is_known = coordinator.records.settings().address == address
-        except KubefortError:
-            is_known = False
-        if not is_known:  # otherwise the record may also say that the coordinator has moved
+        # Settings with the right address are kept, because they may also say that the coordinator has moved.
+        if _stored_address(coordinator) != address:
             coordinator.records.put_settings(CoordinatorSettings(address))
         if csr is not None and certificate_out is not None:
-            text = csr.read_text()
-            name = identity.subject_names(load_csr(text))[1] or "admin"
-            certificate = fleet.sign(text, name, (identity.OPERATORS,))
+            csr_pem = csr.read_text()
+            _, common_name = identity.subject_names(load_csr(csr_pem))
+            name = common_name or "admin"
+            certificate = fleet_ca.sign(csr_pem, name, (identity.OPERATORS,))
             serial = f"{identity.load_certificate(certificate).serial_number:x}"
             with audit.local_command(state_dir, "CreateOperator", name=name, role="admin", serial=serial):
                 operators.add_local_admin(coordinator.records, name, identity.certificate_hash(certificate))
                 files.write(certificate_out, certificate + coordinator.pki.fleet_bundle, 0o600)
         return coordinator.pki.ca_cert_hash
-    finally:
-        coordinator.close()
+
+
+def _stored_address(coordinator: Coordinator) -> str | None:
+    """Return the address in the coordinator's settings, or None before its first setup."""
+    try:
+        return coordinator.records.settings().address
+    except KubefortError:
+        return None
 
 
 async def run(
     state_dir: Path, listen: str, enrolment_port: int, fleet_port: int, metrics_port: int | None = None
 ) -> None:
     """Serve until SIGTERM or SIGINT. Without `metrics_port`, no metrics are served."""
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection uses three, and the default is 1,024
-    election = LeaderElection(
-        state_dir,
-        listen,
-        lambda store: with_features(
-            Coordinator(state_dir, store, enrolment_port=enrolment_port, fleet_port=fleet_port)
-        ),
-    )
-    work = asyncio.create_task(election.run())
-    heartbeat = asyncio.create_task(watchdog(election.summary))
-    metrics = None if metrics_port is None else asyncio.create_task(Supervisor().run(Endpoint(election, metrics_port)))
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, work.cancel)
+    # A connection uses three file descriptors, and the default limit is 1,024.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
+    def create_coordinator(store: Store | None) -> Coordinator:
+        return with_features(Coordinator(state_dir, store, enrolment_port=enrolment_port, fleet_port=fleet_port))
+
+    election = LeaderElection(state_dir, listen, create_coordinator)
+    serving = asyncio.create_task(election.run())
+    background = [asyncio.create_task(watchdog(election.summary))]
+    if metrics_port is not None:
+        background.append(asyncio.create_task(Supervisor().run(Endpoint(election, metrics_port))))
+
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(signal_number, serving.cancel)
     with contextlib.suppress(asyncio.CancelledError):
-        await work
+        await serving
+
     notify("STOPPING=1")
-    heartbeat.cancel()
-    if metrics is not None:
-        metrics.cancel()
+    for task in background:
+        task.cancel()
+
+
+def _print_json(result: object) -> None:
+    print(document.encode(result).decode())
+
+
+def _run_command(arguments: argparse.Namespace) -> None:
+    state_dir: Path = arguments.state_dir
+    match arguments.command:
+        case "run":
+            metrics_port = None if arguments.no_metrics else arguments.metrics_port
+            asyncio.run(run(state_dir, arguments.listen, arguments.enrolment_port, arguments.fleet_port, metrics_port))
+        case "setup":
+            print(setup(state_dir, arguments.address, arguments.operator_csr, arguments.operator_cert_out))
+        case "backup":
+            warning = write_backup(state_dir, arguments.file, _read_secret())
+            print(Pki(state_dir).all_ca_cert_hashes()[-1])
+            print(warning)
+        case "restore":
+            print(restore_backup(state_dir, arguments.file, _read_secret(), arguments.address, arguments.trusted))
+        case "prepare-restore":
+            secret = _read_secret()
+            request = document.decode(sys.stdin.readline(), RestoreRequest, "standard input")
+            _print_json(prepare_restore(state_dir, secret, request))
+        case "describe":
+            _print_json(_describe_backup(arguments) if arguments.backup else describe_state(state_dir))
+        case "snapshots":
+            _print_json(list_snapshots(state_dir))
+        case "etcd-status":
+            _print_json(asyncio.run(local_etcd_status(state_dir)))
+        case "power":
+            _print_json(asyncio.run(local_power(state_dir, arguments.host, on=arguments.on, force=arguments.force)))
 
 
 def main() -> None:
@@ -278,39 +345,7 @@ def main() -> None:
     arguments = parser().parse_args()
     log.setup(arguments.log_level)
     try:
-        if arguments.command == "setup":
-            print(setup(arguments.state_dir, arguments.address, arguments.operator_csr, arguments.operator_cert_out))
-        elif arguments.command == "backup":
-            warning = write_backup(arguments.state_dir, arguments.file, _read_secret())
-            print(Pki(arguments.state_dir).all_ca_cert_hashes()[-1], warning, sep="\n")
-        elif arguments.command == "prepare-restore":
-            secret, request = _read_secret(), document.decode(sys.stdin.readline(), RestoreRequest, "standard input")
-            print(document.encode(prepare_restore(arguments.state_dir, secret, request)).decode())
-        elif arguments.command == "restore":
-            print(
-                restore_backup(
-                    arguments.state_dir, arguments.file, _read_secret(), arguments.address, arguments.trusted
-                )
-            )
-        elif arguments.command == "describe":
-            found = describe_state(
-                arguments.state_dir, arguments.backup, arguments.s3_endpoint, arguments.downloads, arguments.trusted
-            )
-            print(document.encode(found).decode())
-        elif arguments.command == "power":
-            work = local_power(arguments.state_dir, arguments.host, on=arguments.on, force=arguments.force)
-            print(document.encode(asyncio.run(work)).decode())
-        elif arguments.command == "etcd-status":
-            print(document.encode(asyncio.run(local_etcd_status(arguments.state_dir))).decode())
-        elif arguments.command == "snapshots":
-            print(document.encode(list_snapshots(arguments.state_dir)).decode())
-        else:
-            ports = (
-                arguments.enrolment_port,
-                arguments.fleet_port,
-                None if arguments.no_metrics else arguments.metrics_port,
-            )
-            asyncio.run(run(arguments.state_dir, arguments.listen, *ports))
+        _run_command(arguments)
     except KubefortError as error:
         sys.exit(f"kubefort-coordinator: {error}")
 

@@ -34,7 +34,6 @@ from kubefort.model.hosts.spec import Artifact
 from kubefort.pki import identity
 from kubefort.system import log
 from kubefort.system.paths import FLEET_PORT
-from kubefort_coordinator.features.registry import with_features
 
 PER_PROCESS = 10
 
@@ -102,6 +101,7 @@ def _answer(process: subprocess.Popen[bytes]) -> Any:
 
 def _add_artifacts(state: Path, size: int) -> None:
     from kubefort_coordinator.core.context import Coordinator
+    from kubefort_coordinator.features.registry import with_features
 
     from tests.support.coordinator.fakes import bundle
 

@@ -20,8 +20,6 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from kubefort_coordinator.features.registry import with_features
-
 
 async def _serve(work: Coroutine[Any, Any, None], answer: Callable[[str], object]) -> None:
     """Run `work` until SIGTERM or the end of the input, and raise its error if it fails."""
@@ -46,6 +44,7 @@ async def coordinator(directory: Path) -> None:
     import kubefort_coordinator.main  # noqa: F401 - loads what the real process loads, and configures gRPC
     from kubefort_coordinator.core.context import Coordinator
     from kubefort_coordinator.core.state.store import Store
+    from kubefort_coordinator.features.registry import with_features
     from kubefort_coordinator.features.replication.leadership import LeaderElection
 
     from tests.support.fleet.cluster import fakes
