@@ -36,140 +36,204 @@ from kubefort_coordinator.core.phases.hosts import Preflight, PrepareHosts, Wait
 from kubefort_coordinator.core.phases.nodes import CompleteBootstrap, RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.pki import external_ca
-from kubefort_coordinator.core.state.records.documents import ClusterRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
 NEEDED = ("kubelet", *CONTROL_PLANE_COMPONENTS, "kube-proxy", "coredns", "pause")
+"""The artifacts that every bundle must have."""
+FIRST_VIP_KEY = 1
 
 
 def entries(arguments: BootstrapArguments) -> tuple[HostEntry, ...]:
     """Return all expected hosts, starting with the first control-plane host."""
-    first = next((host for host in arguments.hosts if host.name == arguments.first), None)
-    others = tuple(host for host in arguments.hosts if host.name != arguments.first)
-    return (first or HostEntry(arguments.first, CONTROL_PLANE), *others)
+    first = HostEntry(arguments.first, CONTROL_PLANE)
+    for entry in arguments.hosts:
+        if entry.name == arguments.first:
+            first = entry
+            break
+    others = [entry for entry in arguments.hosts if entry.name != arguments.first]
+    return (first, *others)
 
 
 def phases(arguments: BootstrapArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Return the phases of a bootstrap, in order."""
     expected = entries(arguments)
-    all_hosts = tuple(each.name for each in expected)
+    all_hosts = tuple(entry.name for entry in expected)
     first = arguments.first
-    others = tuple(each.name for each in expected if each.role == CONTROL_PLANE and each.name != first)
-    workers = tuple(each.name for each in expected if each.role == WORKER)
-    addons = feature.phases(coordinator, hooks.Install(arguments.cluster))
-    checks = feature.phases(coordinator, hooks.Verify(arguments.cluster, all_hosts))
-    # The cluster is complete before its add-ons are, so that `kfctl apply` can fix one that fails.
-    last = (
-        (CompleteBootstrap(), *addons, RegisterNodes(hosts=all_hosts), *checks)
-        if addons
-        else (*checks, CompleteBootstrap())
+    other_control_planes = tuple(
+        entry.name for entry in expected if entry.role == CONTROL_PLANE and entry.name != first
     )
-    return (
+    workers = tuple(entry.name for entry in expected if entry.role == WORKER)
+    install_addons = feature.phases(coordinator, hooks.Install(arguments.cluster))
+    verify_cluster = feature.phases(coordinator, hooks.Verify(arguments.cluster, all_hosts))
+
+    # Start the first control-plane host, without waiting until the other hosts are prepared.
+    sequence: list[Phase] = [
         WaitForHosts(hosts=all_hosts),
         Preflight(hosts=all_hosts),
         PrepareHosts(hosts=all_hosts, needed=(first,)),
-        StartFirstControlPlane(first, others=others),
-        *((PrepareHosts(hosts=(*others, *workers)),) if others or workers else ()),
-        WaitForApiServer(first),
-        *(StartControlPlane(host) for host in others),
-        ApplyObjects(),
-        StartNodes(hosts=(first, *workers)),
-        ApplyCoreComponents(),
-        *((StartNodes(hosts=others, early=True),) if others else ()),
-        RegisterNodes(hosts=all_hosts, before_addons=bool(addons)),
-        *((ApplyObjects(),) if others else ()),
-        *last,
-        *feature.phases(coordinator, hooks.AfterBootstrap(arguments.cluster)),
-    )
+        StartFirstControlPlane(first, others=other_control_planes),
+    ]
+    if other_control_planes or workers:
+        sequence.append(PrepareHosts(hosts=(*other_control_planes, *workers)))
+    sequence.append(WaitForApiServer(first))
+
+    # Add the other control-plane hosts, one at a time.
+    for host in other_control_planes:
+        sequence.append(StartControlPlane(host))
+
+    # Start the kubelets, and install the cluster's own objects.
+    sequence.append(ApplyObjects())
+    sequence.append(StartNodes(hosts=(first, *workers)))
+    sequence.append(ApplyCoreComponents())
+    if other_control_planes:
+        sequence.append(StartNodes(hosts=other_control_planes, early=True))
+    sequence.append(RegisterNodes(hosts=all_hosts, before_addons=bool(install_addons)))
+    if other_control_planes:
+        sequence.append(ApplyObjects())
+
+    if install_addons:
+        # The cluster is complete before its add-ons are, so that `kfctl apply` can fix one that fails.
+        sequence += [CompleteBootstrap(), *install_addons, RegisterNodes(hosts=all_hosts), *verify_cluster]
+    else:
+        sequence += [*verify_cluster, CompleteBootstrap()]
+    sequence += feature.phases(coordinator, hooks.AfterBootstrap(arguments.cluster))
+    return tuple(sequence)
 
 
 def check(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the hosts already run a cluster. See `check_settings` for further errors."""
-    used = [host.name for host in coordinator.records.hosts() if reaches(host, "etcd")]
-    if used:
+    etcd_hosts = [host.name for host in coordinator.records.hosts() if reaches(host, "etcd")]
+    if etcd_hosts:
         raise Refused(
-            f"a cluster already exists on {', '.join(used)}",
+            f"a cluster already exists on {', '.join(etcd_hosts)}",
             "run `kfctl operation resume` to continue, or `kfctl node remove --no-drain` for each host to delete it",
         )
     check_settings(arguments, coordinator, new=True)
 
 
 def check_settings(arguments: BootstrapArguments, coordinator: Coordinator, *, new: bool) -> None:
-    """Raise InvalidInput or Refused if the settings are invalid or the bundle lacks an artifact that they need."""
-    if entries(arguments)[0].role != CONTROL_PLANE:
+    """Raise InvalidInput or Refused if the settings are invalid or the bundle lacks an artifact that they need.
+
+    `new` is false for the adoption of a cluster that already runs with these settings.
+    """
+    cluster = arguments.cluster
+    version = cluster.kubernetes_version
+    _require_valid_settings(arguments, new=new)
+    # The signature is verified before any binary of the bundle runs.
+    coordinator.bundles.require_signed(version, cluster.trusted_keys)
+    feature.check(coordinator, arguments)
+    require_known_flags(cluster, coordinator.bundles)
+    require_etcd_flags(cluster, coordinator.bundles.get(version).etcd_version)
+    if new:
+        try_flags(cluster, coordinator.bundles, version, coordinator.pki.stored_file)
+    _require_artifacts(arguments, coordinator)
+
+
+def _require_valid_settings(arguments: BootstrapArguments, *, new: bool) -> None:
+    """Raise InvalidInput or Refused for an error that cluster.yaml alone shows."""
+    cluster = arguments.cluster
+    expected = entries(arguments)
+    if expected[0].role != CONTROL_PLANE:
         raise Refused(
             f"{arguments.first} is the first host and must be a control-plane host", "change its role in cluster.yaml"
         )
-    problems = [each for each in validate(arguments.cluster, entries(arguments), new=new) if each.severity == "error"]
-    if problems:
-        raise InvalidInput("; ".join(map(str, problems)), "fix cluster.yaml and check it with `kfctl config validate`")
-    for given in arguments.cluster.certificate_authorities.values():
-        external_ca.read(given)
-    version = arguments.cluster.kubernetes_version
-    if unsupported := unknown(arguments.cluster, version):
+    errors = [str(problem) for problem in validate(cluster, expected, new=new) if problem.severity == "error"]
+    if errors:
+        raise InvalidInput("; ".join(errors), "fix cluster.yaml and check it with `kfctl config validate`")
+    for ca in cluster.certificate_authorities.values():
+        # Reading a CA raises if it is invalid.
+        external_ca.read(ca)
+    version = cluster.kubernetes_version
+    if unsupported := unknown(cluster, version):
         raise InvalidInput(f"{version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml")
-    coordinator.bundles.require_signed(version, arguments.cluster.trusted_keys)  # before any of its binaries runs
-    feature.check(coordinator, arguments)
-    require_known_flags(arguments.cluster, coordinator.bundles)
-    require_etcd_flags(arguments.cluster, coordinator.bundles.get(version).etcd_version)
-    if new:
-        try_flags(arguments.cluster, coordinator.bundles, version, coordinator.pki.stored_file)
+
+
+def _require_artifacts(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if the bundle lacks an image or a binary that the cluster needs."""
+    version = arguments.cluster.kubernetes_version
     artifacts = coordinator.bundles.artifacts(version)
-    found = {
-        artifact.name
-        for artifact in artifacts
-        if artifact.kind == "image" or artifact.name not in components_of(CONTROL_PLANE)
-    }
-    missing = [name for name in NEEDED if name not in found]
+    components = components_of(CONTROL_PLANE)
+    # A component needs its image in any case. Its binary does not count instead.
+    available = {artifact.name for artifact in artifacts if artifact.kind == "image" or artifact.name not in components}
+    missing = [name for name in NEEDED if name not in available]
     if missing:
         raise Refused(f"bundle {version} is missing {', '.join(missing)}", "recreate it with `kfctl bundle create`")
     require_image(arguments.cluster, artifacts)
-    modes = {name: {arguments.cluster.component(name).run_mode} for name in components_of(CONTROL_PLANE)}
-    for name, mode in (each for entry in arguments.hosts for each in entry.run_modes.items()):
-        modes[name].add(mode)
-    coordinator.bundles.require_binaries(version, [name for name, some in modes.items() if "systemd" in some])
+
+    modes_by_component = {name: {arguments.cluster.component(name).run_mode} for name in components}
+    for entry in arguments.hosts:
+        for name, mode in entry.run_modes.items():
+            modes_by_component[name].add(mode)
+    run_by_systemd = [name for name, modes in modes_by_component.items() if "systemd" in modes]
+    coordinator.bundles.require_binaries(version, run_by_systemd)
 
 
 def warnings(arguments: BootstrapArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    known = {arguments.first: coordinator.records.settings().address}
-    planes = (entry for entry in entries(arguments) if entry.role == CONTROL_PLANE)
-    by_address = {plane.address or known.get(plane.name, plane.name): plane.name for plane in planes}
-    return tuple(replication.warnings(arguments.cluster, by_address))
+    """Return the warnings about how the planned control-plane hosts replicate the cluster."""
+    coordinator_address = coordinator.records.settings().address
+    names_by_address: dict[str, str] = {}
+    for entry in entries(arguments):
+        if entry.role != CONTROL_PLANE:
+            continue
+        # The first host runs this coordinator. For another host without an address, its name stands in.
+        default_address = coordinator_address if entry.name == arguments.first else entry.name
+        names_by_address[entry.address or default_address] = entry.name
+    return tuple(replication.warnings(arguments.cluster, names_by_address))
 
 
 def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
-    stored_files.require(coordinator, arguments.cluster)
-    stored_files.require_of_bmcs(coordinator, (each.bmc for each in arguments.hosts))
-    given = {name: external_ca.read(each) for name, each in arguments.cluster.certificate_authorities.items()}
-    coordinator.pki.ensure_cluster_keys(arguments.cluster.key_algorithm, given)
-    keys = (VipKeyReference(1, coordinator.pki.ensure_vip_key(1)),) if arguments.cluster.vip else ()
+    """Create the cluster's keys and its record, and give each enrolled host its settings from cluster.yaml."""
+    cluster = arguments.cluster
+    expected = entries(arguments)
+    stored_files.require(coordinator, cluster)
+    stored_files.require_of_bmcs(coordinator, (entry.bmc for entry in arguments.hosts))
+
+    given_cas = {name: external_ca.read(ca) for name, ca in cluster.certificate_authorities.items()}
+    coordinator.pki.ensure_cluster_keys(cluster.key_algorithm, given_cas)
+    vip_keys: tuple[VipKeyReference, ...] = ()
+    if cluster.vip:
+        vip_keys = (VipKeyReference(FIRST_VIP_KEY, coordinator.pki.ensure_vip_key(FIRST_VIP_KEY)),)
     coordinator.records.put_cluster(
         ClusterRecord(
-            cluster=arguments.cluster,
+            cluster=cluster,
             first=arguments.first,
-            expected=entries(arguments),
+            expected=expected,
             ignored_checks=arguments.ignored_checks,
-            vip_keys=keys,
+            vip_keys=vip_keys,
             vip_rotated=coordinator.clock(),
         )
     )
-    if arguments.cluster.external_cas:
-        for client in (coordinator.kubernetes, coordinator.etcd):
-            with contextlib.suppress(Unavailable):  # creates the coordinator's own CSRs along with the first ones
-                client()
+    if cluster.external_cas:
+        _create_client_csrs(coordinator)
+
     for host in coordinator.records.hosts():
-        entry = next((each for each in entries(arguments) if each.name == host.name), None)
+        entry = next((entry for entry in expected if entry.name == host.name), None)
         if entry is not None:
-            kubelet = host.kubelet if host.adopted else entry.own_kubelet
-            coordinator.records.put_host(
-                msgspec.structs.replace(
-                    host,
-                    role=entry.role,
-                    labels=entry.labels,
-                    taints=entry.taints,
-                    run_modes=entry.run_modes,
-                    kubelet=kubelet,
-                    bmc=entry.bmc,
-                )
-            )
+            coordinator.records.put_host(_with_settings(host, entry))
+
+
+def _create_client_csrs(coordinator: Coordinator) -> None:
+    """Create the CSRs for the coordinator's client certificates now, so that they are signed with the first ones.
+
+    Asking for a client creates its CSR, and raises Unavailable until the external CA has signed that.
+    """
+    with contextlib.suppress(Unavailable):
+        coordinator.kubernetes()
+    with contextlib.suppress(Unavailable):
+        coordinator.etcd()
+
+
+def _with_settings(host: HostRecord, entry: HostEntry) -> HostRecord:
+    """Return the host's record with its settings from cluster.yaml. An adopted host keeps its kubelet settings."""
+    return msgspec.structs.replace(
+        host,
+        role=entry.role,
+        labels=entry.labels,
+        taints=entry.taints,
+        run_modes=entry.run_modes,
+        kubelet=host.kubelet if host.adopted else entry.own_kubelet,
+        bmc=entry.bmc,
+    )
 
 
 OPERATION_TYPE: OperationType[BootstrapArguments] = OperationType(

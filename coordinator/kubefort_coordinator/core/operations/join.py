@@ -22,35 +22,39 @@ YIELDS_AFTER_S = 300.0
 
 
 def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Return the phases of a join, in order."""
     host = arguments.host
+    is_control_plane = coordinator.records.require_host(host).role == CONTROL_PLANE
+    needs_etcd_member = is_control_plane and not coordinator.records.require_cluster().cluster.external_etcd
     record = coordinator.records.cluster()
-    if coordinator.records.require_host(host).role == CONTROL_PLANE:
-        member = () if coordinator.records.require_cluster().cluster.external_etcd else (JoinEtcd(host),)
-        start: tuple[Phase, ...] = (RegisterNode(host), *member, StartControlPlane(host))
-        finish: tuple[Phase, ...] = (ApplyObjects(is_repair=True),)  # the host may replace a lost one
-    else:
-        start = ()
-        finish = ()
-    return (
-        *feature.phases(coordinator, hooks.BeforeJoin(host)),
-        PrepareHosts(hosts=(host,)),
-        *start,
-        StartNodes(hosts=(host,)),
-        RegisterNodes(hosts=(host,)),
-        *finish,
-        *feature.phases(coordinator, hooks.Verify(record.cluster if record else None, (host,), joining=True)),
-    )
+    cluster = record.cluster if record else None
+
+    sequence = list(feature.phases(coordinator, hooks.BeforeJoin(host)))
+    sequence.append(PrepareHosts(hosts=(host,)))
+    if is_control_plane:
+        sequence.append(RegisterNode(host))
+        if needs_etcd_member:
+            sequence.append(JoinEtcd(host))
+        sequence.append(StartControlPlane(host))
+    sequence.append(StartNodes(hosts=(host,)))
+    sequence.append(RegisterNodes(hosts=(host,)))
+    if is_control_plane:
+        # This is a repair, because the host may replace a lost one.
+        sequence.append(ApplyObjects(is_repair=True))
+    sequence += feature.phases(coordinator, hooks.Verify(cluster, (host,), joining=True))
+    return tuple(sequence)
 
 
 def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
-    """Raise Refused if the host is unknown, or no cluster exists or is being bootstrapped."""
+    """Raise Refused if the host is unknown, or if a cluster neither exists nor is being bootstrapped."""
     coordinator.records.require_host(arguments.host)
-    running = [each.state.kind for each in coordinator.records.running()]
-    if "bootstrap" not in running:
+    is_bootstrapping = any(operation.state.kind == "bootstrap" for operation in coordinator.records.running())
+    if not is_bootstrapping:
         coordinator.records.require_bootstrapped_cluster()
 
 
 def warnings(arguments: JoinArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Return the warnings about how the control-plane hosts replicate the cluster, if the host is one of them."""
     record = coordinator.records.cluster()
     planes = coordinator.hosts.control_planes("enrolled")
     if record is None or arguments.host not in [plane.name for plane in planes]:
@@ -59,8 +63,12 @@ def warnings(arguments: JoinArguments, coordinator: Coordinator) -> tuple[str, .
 
 
 def preemptible(running: OperationRecord, coordinator: Coordinator) -> bool:
-    """Return whether a worker has had its time. It decides itself how long its join takes, and when that resumes."""
-    age_s = abs(coordinator.clock() - running.state.created)  # the clock may have been set back
+    """Return whether a worker's join has run so long that another operation may abort it.
+
+    The worker itself decides how long its join takes and when it resumes, so the time counts from the first start.
+    """
+    # The clock may have been set back.
+    age_s = abs(coordinator.clock() - running.state.created)
     return coordinator.hosts.is_worker_join(running) and age_s > YIELDS_AFTER_S
 
 

@@ -11,16 +11,22 @@ from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.operations import bootstrap, join, reset
 from kubefort_coordinator.core.operations.upgrade import cluster
 
+CORE_OPERATIONS: tuple[OperationType[Any], ...] = (
+    bootstrap.OPERATION_TYPE,
+    join.OPERATION_TYPE,
+    reset.OPERATION_TYPE,
+    cluster.OPERATION_TYPE,
+)
+
 
 def operation_types(features: Iterable[Feature]) -> Kinds:
-    own: tuple[OperationType[Any], ...] = (
-        bootstrap.OPERATION_TYPE,
-        join.OPERATION_TYPE,
-        reset.OPERATION_TYPE,
-        cluster.OPERATION_TYPE,
-    )
-    return {kind.name: kind for kind in (*own, *(kind for feature in features for kind in feature.operations))}
+    """Return the operation types of the core and of these features, by name."""
+    kinds = list(CORE_OPERATIONS)
+    for feature in features:
+        kinds += feature.operations
+    return {kind.name: kind for kind in kinds}
 
 
 def planners(features: Iterable[Feature]) -> Mapping[str, Planner[Any]]:
-    return {kind.name: kind for feature in features for kind in feature.planners}
+    """Return the planners of these features, by name. The core has none."""
+    return {planner.name: planner for feature in features for planner in feature.planners}

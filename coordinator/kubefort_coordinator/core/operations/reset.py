@@ -53,7 +53,9 @@ from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
 from kubefort_coordinator.core.state.records.documents import HostRecord, LabelsAndTaints, OperationRecord
 
-FORCE = "join another control-plane host first, or run `kfctl node remove {} --force --no-drain` to accept the risk"
+FORCE_HINT = (
+    "join another control-plane host first, or run `kfctl node remove {} --force --no-drain` to accept the risk"
+)
 LAST_SPEC_S = 1.0
 """Seconds for which a forced reset waits for the host to confirm that it will clean up."""
 VOLUMES_S = 10.0
@@ -61,10 +63,22 @@ VOLUMES_S = 10.0
 
 
 def _require_removable(host: str, member_id: int, health: Sequence[MemberHealth], *, force: bool) -> None:
-    if blocker := remove_blocker(health, member_id, forced=force):
-        loses_quorum = remove_blocker(health, member_id, forced=True)
-        repair = "repair the other etcd members first; run `kfctl doctor`"
-        raise Refused(blocker, repair if loses_quorum else FORCE.format(host))
+    """Raise Refused if etcd must not lose this member now. Even `force` does not allow a loss of quorum."""
+    blocker = remove_blocker(health, member_id, forced=force)
+    if not blocker:
+        return
+    would_lose_quorum = bool(remove_blocker(health, member_id, forced=True))
+    if would_lose_quorum:
+        raise Refused(blocker, "repair the other etcd members first; run `kfctl doctor`")
+    raise Refused(blocker, FORCE_HINT.format(host))
+
+
+def _other_etcd_hosts(coordinator: Coordinator, name: str) -> list[HostRecord]:
+    return [host for host in coordinator.hosts.control_planes("etcd") if host.name != name]
+
+
+def _is_offline(coordinator: Coordinator, name: str) -> bool:
+    return coordinator.sessions.disconnected_for(name) > OFFLINE_AFTER_S
 
 
 @dataclass(frozen=True)
@@ -85,28 +99,35 @@ class DrainHost(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.host(self.host)
-        if (
-            host is None
-            or not host.joined
-            or (self.force and coordinator.sessions.disconnected_for(self.host) > OFFLINE_AFTER_S)
-        ):
+        if host is None or not host.joined:
             return DONE
-        others = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != self.host]
-        if host.cordon is None and host.etcd is not None and others:  # evict nothing for a removal that is refused
-            async with coordinator.etcd(*others) as etcd:
-                members = await list_members(etcd, coordinator.records)
-                if own := member_of(members, host):
-                    _require_removable(self.host, own.id, await member_health(etcd, members), force=self.force)
+        if self.force and _is_offline(coordinator, self.host):
+            return DONE
+        if host.cordon is None:
+            # The drain has not begun. Evict nothing for a removal that etcd would not allow.
+            await self._require_member_removable(coordinator, host)
         eviction = Eviction(coordinator, self.host, self.settings, ends_pods=True)
-        wait = await eviction.with_deadline(self._attempt(coordinator, eviction))
+        wait = await eviction.with_deadline(self._drain_step(coordinator, eviction))
         return Wait(wait, POLL_INTERVAL_S) if wait else DONE
 
-    async def _attempt(self, coordinator: Coordinator, eviction: Eviction) -> str:
-        if not self.force and (
-            wait := await feature.prepare(coordinator, hooks.PlannedDrain((self.host,), self.settings))
-        ):
+    async def _require_member_removable(self, coordinator: Coordinator, host: HostRecord) -> None:
+        other_hosts = _other_etcd_hosts(coordinator, self.host)
+        if host.etcd is None or not other_hosts:
+            return
+        async with coordinator.etcd(*other_hosts) as etcd:
+            members = await list_members(etcd, coordinator.records)
+            if member := member_of(members, host):
+                _require_removable(self.host, member.id, await member_health(etcd, members), force=self.force)
+
+    async def _drain_step(self, coordinator: Coordinator, eviction: Eviction) -> str:
+        """Advance the drain, and return what it waits for: a feature, the pods to go, or their volumes to detach."""
+        if not self.force:
+            wait = await feature.prepare(coordinator, hooks.PlannedDrain((self.host,), self.settings))
+            if wait:
+                return wait
+        if wait := await eviction.step():
             return wait
-        return await eviction.step() or await detach.await_volumes(coordinator, self.host, self.settings)
+        return await detach.await_volumes(coordinator, self.host, self.settings)
 
 
 @dataclass(frozen=True)
@@ -123,36 +144,51 @@ class RemoveEtcdMember(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.host(self.host)
-        if host is not None and self.force:  # also after a drain or a resume
+        if host is None:
+            return DONE
+        if self.force:
+            # Take the host's access away. It still has it after a drain, and has it back after a resume.
             coordinator.publisher.update_host(self.host, leaving=True)
-        others = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != self.host]
-        if host is None or (host.etcd is None and not (others and _may_have_member(coordinator, host))):
+
+        other_hosts = _other_etcd_hosts(coordinator, self.host)
+        if not other_hosts:
+            if host.etcd is not None and not self.force:
+                self._require_last_host(coordinator)
             return DONE
-        if not others:
-            remaining = [member.name for member in coordinator.hosts.members() if member.name != self.host]
-            if remaining and not self.force:
-                raise Refused(
-                    f"cannot reset {self.host}: it runs the last etcd member, so the cluster would be lost",
-                    f"reset {', '.join(remaining)} first, or pass --force",
-                )
+        if host.etcd is None and not _may_have_member(coordinator, host):
             return DONE
-        async with coordinator.etcd(*others) as etcd:
+        return await self._remove_member(coordinator, host, other_hosts)
+
+    def _require_last_host(self, coordinator: Coordinator) -> None:
+        """Raise Refused if other hosts still depend on this host, which runs the last etcd member."""
+        remaining = [member.name for member in coordinator.hosts.members() if member.name != self.host]
+        if remaining:
+            raise Refused(
+                f"cannot reset {self.host}: it runs the last etcd member, so the cluster would be lost",
+                f"reset {', '.join(remaining)} first, or pass --force",
+            )
+
+    async def _remove_member(
+        self, coordinator: Coordinator, host: HostRecord, other_hosts: list[HostRecord]
+    ) -> Outcome:
+        """Remove the host's member if etcd still lists it, and wait until the remaining members have quorum."""
+        async with coordinator.etcd(*other_hosts) as etcd:
             members = await list_members(etcd, coordinator.records)
-            own = member_of(members, host)
+            leaving = member_of(members, host)
             health = await member_health(etcd, members)
-            if own is not None:
-                _require_removable(self.host, own.id, health, force=self.force)
+            if leaving is not None:
+                _require_removable(self.host, leaving.id, health, force=self.force)
                 # The host's API server cannot serve requests without its etcd member.
-                outcome = await HandOverVirtualIP(self.host).run(coordinator)
-                if isinstance(outcome, Wait) and not self.force:
-                    return outcome
-                await transfer_leadership(coordinator, etcd, own, health)
-                await etcd.remove(own.id)
-                health = await member_health(
-                    etcd, [member for member in await list_members(etcd, coordinator.records) if member.id != own.id]
-                )
-        lost = without_quorum(health)
-        return Wait(f"etcd to have quorum without {self.host} ({lost})", 1.0) if lost else DONE
+                handover = await HandOverVirtualIP(self.host).run(coordinator)
+                if isinstance(handover, Wait) and not self.force:
+                    return handover
+                await transfer_leadership(coordinator, etcd, leaving, health)
+                await etcd.remove(leaving.id)
+                members = await list_members(etcd, coordinator.records)
+                health = await member_health(etcd, [member for member in members if member.id != leaving.id])
+        if quorum_problem := without_quorum(health):
+            return Wait(f"etcd to have quorum without {self.host} ({quorum_problem})", 1.0)
+        return DONE
 
 
 def _may_have_member(coordinator: Coordinator, host: HostRecord) -> bool:
@@ -182,28 +218,32 @@ class ResetHost(Phase):
         host = coordinator.records.host(self.host)
         if host is None:
             return DONE
-        if self.leaving and not host.leaving:  # also after a drain or a resume
+        if self.leaving and not host.leaving:
+            # Take the host's access away. It still has it after a drain, and has it back after a resume.
             coordinator.publisher.update_host(self.host, leaving=True)
-        is_offline = self.force and coordinator.sessions.disconnected_for(self.host) > OFFLINE_AFTER_S
-        if not is_offline and (wait := await feature.prepare(coordinator, hooks.Wipe(self.host))):
-            return Wait(wait)
+        is_given_up = self.force and _is_offline(coordinator, self.host)
+        if not is_given_up:
+            wait = await feature.prepare(coordinator, hooks.Wipe(self.host))
+            if wait:
+                return Wait(wait)
+
         coordinator.publisher.update_host(self.host, stage="absent", paused_until=0.0)
         if self.force:
-            return self._revoke(coordinator)
-        wait = not_converged(coordinator, self.host)
-        if wait:
-            wait += "; if the host is lost or does not respond, run `kfctl node remove --force --no-drain`"
-        return Wait(wait) if wait else DONE
+            return self._revoke_key(coordinator)
+        if wait := not_converged(coordinator, self.host):
+            return Wait(f"{wait}; if the host is lost or does not respond, run `kfctl node remove --force --no-drain`")
+        return DONE
 
-    def _revoke(self, coordinator: Coordinator) -> Outcome:
+    def _revoke_key(self, coordinator: Coordinator) -> Outcome:
         """Revoke the host's key once it has stored its last spec, or after LAST_SPEC_S. It needs no key to clean up."""
         status = coordinator.sessions.session(self.host).status
-        stored = status is not None and status.observed_generation == coordinator.publisher.generation(self.host)
-        if coordinator.timers.elapsed("forced-reset", self.host, active=not stored) < LAST_SPEC_S and not stored:
+        has_last_spec = status is not None and status.observed_generation == coordinator.publisher.generation(self.host)
+        if not has_last_spec and coordinator.timers.elapsed("forced-reset", self.host) < LAST_SPEC_S:
             return Wait(f"{self.host} to receive the reset", 0.1)
         coordinator.timers.reset("forced-reset", self.host)
         coordinator.publisher.update_host(self.host, key_hashes=())
-        if status is None or not stored:
+
+        if status is None or not has_last_spec:
             warning = "did not confirm the reset; run `kfctl reset` on it before you reuse it"
         elif not status.converged:
             warning = "finishes its cleanup in the background"
@@ -223,9 +263,9 @@ class DeleteNode(Phase):
         return f"Delete node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if any(
-            reaches(plane, "control-plane") for plane in coordinator.hosts.control_planes() if plane.name != self.host
-        ):
+        other_hosts = [host for host in coordinator.hosts.control_planes() if host.name != self.host]
+        has_api_server = any(reaches(host, "control-plane") for host in other_hosts)
+        if has_api_server:
             await _node_deletion(self.host).send(coordinator.kubernetes())
         return DONE
 
@@ -237,7 +277,7 @@ class DeleteHost(Phase):
     The host's labels and taints are kept for its `successor`, or for the host itself in case it rejoins.
     """
 
-    successor: str = ""
+    successor: str | None = None
     name: ClassVar[str] = "delete-host"
 
     @property
@@ -248,61 +288,72 @@ class DeleteHost(Phase):
         with coordinator.publisher.transaction():
             host = coordinator.records.host(self.host)
             if host is not None:
-                self._keep_labels_and_taints(coordinator, host)
-                if _is_endpoint(host, coordinator):
-                    coordinator.publisher.update_cluster(removed_endpoint=host.address)
-                coordinator.records.delete_host(self.host)
-                if host.leaving:
-                    feature.notice(coordinator, hooks.HostRevoked(self.host))
-                coordinator.events.record(self.host, "HostRemoved", f"{self.host} was removed")
+                self._delete_record(coordinator, host)
             if not coordinator.records.hosts():
                 coordinator.records.delete_cluster()
+
         if coordinator.records.cluster() is None:
             coordinator.pki.retire_cluster()
         elif host is not None and host.bmc:
+            # This deletes the password of the host's BMC.
             stored_files.prune(coordinator)
         feature.notice(coordinator, hooks.HostRemoved(self.host))
         coordinator.sessions.forget(self.host)
         return DONE
 
+    def _delete_record(self, coordinator: Coordinator, host: HostRecord) -> None:
+        self._keep_labels_and_taints(coordinator, host)
+        if _is_endpoint(host, coordinator):
+            coordinator.publisher.update_cluster(removed_endpoint=host.address)
+        coordinator.records.delete_host(self.host)
+        if host.leaving:
+            feature.notice(coordinator, hooks.HostRevoked(self.host))
+        coordinator.events.record(self.host, "HostRemoved", f"{self.host} was removed")
+
     def _keep_labels_and_taints(self, coordinator: Coordinator, host: HostRecord) -> None:
+        """Store the host's labels and taints for the next join, unless that would get the same ones anyway."""
         record = coordinator.records.cluster()
-        recipient = self.successor or self.host
         if record is None:
             return
-        remaining = {name: metadata for name, metadata in record.node_metadata.items() if name != recipient}
-        record = msgspec.structs.replace(record, node_metadata=remaining)
-        metadata = LabelsAndTaints(host.labels, host.taints, host.untainted)
-        coordinator.publisher.update_cluster(
-            node_metadata=remaining
-            if record.labels_and_taints_of(recipient) == metadata
-            else {**remaining, recipient: metadata}
-        )
+        recipient = self.successor or self.host
+        node_metadata = {name: metadata for name, metadata in record.node_metadata.items() if name != recipient}
+        by_default = msgspec.structs.replace(record, node_metadata=node_metadata).labels_and_taints_of(recipient)
+        of_host = LabelsAndTaints(host.labels, host.taints, host.untainted)
+        if of_host != by_default:
+            node_metadata[recipient] = of_host
+        coordinator.publisher.update_cluster(node_metadata=node_metadata)
 
 
 def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    host = arguments.host
+    """Return the phases of a reset, in order."""
+    name = arguments.host
     force = arguments.force
-    gone = force or bool(arguments.successor)
+    # A host is replaced only while it is disconnected. As with --force, nothing may wait for it.
+    may_be_lost = force or bool(arguments.successor)
     record = coordinator.records.cluster()
-    withdraws = record is not None and record.announces_vip and not gone
-    known = coordinator.records.host(host)
-    is_worker = known is not None and known.role != CONTROL_PLANE and known.etcd is None
-    first = []
-    if not force and _cluster_remains(host, coordinator):
-        first.append(writes.TryWrites(writes=lambda: [_node_deletion(host)]))
-    return (
-        *first,
-        *((DrainHost(host, arguments.drain, force),) if arguments.drain is not None else ()),
-        *feature.phases(coordinator, hooks.BeforeRemoval(host)),
-        *((HandOverVirtualIP(host),) if withdraws else ()),
-        *((DrainApiServer(host),) if balanced(record) and not gone else ()),
-        *(() if is_worker else (RemoveEtcdMember(host, force),)),
-        ResetHost(host, gone, leaving=force),
-        DeleteNode(host),
-        *((ApplyObjects(is_repair=True),) if _cluster_remains(host, coordinator) else ()),
-        DeleteHost(host, arguments.successor),
-    )
+    host = coordinator.records.host(name)
+    is_worker = host is not None and host.role != CONTROL_PLANE and host.etcd is None
+    cluster_remains = _cluster_remains(name, coordinator)
+
+    sequence: list[Phase] = []
+    if cluster_remains and not force:
+        sequence.append(writes.TryWrites(writes=lambda: [_node_deletion(name)]))
+    if arguments.drain is not None:
+        sequence.append(DrainHost(name, settings=arguments.drain, force=force))
+    sequence += feature.phases(coordinator, hooks.BeforeRemoval(name))
+    if not may_be_lost:
+        if record is not None and record.announces_vip:
+            sequence.append(HandOverVirtualIP(name))
+        if balanced(record):
+            sequence.append(DrainApiServer(name))
+    if not is_worker:
+        sequence.append(RemoveEtcdMember(name, force=force))
+    sequence.append(ResetHost(name, force=may_be_lost, leaving=force))
+    sequence.append(DeleteNode(name))
+    if cluster_remains:
+        sequence.append(ApplyObjects(is_repair=True))
+    sequence.append(DeleteHost(name, successor=arguments.successor or None))
+    return tuple(sequence)
 
 
 def _node_deletion(name: str) -> writes.Write:
@@ -310,23 +361,28 @@ def _node_deletion(name: str) -> writes.Write:
 
 
 def _cluster_remains(name: str, coordinator: Coordinator) -> bool:
-    """Return whether other API servers remain, whose objects may name the host. Deleting it keeps the result."""
+    """Return whether a cluster with other control-plane hosts remains, whose objects may name this host.
+
+    The result is the same after the host's record is deleted, so the phases do not change during the reset.
+    """
     record = coordinator.records.cluster()
-    others = any(plane.name != name for plane in coordinator.hosts.control_planes())
-    return record is not None and record.bootstrapped and others
+    has_other_control_plane = any(host.name != name for host in coordinator.hosts.control_planes())
+    return record is not None and record.bootstrapped and has_other_control_plane
 
 
 def _is_endpoint(host: HostRecord, coordinator: Coordinator) -> bool:
     """Return whether other hosts use this host's address as the API endpoint."""
     record = coordinator.records.cluster()
-    if record is None or not record.cluster.endpoint or split_endpoint(record.cluster.endpoint)[0] != host.address:
+    if record is None or not record.cluster.endpoint:
+        return False
+    endpoint_address, _ = split_endpoint(record.cluster.endpoint)
+    if endpoint_address != host.address:
         return False
     return any(member.name != host.name for member in coordinator.hosts.members())
 
 
 def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
-    """Raise Refused if the host is unknown or the last of its role, if its address is the API endpoint of the other
-    hosts, or if etcd could not tolerate another failure without it."""
+    """Raise Refused if the host is unknown, or if the cluster cannot do without it. --force skips most checks."""
     host = coordinator.records.require_host(arguments.host)
     if host.adopted and not host.joined and not arguments.force:
         raise Refused(
@@ -337,11 +393,14 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
         _check_successor(host, arguments.successor, coordinator)
     if arguments.drain is not None:
         require_workload_patterns(arguments.drain.ignored_workloads)
-        _check_last(host, coordinator, force=arguments.force)
-    if not arguments.force:
-        _check_etcd(host, coordinator)
-        feature.check(coordinator, arguments)
-    if not arguments.force and _is_endpoint(host, coordinator):
+        # Only a removal without a drain may tear down a cluster.
+        _require_not_last_of_role(host, coordinator, force=arguments.force)
+    if arguments.force:
+        return
+
+    _require_etcd_fault_tolerance(host, coordinator)
+    feature.check(coordinator, arguments)
+    if _is_endpoint(host, coordinator):
         raise Refused(
             f"cannot reset {host.name}: the other hosts use its address {host.address} as the API endpoint",
             "set `vip` or another `endpoint` with `kfctl apply`, or reset the other hosts first; if the host is lost, "
@@ -349,17 +408,23 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
         )
 
 
-def _check_etcd(host: HostRecord, coordinator: Coordinator) -> None:
-    """Refuse early, from the stored state, so that no operation is started. RemoveEtcdMember queries etcd itself."""
-    rest = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != host.name]
+def _require_etcd_fault_tolerance(host: HostRecord, coordinator: Coordinator) -> None:
+    """Raise Refused if the host has a healthy etcd member, without which etcd could not tolerate a failure.
+
+    This uses only the stored state, so that no operation is started. RemoveEtcdMember queries etcd itself.
+    """
+    remaining = len(_other_etcd_hosts(coordinator, host.name))
     condition = coordinator.sessions.condition_of(host.name, "etcd")
-    unhealthy = condition is None or condition.failed
-    if host.etcd is None or not rest or unhealthy or len(rest) > quorum(len(rest)):
+    has_healthy_member = host.etcd is not None and condition is not None and not condition.failed
+    if not has_healthy_member or remaining == 0:
         return
-    raise Refused(fault_tolerance_warning(host.name, len(rest), len(rest)), FORCE.format(host.name))
+    tolerates_failure = remaining > quorum(remaining)
+    if not tolerates_failure:
+        raise Refused(fault_tolerance_warning(host.name, remaining, remaining), FORCE_HINT.format(host.name))
 
 
 def _check_successor(host: HostRecord, successor: str, coordinator: Coordinator) -> None:
+    """Raise Refused unless the host is disconnected, and its successor has yet to join."""
     check_host_name(successor)
     if coordinator.sessions.session(host.name).connections:
         raise Refused(
@@ -373,17 +438,20 @@ def _check_successor(host: HostRecord, successor: str, coordinator: Coordinator)
         )
 
 
-def _check_last(host: HostRecord, coordinator: Coordinator, *, force: bool) -> None:
-    """Refuse to remove the last control-plane host or worker. Only a removal without a drain tears down a cluster."""
-    others = [member for member in coordinator.hosts.members() if member.name != host.name]
-    if host.joined and not any(each.role == CONTROL_PLANE for each in others):
+def _require_not_last_of_role(host: HostRecord, coordinator: Coordinator, *, force: bool) -> None:
+    """Raise Refused for the last control-plane host, and without `force` for the last host that can run workloads."""
+    if not host.joined:
+        return
+    other_hosts = [member for member in coordinator.hosts.members() if member.name != host.name]
+    if not any(member.role == CONTROL_PLANE for member in other_hosts):
         raise Refused(
             f"cannot remove {host.name}: it is the last control-plane host",
             f"join another one first; to delete the cluster, remove each host with --no-drain, {host.name} last",
         )
-    shared = coordinator.records.require_cluster().cluster.control_plane_workloads if host.joined else False
-    is_last = host.role != CONTROL_PLANE and not any(each.role == host.role or each.untainted for each in others)
-    if host.joined and is_last and not shared and not force:
+    control_plane_runs_workloads = coordinator.records.require_cluster().cluster.control_plane_workloads
+    if force or host.role == CONTROL_PLANE or control_plane_runs_workloads:
+        return
+    if not any(member.role == host.role or member.untainted for member in other_hosts):
         raise Refused(
             f"cannot remove {host.name}: it is the last worker, and only pods that tolerate the control-plane taint "
             "could be scheduled",
@@ -393,57 +461,70 @@ def _check_last(host: HostRecord, coordinator: Coordinator, *, force: bool) -> N
 
 
 def _is_immediate(arguments: ResetArguments) -> bool:
+    """Return whether this is `--force --no-drain`, which waits neither for the host nor for a rollout."""
     return arguments.force and arguments.drain is None
 
 
 def preempts(arguments: ResetArguments, running: OperationRecord, coordinator: Coordinator) -> bool:
     """Return whether the reset aborts a rollout. Any host can stall one, which must not prevent its removal."""
-    kinds = (kind for feature in installed_features(coordinator) for kind in feature.operations)
-    rollouts = (kind.name for kind in kinds if kind.needs in (concurrency.ROLLING, concurrency.UPGRADE))
-    return _is_immediate(arguments) and running.state.kind in ("upgrade", *rollouts)
+    if not _is_immediate(arguments):
+        return False
+    rollout_kinds = {"upgrade"}
+    for installed in installed_features(coordinator):
+        for kind in installed.operations:
+            if kind.needs in (concurrency.ROLLING, concurrency.UPGRADE):
+                rollout_kinds.add(kind.name)
+    return running.state.kind in rollout_kinds
 
 
-def skips_queue(own: OperationRecord, ahead: OperationRecord) -> bool:
+def skips_queue(reset: OperationRecord, ahead: OperationRecord) -> bool:
     """Return whether the reset starts at once. It waits for a restore, which would bring back the deleted Node."""
     is_restore = ahead.state.kind in ("etcd-restore", "restore")
-    return _is_immediate(msgspec.convert(own.arguments, ResetArguments)) and not is_restore
+    return _is_immediate(msgspec.convert(reset.arguments, ResetArguments)) and not is_restore
 
 
 def warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Return warnings about a BMC that the successor does not inherit, and about the rollouts that are aborted."""
+    messages: list[str] = []
     host = coordinator.records.host(arguments.host)
-    loses_bmc = arguments.successor and host and host.bmc
-    lost = (f"{arguments.successor} gets no BMC: set it with `kfctl apply` after the join",) if loses_bmc else ()
-    return lost + tuple(
-        f"the reset aborts {operation.state.id} ({operation.state.title}); to finish that, run its command again afterwards"
-        for operation in coordinator.records.operations()
-        if operation.state.status == "running" and preempts(arguments, operation, coordinator)
-    )
+    if arguments.successor and host is not None and host.bmc:
+        messages.append(f"{arguments.successor} gets no BMC: set it with `kfctl apply` after the join")
+    for operation in coordinator.records.operations():
+        state = operation.state
+        if state.status == "running" and preempts(arguments, operation, coordinator):
+            messages.append(
+                f"the reset aborts {state.id} ({state.title}); to finish that, run its command again afterwards"
+            )
+    return tuple(messages)
 
 
 async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
-    host = arguments.host
-    settings = arguments.drain
-    lost: tuple[str | Loss, ...] = await _stranded(host, coordinator)
-    if _cluster_remains(host, coordinator):
-        lost += tuple(await writes.plan_warnings(coordinator, [_node_deletion(host)]))
-    if _is_endpoint(coordinator.records.require_host(host), coordinator):
-        lost += (Loss("service", f'the API endpoint is the address of {host}; afterwards, apply `endpoint: ""`'),)
-    if settings is None or (arguments.force and coordinator.sessions.disconnected_for(host) > OFFLINE_AFTER_S):
-        return lost
-    drain = hooks.PlannedDrain((host,), settings.for_repair(arguments.force), ends_pods=True)
-    return *await feature.blockers(coordinator, drain), *lost
+    """Return what would hold up the host's drain, and what the cluster loses with the host."""
+    name = arguments.host
+    of_removal: list[str | Loss] = list(await _lost_volumes(name, coordinator))
+    if _cluster_remains(name, coordinator):
+        of_removal += await writes.plan_warnings(coordinator, [_node_deletion(name)])
+    if _is_endpoint(coordinator.records.require_host(name), coordinator):
+        message = f'the API endpoint is the address of {name}; afterwards, apply `endpoint: ""`'
+        of_removal.append(Loss("service", message))
+
+    if arguments.drain is None or (arguments.force and _is_offline(coordinator, name)):
+        return tuple(of_removal)
+    settings = arguments.drain.for_repair(arguments.force)
+    of_drain = await feature.blockers(coordinator, hooks.PlannedDrain((name,), settings, ends_pods=True))
+    return (*of_drain, *of_removal)
 
 
-async def _stranded(name: str, coordinator: Coordinator) -> tuple[Loss, ...]:
-    """Return the volumes that no node can use after the removal, or that they are unknown."""
+async def _lost_volumes(name: str, coordinator: Coordinator) -> tuple[Loss, ...]:
+    """Return a loss for each volume that only this host can use, or one loss that says why that cannot be checked."""
     if not coordinator.records.require_host(name).joined:
         return ()
     try:
-        found = await within(VOLUMES_S, volumes.only_on(coordinator.kubernetes(), name))
+        descriptions = await within(VOLUMES_S, volumes.only_on(coordinator.kubernetes(), name))
     except (KubefortError, TimeoutError) as error:
-        why = error.message if isinstance(error, KubefortError) else "no answer in time"
-        return (Loss("unchecked", f"cannot check which volumes only {name} can use: {why}"),)
-    return tuple(Loss("local-volume", line) for line in first_lines(found))
+        reason = error.message if isinstance(error, KubefortError) else "no answer in time"
+        return (Loss("unchecked", f"cannot check which volumes only {name} can use: {reason}"),)
+    return tuple(Loss("local-volume", line) for line in first_lines(descriptions))
 
 
 def begin(arguments: ResetArguments, coordinator: Coordinator) -> None:
@@ -456,26 +537,38 @@ def ended(coordinator: Coordinator) -> None:
     """Give a host its access back if its reset has stopped early, for example because etcd would lose quorum."""
     vip.clear_preferences(coordinator)
     forget_stopped_drains(coordinator)
-    running = coordinator.records.running()
+    hosts_in_reset: set[str] = set()
+    for operation in coordinator.records.running():
+        if operation.state.kind == "reset":
+            hosts_in_reset.update(operation.hosts)
     for host in coordinator.records.hosts():
-        if host.leaving and not any(each.state.kind == "reset" and host.name in each.hosts for each in running):
+        if host.leaving and host.name not in hosts_in_reset:
             coordinator.publisher.update_host(host.name, leaving=False)
 
 
 def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
-    """Let a removal finish once the host has lost something. Until then, a host that has returned must be kept."""
+    """Return whether resuming a stopped reset would destroy a host that is still intact."""
     host = coordinator.records.host(stopped.hosts[0])
-    removed = any(phase.name == RemoveEtcdMember.name and phase.status == "done" for phase in stopped.state.phases)
-    if host is None or host.stage == "absent" or (removed and host.etcd is not None):
+    # Once the host is being wiped or has lost its etcd member, all that remains is to finish the reset.
+    if host is None or host.stage == "absent":
         return "none"
-    was_given_up = stopped.arguments.get("force") or stopped.arguments.get("successor")
-    return "refused" if was_given_up and coordinator.sessions.session(host.name).connections else "destructive"
+    done_phases = {phase.name for phase in stopped.state.phases if phase.status == "done"}
+    if RemoveEtcdMember.name in done_phases and host.etcd is not None:
+        return "none"
+
+    was_thought_lost = bool(stopped.arguments.get("force") or stopped.arguments.get("successor"))
+    if was_thought_lost and coordinator.sessions.session(host.name).connections:
+        # The host has returned, so it must be kept.
+        return "refused"
+    return "destructive"
 
 
 def title(arguments: ResetArguments) -> str:
     if arguments.successor:
         return f"Replace {arguments.host} with {arguments.successor}"
-    return f"{'Reset' if arguments.drain is None else 'Remove'} {arguments.host}"
+    if arguments.drain is None:
+        return f"Reset {arguments.host}"
+    return f"Remove {arguments.host}"
 
 
 OPERATION_TYPE: OperationType[ResetArguments] = OperationType(

@@ -1,5 +1,6 @@
-"""The files for `files`, `registries`, `proxy`, `addons` and BMCs of cluster.yaml. See
-kubefort.model.settings.host_files.
+"""The files that the coordinator stores for `files`, `registries`, `proxy`, `addons` and the BMCs of cluster.yaml.
+
+See kubefort.model.settings.host_files.
 """
 
 from __future__ import annotations
@@ -19,8 +20,12 @@ from kubefort_coordinator.core.state.records.access import FEATURE, Records
 
 def require(coordinator: Coordinator, cluster: Cluster) -> None:
     """Raise InvalidInput unless the coordinator has every file that the settings name."""
-    files = (*host_files.sources(cluster), *(source for addon in cluster.all_addons for source in addon.files))
-    _require(coordinator, (*files, *host_files.references(document.encode(cluster).decode())))
+    sources = list(host_files.sources(cluster))
+    for addon in cluster.all_addons:
+        sources += addon.files
+    # Any other setting may refer to a stored secret too.
+    sources += host_files.references(document.encode(cluster).decode())
+    _require(coordinator, sources)
 
 
 def require_of_bmcs(coordinator: Coordinator, bmcs: Iterable[Bmc | None]) -> None:
@@ -45,22 +50,24 @@ def prune(coordinator: Coordinator) -> None:
 
 def in_use(records: Records) -> set[str]:
     """Return the secret names of the files that the cluster, a host, a feature or an unfinished operation refers to."""
-    unfinished = (
-        operation for operation in records.operations() if operation.state.status not in ("succeeded", "aborted")
-    )
-    texts = (
-        records.cluster(),
-        [msgspec.Raw(body) for _, body in records.store.items(FEATURE)],
-        [(host.fields, host.attempt, host.bmc) for host in records.hosts()],
-        [each.arguments for each in unfinished],
-    )
-    return set(map(host_files.secret_name, host_files.references(document.encode(texts).decode())))
+    cluster = records.cluster()
+    feature_records = [msgspec.Raw(body) for _, body in records.store.items(FEATURE)]
+    host_settings = [(host.fields, host.attempt, host.bmc) for host in records.hosts()]
+    unfinished_arguments = [
+        operation.arguments
+        for operation in records.operations()
+        if operation.state.status not in ("succeeded", "aborted")
+    ]
+    # A reference can be in any field, so search the JSON of all of these.
+    text = document.encode((cluster, feature_records, host_settings, unfinished_arguments)).decode()
+    return {host_files.secret_name(reference) for reference in host_files.references(text)}
 
 
 def proxy_variables(coordinator: Coordinator, cluster: Cluster) -> dict[str, str]:
     """Return the environment for a request from the coordinator to a server outside the cluster."""
-    if (proxy := cluster.proxy) is None:
+    proxy = cluster.proxy
+    if proxy is None:
         return {}
     password = coordinator.pki.stored_file(proxy.password_file) if proxy.username else b""
-    direct = http_proxy.exceptions(cluster, (host.address for host in coordinator.hosts.control_planes()))
-    return http_proxy.variables(proxy, password, direct)
+    no_proxy = http_proxy.exceptions(cluster, (host.address for host in coordinator.hosts.control_planes()))
+    return http_proxy.variables(proxy, password, no_proxy)

@@ -8,6 +8,8 @@ from collections.abc import Callable, Sequence
 from kubefort_coordinator.core.context import Coordinator
 
 HOSTS_PER_TRANSACTION = 100
+REST_S = 0.01
+"""The pause between two transactions. A request needs several passes of the event loop, so one pass is too few."""
 
 
 async def in_batches(coordinator: Coordinator, names: Sequence[str], change: Callable[[str], None]) -> None:
@@ -16,9 +18,9 @@ async def in_batches(coordinator: Coordinator, names: Sequence[str], change: Cal
     `change` may set only host-local fields, and only those of the host that it is given.
     """
     for start in range(0, len(names), HOSTS_PER_TRANSACTION):
-        if start:
-            await asyncio.sleep(0.01)  # a request needs several turns of the event loop
-        some = names[start : start + HOSTS_PER_TRANSACTION]
-        with coordinator.publisher.transaction(*some):
-            for name in some:
+        if start > 0:
+            await asyncio.sleep(REST_S)
+        batch = names[start : start + HOSTS_PER_TRANSACTION]
+        with coordinator.publisher.transaction(*batch):
+            for name in batch:
                 change(name)

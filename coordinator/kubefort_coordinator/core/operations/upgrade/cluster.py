@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import InvalidInput, Refused
@@ -25,7 +26,7 @@ from kubefort_coordinator.core.checks import runtimes
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
 from kubefort_coordinator.core.desired.load_balancers import require_image
-from kubefort_coordinator.core.desired.render import run_modes, running_version, version_of
+from kubefort_coordinator.core.desired.render import running_version, version_of
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import (
     Admission,
@@ -51,49 +52,69 @@ from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
     leave_upgrade,
     left_in_upgrade,
     plan_of,
+    version_to_store,
 )
-from kubefort_coordinator.core.operations.upgrade.compatibility import check_compatibility, checks
+from kubefort_coordinator.core.operations.upgrade.compatibility import check_compatibility, preflight_warnings
 from kubefort_coordinator.core.operations.upgrade.node_phases import UpgradeNodes, has_switched
+from kubefort_coordinator.core.operations.upgrade.requirements import require_systemd_binaries
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
 from kubefort_coordinator.core.phases import objects, writes
 from kubefort_coordinator.core.phases.hosts import PreflightMembers
 from kubefort_coordinator.core.phases.kube_proxy import UpdateKubeProxy
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
-from kubefort_coordinator.core.state.records.documents import OperationRecord, UpgradeRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, OperationRecord, UpgradeRecord
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Return the phases of an upgrade, in order. The rollout adds health gates and traffic shifts between them."""
     if arguments.rollback:
         return rollback.phases(arguments, coordinator)
     version = arguments.version
     ignored = arguments.ignored_checks
-    proxy = UpdateKubeProxy(max_unavailable=arguments.max_unavailable)
-    upgrade = rollout.phases(
+    etcd = _etcd_versions(arguments, coordinator, old_version=make_plan(arguments, coordinator).old)
+
+    # 1. Check and prepare everything before any host changes.
+    preparation = [
+        CheckCompatibility(version=version),
+        writes.TryWrites(
+            writes=partial(_planned_writes, arguments, coordinator),
+            drained=partial(_hosts_to_change, arguments, coordinator),
+            settings=arguments.drain,
+            withdraws=True,
+        ),
+        PreflightMembers(version=version, ignored=ignored),
+        DistributeArtifacts(version=version),
+        TryArtifacts(version=version, ignored=ignored),
+        *feature.phases(coordinator, hooks.BeforeUpgrade()),
+        *before_etcd(etcd.before, etcd.after),
+        ApplyUpgradeRBAC(version=version),
+    ]
+
+    # 2. Upgrade the control-plane hosts, one at a time. The same step upgrades each batch of workers in 4.
+    def upgrade_batch(batch: tuple[str, ...]) -> list[Phase]:
+        return [UpgradeNodes(hosts=batch, version=version, settings=arguments.drain, ignored=ignored)]
+
+    # 3. Upgrade the cluster's own objects.
+    before_workers = [
+        CommitVersion(version=version),
+        ApplyObjects(),
+        UpdateKubeProxy(max_unavailable=arguments.max_unavailable),
+        ApplyCoreComponents(),
+    ]
+
+    # 4. Upgrade the workers, and 5. complete the upgrade.
+    rollout_phases = rollout.phases(
         arguments,
         coordinator,
-        lambda batch: [UpgradeNodes(hosts=batch, version=version, settings=arguments.drain, ignored=ignored)],
+        upgrade_batch,
         drains=True,
         require_healthy=True,
         done=partial(coordinator.hosts.has_version, version=version),
-        before=(
-            CheckCompatibility(version=version),
-            writes.TryWrites(
-                writes=partial(_writes, arguments, coordinator),
-                drained=partial(_hosts_to_change, arguments, coordinator),
-                settings=arguments.drain,
-                withdraws=True,
-            ),
-            PreflightMembers(version=version, ignored=ignored),
-            DistributeArtifacts(version=version),
-            TryArtifacts(version=version, ignored=ignored),
-            *feature.phases(coordinator, hooks.BeforeUpgrade()),
-            *before_etcd(*_etcd(arguments, coordinator, make_plan(arguments, coordinator).old)),
-            ApplyUpgradeRBAC(version=version),
-        ),
-        before_workers=(CommitVersion(version=version), ApplyObjects(), proxy, ApplyCoreComponents()),
+        before=preparation,
+        before_workers=before_workers,
     )
-    return (*upgrade, CompleteUpgrade())
+    return (*rollout_phases, CompleteUpgrade())
 
 
 def _hosts_to_change(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
@@ -107,11 +128,13 @@ def _hosts_to_change(arguments: UpgradeArguments, coordinator: Coordinator) -> t
     return tuple(names)
 
 
-def _writes(arguments: UpgradeArguments, coordinator: Coordinator) -> list[writes.Write]:
+def _planned_writes(arguments: UpgradeArguments, coordinator: Coordinator) -> list[writes.Write]:
     """Return what an upgrade or a rollback writes to the API, apart from cordons."""
     version = arguments.version
-    planned = []
-    if not arguments.rollback or rollback.require_upgrade(coordinator).adopted:
+    planned: list[writes.Write] = []
+    # A rollback changes the cluster's objects only if the upgrade has got as far as updating them.
+    changes_objects = not arguments.rollback or rollback.require_upgrade(coordinator).adopted
+    if changes_objects:
         settings = msgspec.structs.replace(coordinator.records.require_cluster().cluster, kubernetes_version=version)
         planned += objects.all_writes(coordinator, settings)
     for name in _hosts_to_change(arguments, coordinator):
@@ -122,27 +145,33 @@ def _writes(arguments: UpgradeArguments, coordinator: Coordinator) -> list[write
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
     """Return the record of the upgrade. It continues that of an earlier attempt at the same version."""
     record = coordinator.records.require_cluster()
-    order = rollout.batches(arguments, coordinator)
-    planes = {host.name for host in coordinator.hosts.control_planes()}
+    batches = rollout.batches(arguments, coordinator)
+    control_planes = {host.name for host in coordinator.hosts.control_planes()}
     plan = UpgradeRecord(
         old=record.cluster.kubernetes_version,
         new=arguments.version,
-        control_planes=tuple(batch[0] for batch in order if batch[0] in planes),
-        workers=tuple(batch for batch in order if batch[0] not in planes),
+        control_planes=tuple(batch[0] for batch in batches if batch[0] in control_planes),
+        workers=tuple(batch for batch in batches if batch[0] not in control_planes),
         skipped=arguments.skipped,
     )
     previous = record.upgrade
     if previous is None or previous.new != arguments.version:
         return plan
     plan = msgspec.structs.replace(plan, old=previous.old, adopted=previous.adopted)
-    if previous.done:  # that upgrade skipped hosts, or was rolled back
+    if previous.done:
+        # That upgrade skipped hosts, or was rolled back. This one needs a snapshot of its own.
         return plan
     return msgspec.structs.replace(plan, snapshot=previous.snapshot)
 
 
 def planned_etcd(arguments: UpgradeArguments, coordinator: Coordinator) -> str:
-    """Return the value of `planned_etcd` to journal. An operation that has one keeps it."""
-    if arguments.planned_etcd or arguments.rollback or not coordinator.bundles.has(str(parse(arguments.version))):
+    """Return UpgradeArguments.planned_etcd: the minor version of the etcd in the target bundle.
+
+    The arguments keep their value, which may be empty, if it is set already, in a rollback, or without the bundle.
+    """
+    if arguments.planned_etcd or arguments.rollback:
+        return arguments.planned_etcd
+    if not coordinator.bundles.has(str(parse(arguments.version))):
         return arguments.planned_etcd
     return minor_of(coordinator.bundles.get(arguments.version).etcd_version)
 
@@ -161,127 +190,190 @@ def check_rollout(arguments: UpgradeArguments, coordinator: Coordinator) -> None
 
 
 def check(
-    arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluster | None = None, etcd: str = ""
+    arguments: UpgradeArguments,
+    coordinator: Coordinator,
+    settings: Cluster | None = None,
+    etcd_bundle: str | None = None,
 ) -> None:
     """Raise Refused if the cluster cannot be upgraded to the version, and InvalidInput for invalid arguments.
 
-    `settings` are those that the cluster will have by then, if they are not the current ones. Likewise, `etcd` is the
-    bundle that etcd will come from.
+    If earlier steps of a plan change the cluster, pass the `settings` that it will have by then, and the version of the
+    bundle that its etcd will come from.
     """
     record = coordinator.records.require_bootstrapped_cluster()
     target = parse(arguments.version)
-    members = coordinator.hosts.members()
     check_rollout(arguments, coordinator)
     if arguments.rollback:
         rollback.check(arguments, coordinator)
         return
-    unfinished = record.upgrade is not None and not record.upgrade.done
-    if record.upgrade is not None and unfinished and record.upgrade.new != arguments.version:
+
+    unfinished = _unfinished_upgrade(record)
+    if unfinished is not None and unfinished.new != arguments.version:
         raise Refused(
-            f"the upgrade to {record.upgrade.new} is not finished",
-            f"run `kfctl upgrade apply {record.upgrade.new}` or `kfctl upgrade rollback` first",
+            f"the upgrade to {unfinished.new} is not finished",
+            f"run `kfctl upgrade apply {unfinished.new}` or `kfctl upgrade rollback` first",
         )
-    if not unfinished and all(version_of(record, host) == arguments.version for host in members):
+    members = coordinator.hosts.members()
+    if unfinished is None and all(version_of(record, host) == arguments.version for host in members):
         raise Refused(f"the cluster already runs {arguments.version}", "run `kfctl upgrade plan` to list upgrades")
-    kubelets = [(host.name, parse(version_of(record, host))) for host in members]
-    blocker = upgrades.blocker(parse(record.cluster.kubernetes_version), target, kubelets)
-    if blocker:
-        is_rollback = record.upgrade is not None and record.upgrade.old == arguments.version
-        hint = "run `kfctl upgrade rollback` instead" if is_rollback else "run `kfctl upgrade plan` to list upgrades"
+
+    kubelet_versions = [(host.name, parse(version_of(record, host))) for host in members]
+    if blocker := upgrades.blocker(parse(record.cluster.kubernetes_version), target, kubelet_versions):
+        is_previous = record.upgrade is not None and record.upgrade.old == arguments.version
+        hint = "run `kfctl upgrade rollback` instead" if is_previous else "run `kfctl upgrade plan` to list upgrades"
         raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", hint)
+
     feature.check(coordinator, arguments)
-    check_bundle(arguments, coordinator, settings=settings, etcd=etcd)
-    if not unfinished:  # afterwards, each host's own preflight decides
+    check_bundle(arguments, coordinator, settings=settings, etcd_bundle=etcd_bundle)
+    # Once the upgrade has begun, each host's own preflight checks its container runtime.
+    if unfinished is None:
         runtimes.require_for_upgrade(coordinator, arguments, settings)
+
+
+def _unfinished_upgrade(record: ClusterRecord) -> UpgradeRecord | None:
+    """Return the upgrade or rollback that has begun and not completed, if any."""
+    if record.upgrade is None or record.upgrade.done:
+        return None
+    return record.upgrade
 
 
 def check_bundle(
     arguments: UpgradeArguments,
     coordinator: Coordinator,
-    old: str = "",
+    old_version: str | None = None,
     settings: Cluster | None = None,
-    etcd: str = "",
+    etcd_bundle: str | None = None,
 ) -> None:
-    """Raise Refused if the bundle is unsigned or incomplete, or its etcd cannot follow `old`'s (default: now)."""
+    """Raise Refused if the target bundle is unsigned or incomplete, or cannot run with the cluster's etcd or settings.
+
+    The last three arguments describe the cluster after the earlier steps of a plan: its Kubernetes version, its
+    settings, and the bundle that its etcd comes from. None stands for the present value.
+    """
+    version = arguments.version
+    bundles = coordinator.bundles
     record = coordinator.records.require_cluster()
-    members = coordinator.hosts.members()
     cluster = settings or record.cluster
-    coordinator.bundles.require_signed(arguments.version, cluster.trusted_keys)
-    for host in members:
-        coordinator.bundles.get(arguments.version).require_architecture(host.name, host.facts.architecture)
-    before, after = _etcd(arguments, coordinator, old, etcd)
-    version_overrides.require_etcd_flags(cluster, after)
-    if blocker := version_overrides.etcd_blocker(before, after):
-        hint = f"run `kfctl upgrade plan {arguments.version}` to see the steps that etcd needs"
-        raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", hint)
-    removed_gates(coordinator, arguments.version, cluster)
-    artifacts = coordinator.bundles.artifacts(arguments.version)
-    found = {artifact.name for artifact in artifacts}
-    missing = [name for name in NEEDED if name not in found]
+    bundles.require_signed(version, cluster.trusted_keys)
+    for host in coordinator.hosts.members():
+        bundles.get(version).require_architecture(host.name, host.facts.architecture)
+
+    etcd = _etcd_versions(arguments, coordinator, old_version=old_version, etcd_bundle=etcd_bundle)
+    version_overrides.require_etcd_flags(cluster, etcd.after)
+    if blocker := version_overrides.etcd_blocker(etcd.before, etcd.after):
+        hint = f"run `kfctl upgrade plan {version}` to see the steps that etcd needs"
+        raise Refused(f"cannot upgrade to {version}: {blocker}", hint)
+    # This raises if a binary of the bundle rejects the cluster's flags.
+    _probe_removed_gates(coordinator, version, cluster)
+
+    artifacts = bundles.artifacts(version)
+    available = {artifact.name for artifact in artifacts}
+    missing = [name for name in NEEDED if name not in available]
     if missing:
         raise Refused(
-            f"bundle {arguments.version} is missing {', '.join(missing)}",
+            f"bundle {version} is missing {', '.join(missing)}",
             "recreate it with `kfctl bundle create`, then run `kfctl bundle add DIRECTORY`",
         )
-    modes = [run_modes(cluster, host) for host in members]
-    units = {name: None for each in modes for name, mode in each.items() if mode == "systemd"}
-    coordinator.bundles.require_binaries(arguments.version, units)
-    require_image(in_version(cluster, arguments.version), artifacts)
-    names = [addon.name for addon in record.cluster.all_addons]
-    coordinator.bundles.require_addons(arguments.version, record.cluster.kubernetes_version, names)
+    require_systemd_binaries(coordinator, cluster, version)
+    require_image(in_version(cluster, version), artifacts)
+    addon_names = [addon.name for addon in record.cluster.all_addons]
+    bundles.require_addons(version, record.cluster.kubernetes_version, addon_names)
 
 
-def _etcd(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "", etcd: str = "") -> tuple[str, ...]:
-    """Return the etcd versions before (at `old`, default: now) and after. An external etcd does not change."""
+class _EtcdVersions(NamedTuple):
+    before: str
+    after: str
+
+
+def _etcd_versions(
+    arguments: UpgradeArguments,
+    coordinator: Coordinator,
+    *,
+    old_version: str | None = None,
+    etcd_bundle: str | None = None,
+) -> _EtcdVersions:
+    """Return the versions of etcd before and after an upgrade. An external etcd does not change.
+
+    Before it, etcd comes from `etcd_bundle` if that is given. Otherwise it is the etcd that the cluster has at
+    Kubernetes version `old_version`, by default the present one.
+    """
     record = coordinator.records.require_cluster()
-    before = etcd or _etcd_bundle(coordinator, old or record.cluster.kubernetes_version, record.overrides.get("etcd"))
-    after = before if record.cluster.external_etcd else _etcd_bundle(coordinator, arguments.version, before)
-    return tuple(coordinator.bundles.get(each).etcd_version for each in (before, after))
+    bundle_before = etcd_bundle
+    if not bundle_before:
+        version_before = old_version or record.cluster.kubernetes_version
+        bundle_before = _bundle_with_newer_etcd(coordinator, version_before, record.overrides.get("etcd"))
+    if record.cluster.external_etcd:
+        bundle_after = bundle_before
+    else:
+        bundle_after = _bundle_with_newer_etcd(coordinator, arguments.version, bundle_before)
+    return _EtcdVersions(
+        before=coordinator.bundles.get(bundle_before).etcd_version,
+        after=coordinator.bundles.get(bundle_after).etcd_version,
+    )
 
 
-def _etcd_bundle(coordinator: Coordinator, version: str, other: str | None) -> str:
-    """Return the bundle that has the newer etcd, or `version` if both have the same."""
-    return version_overrides.source(coordinator.bundles, version, {"etcd": other} if other else {}, "etcd")
+def _bundle_with_newer_etcd(coordinator: Coordinator, version: str, alternative: str | None) -> str:
+    """Return the version of the bundle `alternative` if there is one and its etcd is newer, and else `version`."""
+    overrides = {"etcd": alternative} if alternative else {}
+    return version_overrides.source(coordinator.bundles, version, overrides, "etcd")
 
 
-def _etcd_after(coordinator: Coordinator, version: str) -> str:
+def _etcd_bundle_after(coordinator: Coordinator, version: str) -> str:
     """Return the bundle that provides etcd after an upgrade to `version`, which never downgrades it."""
     record = coordinator.records.require_cluster()
-    now = _etcd_bundle(coordinator, record.cluster.kubernetes_version, record.overrides.get("etcd"))
-    return version if record.cluster.external_etcd else _etcd_bundle(coordinator, version, now)
+    current = _bundle_with_newer_etcd(coordinator, record.cluster.kubernetes_version, record.overrides.get("etcd"))
+    if record.cluster.external_etcd:
+        return version
+    return _bundle_with_newer_etcd(coordinator, version, current)
 
 
 def _keep_newer_etcd(coordinator: Coordinator, version: str) -> None:
     """Add a version override if the cluster runs a newer etcd than that of bundle `version`."""
     overrides = coordinator.records.require_cluster().overrides
-    kept = _etcd_after(coordinator, version)
-    if kept not in (version, overrides.get("etcd")):
-        coordinator.publisher.update_cluster(overrides={**overrides, "etcd": kept})
-        for host in (each for each in coordinator.records.hosts() if each.role == CONTROL_PLANE):
-            own = _etcd_bundle(coordinator, kept, host.overrides.get("etcd"))
-            coordinator.publisher.update_host(host.name, overrides={**host.overrides, "etcd": own})
+    etcd_bundle = _etcd_bundle_after(coordinator, version)
+    if etcd_bundle in (version, overrides.get("etcd")):
+        return
+    coordinator.publisher.update_cluster(overrides={**overrides, "etcd": etcd_bundle})
+    for host in coordinator.records.hosts():
+        if host.role == CONTROL_PLANE:
+            # A host may already have an override with an even newer etcd.
+            bundle_of_host = _bundle_with_newer_etcd(coordinator, etcd_bundle, host.overrides.get("etcd"))
+            coordinator.publisher.update_host(host.name, overrides={**host.overrides, "etcd": bundle_of_host})
 
 
-def removed_gates(coordinator: Coordinator, version: str, settings: Cluster) -> dict[str, int]:
-    """Ask the binaries of `version`, and return ClusterRecord.removed_gates for it. Raises like `try_flags`."""
+def _probe_removed_gates(coordinator: Coordinator, version: str, settings: Cluster) -> dict[str, int]:
+    """Run the binaries of `version` with these settings, to find the feature gates that they no longer know.
+
+    Return ClusterRecord.removed_gates for that version: feature gate → the minor version that removed it.
+    Raises like `try_flags` if a binary rejects any other setting.
+    """
     record = coordinator.records.require_cluster()
-    bundles = coordinator.bundles
     minor = parse(version).minor
-    etcd = _etcd_after(coordinator, version)
-    kubelets = (host.kubelet for host in coordinator.hosts.members())
+    etcd_bundle = _etcd_bundle_after(coordinator, version)
+    kubelet_settings = (host.kubelet for host in coordinator.hosts.members())
     cluster = in_version(settings, version, record.removed_gates)
-    found = try_flags(cluster, bundles, etcd, coordinator.pki.stored_file, kubelets)
-    is_next = minor > parse(record.cluster.kubernetes_version).minor  # the settings of running hosts must not change
-    return dict.fromkeys(sorted(found) if is_next else (), minor) | record.removed_gates
+    unknown_gates = try_flags(cluster, coordinator.bundles, etcd_bundle, coordinator.pki.stored_file, kubelet_settings)
+
+    # A gate that is recorded for the present minor version would change the settings of running hosts.
+    is_newer_minor = minor > parse(record.cluster.kubernetes_version).minor
+    newly_removed = dict.fromkeys(sorted(unknown_gates), minor) if is_newer_minor else {}
+    return newly_removed | record.removed_gates
 
 
 def omissions(coordinator: Coordinator, version: str, settings: Cluster) -> list[str]:
     """Return a warning about the settings that `version` has removed, if there are any."""
-    gates = removed_gates(coordinator, version, settings)
-    own = (host.kubelet for host in coordinator.hosts.members())
-    variants = (settings, *(for_host(settings, each) for each in own if each.fields or each.flags))
-    found = dict.fromkeys(name for variant in variants for name in unknown(variant, version, gates))
-    return [f"{version} does not support {', '.join(found)}, which will be omitted"] if found else []
+    gates = _probe_removed_gates(coordinator, version, settings)
+    variants = [settings]
+    for host in coordinator.hosts.members():
+        if host.kubelet.fields or host.kubelet.flags:
+            variants.append(for_host(settings, host.kubelet))
+
+    unsupported: list[str] = []
+    for variant in variants:
+        unsupported += unknown(variant, version, gates)
+    if not unsupported:
+        return []
+    names = ", ".join(dict.fromkeys(unsupported))
+    return [f"{version} does not support {names}, which will be omitted"]
 
 
 def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
@@ -289,18 +381,24 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
     if arguments.rollback:
         return ()
     record = coordinator.records.require_cluster()
-    found = [
+    # The functions that are called here return no text if they have no warning.
+    messages = [
         upgrades.untested_version_warning(parse(arguments.version)),
         outdated.warning("Kubernetes", arguments.version),
         *runtimes.support_warnings(coordinator, arguments.version),
         *first_lines(list(_unreachable_warnings(arguments, coordinator))),
     ]
-    found.append(version_overrides.etcd_warning(*_etcd(arguments, coordinator)))
-    with contextlib.suppress(Refused):  # only in a plan, in which an earlier step corrects the flag
-        found += omissions(coordinator, arguments.version, record.cluster)
+    etcd = _etcd_versions(arguments, coordinator)
+    messages.append(version_overrides.etcd_warning(etcd.before, etcd.after))
+    # After `check`, a flag is refused only in a plan, in which an earlier step corrects it.
+    with contextlib.suppress(Refused):
+        messages += omissions(coordinator, arguments.version, record.cluster)
     if len(coordinator.hosts.members()) == 1:
-        found.append("the cluster has only one node, which is not drained: the new kubelet may restart its containers")
-    return tuple(filter(None, [*found, *downtime_warning(coordinator)]))
+        messages.append(
+            "the cluster has only one node, which is not drained: the new kubelet may restart its containers"
+        )
+    messages += downtime_warning(coordinator)
+    return tuple(message for message in messages if message)
 
 
 def _unreachable_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[str]:
@@ -318,40 +416,50 @@ def _unreachable_warnings(arguments: UpgradeArguments, coordinator: Coordinator)
 
 async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
     """Collect warnings from host preflight checks and from the cluster. Rollbacks skip preflight."""
-    own = (
-        rollback.losses(coordinator)
-        if arguments.rollback
-        else await checks(coordinator, arguments.version, arguments.ignored_checks)
-    )
-    resolved = rollout.resolve(arguments, coordinator)
-    hosts = _hosts_to_change(resolved, coordinator)
-    if arguments.rollback:  # it goes in reverse, and nothing that the upgrade has broken holds it
-        settings = arguments.drain.for_repair()
-        drain = hooks.PlannedDrain(hosts[::-1], settings, maintenance=True, options=resolved, is_rollback=True)
+    losses_or_preflight: Sequence[str | Loss]
+    if arguments.rollback:
+        losses_or_preflight = rollback.losses(coordinator)
     else:
-        drain = hooks.PlannedDrain(hosts, arguments.drain, maintenance=True, kind=OPERATION_TYPE.name, options=resolved)
-    incompatible, refused, blockers = await asyncio.gather(
+        losses_or_preflight = await preflight_warnings(coordinator, arguments.version, arguments.ignored_checks)
+
+    resolved = rollout.resolve(arguments, coordinator)
+    drain = _planned_drain(resolved, coordinator)
+    incompatibilities, refused_writes, drain_blockers = await asyncio.gather(
         check_compatibility(coordinator, arguments.version),
-        writes.plan_warnings(coordinator, _writes(resolved, coordinator), is_repair=arguments.rollback),
+        writes.plan_warnings(coordinator, _planned_writes(resolved, coordinator), is_repair=arguments.rollback),
         feature.blockers(coordinator, drain),
     )
-    return (*own, *incompatible, *refused, *blockers)
+    return (*losses_or_preflight, *incompatibilities, *refused_writes, *drain_blockers)
+
+
+def _planned_drain(arguments: UpgradeArguments, coordinator: Coordinator) -> hooks.PlannedDrain:
+    """Return the drains of an upgrade or a rollback whose arguments are resolved."""
+    hosts = _hosts_to_change(arguments, coordinator)
+    if arguments.rollback:
+        # A rollback goes in reverse, and nothing that the upgrade has broken holds it up.
+        settings = arguments.drain.for_repair()
+        return hooks.PlannedDrain(hosts[::-1], settings, maintenance=True, options=arguments, is_rollback=True)
+    return hooks.PlannedDrain(hosts, arguments.drain, maintenance=True, kind=OPERATION_TYPE.name, options=arguments)
 
 
 def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
+    """Record the plan of the upgrade, and the version that each host runs now."""
     if arguments.rollback:
         rollback.begin(arguments, coordinator)
         return
     record = coordinator.records.require_cluster()
-    before = record.health_baseline if record.upgrade and not record.upgrade.done else None
+    # An upgrade that continues an unfinished one is still compared with the cluster's health before that.
+    health_baseline = record.health_baseline if _unfinished_upgrade(record) else None
     plan = make_plan(arguments, coordinator)
-    gates = removed_gates(coordinator, arguments.version, record.cluster)
-    coordinator.publisher.update_cluster(upgrade=plan, health_baseline=before, removed_gates=gates)
+    removed_gates = _probe_removed_gates(coordinator, arguments.version, record.cluster)
+    coordinator.publisher.update_cluster(upgrade=plan, health_baseline=health_baseline, removed_gates=removed_gates)
     _keep_newer_etcd(coordinator, arguments.version)
+
     for host in coordinator.hosts.members():
         # Record each host's version, because the cluster's version changes before the workers are upgraded.
         coordinator.publisher.update_host(host.name, version=version_of(record, host))
-        if host.node_upgrade and host.node_upgrade.version != arguments.version:  # left by an upgrade that skipped it
+        if host.node_upgrade and host.node_upgrade.version != arguments.version:
+            # This state was left by an earlier upgrade that skipped the host.
             coordinator.publisher.update_host(host.name, version=instructed_version(record, host), node_upgrade=None)
 
 
@@ -366,8 +474,7 @@ def withdraw(coordinator: Coordinator) -> None:
         return
     coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan_of(coordinator), done=True))
     for host in hosts:
-        version = "" if host.version == record.cluster.kubernetes_version else host.version
-        coordinator.publisher.update_host(host.name, version=version, node_upgrade=None)
+        coordinator.publisher.update_host(host.name, version=version_to_store(record, host.version), node_upgrade=None)
 
 
 def preempts(arguments: UpgradeArguments, running: OperationRecord, coordinator: Coordinator) -> bool:
@@ -376,10 +483,12 @@ def preempts(arguments: UpgradeArguments, running: OperationRecord, coordinator:
 
 
 def ended(coordinator: Coordinator) -> None:
+    """Remove what only a running upgrade needs from the coordinator state."""
     rollout.ended(coordinator)
     end_smoke_tests(coordinator)
     coordinator.timers.reset(*COMPLETION_TIMER)
-    if names := left_in_upgrade(coordinator):  # aborted during its last phase
+    # Hosts are left only if the upgrade was aborted during its last phase.
+    if names := left_in_upgrade(coordinator):
         with coordinator.publisher.transaction():
             for name in names:
                 leave_upgrade(coordinator, name)

@@ -25,8 +25,11 @@ from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, NodeUpgradeState, UpgradeRecord
 
 SNAPSHOT_COUNT = 10_000
+"""The number of Raft log entries after which etcd takes a snapshot, unless its flag --snapshot-count says otherwise."""
 AT_ONCE = 32
+"""How many requests AdvanceEtcdSnapshot sends concurrently."""
 COMPLETION_TIMER: Final = ("kube-proxy", "completion")
+"""The purpose and subject of the timer that measures for how long CompleteUpgrade has seen no progress."""
 
 
 def plan_of(coordinator: Coordinator) -> UpgradeRecord:
@@ -70,34 +73,42 @@ class DistributeArtifacts(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = self.hosts(coordinator)
         changes = {host.name: self.record_changes(coordinator, host) for host in hosts}
+
+        def start_download(name: str) -> None:
+            coordinator.publisher.update_host(name, **changes[name])
+
         workers = [host.name for host in hosts if host.role != CONTROL_PLANE and changes[host.name]]
-        await in_batches(coordinator, workers, lambda name: coordinator.publisher.update_host(name, **changes[name]))
+        await in_batches(coordinator, workers, start_download)
+
         offline = unchecked.offline_workers(coordinator, hosts)
-        hosts = [host for host in hosts if host.name not in offline]
-        waits: list[str] = []
-        downloading = ""
-        for host in hosts:
-            plane = host.role == CONTROL_PLANE
-            if plane and downloading:
-                continue
-            if plane:
-                coordinator.publisher.update_host(host.name, **changes[host.name])
-            wait = host_health.not_converged(coordinator, host.name)
-            waits.append(wait)
-            if plane:
-                downloading = wait
+        online_hosts = [host for host in hosts if host.name not in offline]
+        waits: list[str | None] = []
+        is_control_plane_downloading = False
+        for host in online_hosts:
+            if host.role != CONTROL_PLANE:
+                waits.append(host_health.not_converged(coordinator, host.name))
+            elif not is_control_plane_downloading:
+                start_download(host.name)
+                wait = host_health.not_converged(coordinator, host.name)
+                waits.append(wait)
+                is_control_plane_downloading = bool(wait)
+
         if not plan_of(coordinator).rollback:
-            require_usable(coordinator, self.version, (host.name for host in hosts))
-        if any(waits) or not offline:
-            return wait_for_all(waits, later=len(hosts) - len(waits))
-        return Done(unchecked.defer(coordinator, offline))
+            require_usable(coordinator, self.version, (host.name for host in online_hosts))
+        if any(waits):
+            not_started = len(online_hosts) - len(waits)
+            return wait_for_all(waits, later=not_started)
+        if offline:
+            # These workers are checked when their own turn comes.
+            return Done(unchecked.defer(coordinator, offline))
+        return DONE
 
     def hosts(self, coordinator: Coordinator) -> list[HostRecord]:
         """Return the hosts that need the artifacts."""
         return health_gates.participants(coordinator)
 
     def record_changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
-        """Return the changes to the host's record, or {} if it needs none."""
+        """Return the changes to the host's record that make it download the artifacts, or {} if it needs none."""
         if host.node_upgrade is not None or version_of(coordinator.records.require_cluster(), host) == self.version:
             return {}
         return {"node_upgrade": NodeUpgradeState(self.version)}
@@ -152,8 +163,11 @@ class CompleteUpgrade(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         wait = await _core_components_wait(coordinator)
         plan = plan_of(coordinator)
-        if wait is not None and not (plan.rollback and _has_stalled(coordinator, wait)):
-            return wait
+        if wait is not None:
+            gives_up = plan.rollback and _seconds_without_progress(coordinator, wait) >= kube_proxy.STALLED_S
+            if not gives_up:
+                return wait
+
         if not plan.done:
             with coordinator.publisher.transaction():
                 coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, done=True))
@@ -166,22 +180,27 @@ class CompleteUpgrade(Phase):
 
 
 async def _core_components_wait(coordinator: Coordinator) -> Wait | None:
-    """Return what is left of the rollouts of kube-proxy and CoreDNS. One whose update was refused has none."""
-    absent = len(plan_of(coordinator).skipped)
+    """Return a Wait for the rollout of kube-proxy, then for that of CoreDNS, or None if both have finished."""
+    skipped_hosts = len(plan_of(coordinator).skipped)
     for kind, name in (("DaemonSet", "kube-proxy"), ("Deployment", "coredns")):
+        # If the API server has refused the update, there is no rollout to wait for.
         if writes.was_refused(coordinator, kind, name, "kube-system"):
             continue
         workload = await coordinator.kubernetes().get(kind, name, "kube-system", "apps/v1")
-        if workload is not None and (status := rollout_status(workload, absent)):
-            left = kube_proxy.pods_left(workload) if kind == "DaemonSet" else 0
-            return Wait(status, 1.0, left=left)
+        if workload is None:
+            continue
+        if status := rollout_status(workload, skipped_hosts):
+            # Only the pods of kube-proxy count as progress.
+            pods_left = kube_proxy.pods_left(workload) if kind == "DaemonSet" else 0
+            return Wait(status, 1.0, left=pods_left)
     return None
 
 
-def _has_stalled(coordinator: Coordinator, wait: Wait) -> bool:
+def _seconds_without_progress(coordinator: Coordinator, wait: Wait) -> float:
+    """Return the seconds since `wait.left` last fell. The first call starts the timer."""
     if wait.left is not None:
         coordinator.timers.note_progress(*COMPLETION_TIMER, wait.left)
-    return coordinator.timers.elapsed(*COMPLETION_TIMER) >= kube_proxy.STALLED_S
+    return coordinator.timers.elapsed(*COMPLETION_TIMER)
 
 
 def left_in_upgrade(coordinator: Coordinator) -> list[str]:
@@ -196,19 +215,22 @@ def left_in_upgrade(coordinator: Coordinator) -> list[str]:
 
 
 def leave_upgrade(coordinator: Coordinator, name: str) -> None:
+    """Remove what an upgrade has noted in a host's record."""
     record = coordinator.records.require_cluster()
-    version = instructed_version(record, coordinator.records.require_host(name))
-    own = "" if version == record.cluster.kubernetes_version else version
-    coordinator.publisher.update_host(name, version=own, node_upgrade=None, smoke_test=None, attempt=None)
+    version = version_to_store(record, instructed_version(record, coordinator.records.require_host(name)))
+    coordinator.publisher.update_host(name, version=version, node_upgrade=None, smoke_test=None, attempt=None)
+
+
+def version_to_store(record: ClusterRecord, version: str) -> str:
+    """Return HostRecord.version for a host that runs `version`. It is empty if the host follows the cluster's."""
+    return "" if version == record.cluster.kubernetes_version else version
 
 
 def instructed_version(record: ClusterRecord, host: HostRecord) -> str:
     """Return the version in a host's spec. Only a step that has drained the host may change it."""
-    return (
-        host.node_upgrade.version
-        if host.node_upgrade and host.node_upgrade.step == "node"
-        else version_of(record, host)
-    )
+    if host.node_upgrade is not None and host.node_upgrade.step == "node":
+        return host.node_upgrade.version
+    return version_of(record, host)
 
 
 @dataclass(frozen=True)
@@ -225,19 +247,22 @@ class AdvanceEtcdSnapshot(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         settings = coordinator.records.require_cluster().cluster.component("etcd")
-        count = int(settings.flag("snapshot-count") or SNAPSHOT_COUNT)
+        entries_per_snapshot = int(settings.flag("snapshot-count") or SNAPSHOT_COUNT)
         async with coordinator.etcd() as etcd:
-            states = [
-                await etcd.status(url)
-                for member in await list_members(etcd, coordinator.records)
-                for url in member.client_urls[:1]
-            ]
-            if any(state.version.startswith("3.5.") for state in states):
-                for _ in range(count // AT_ONCE + 1):
-                    await asyncio.gather(*(etcd.full_members() for _ in range(AT_ONCE)))  # alarm reads go through Raft
+            versions: list[str] = []
+            for member in await list_members(etcd, coordinator.records):
+                if member.client_urls:
+                    status = await etcd.status(member.client_urls[0])
+                    versions.append(status.version)
+            if any(version.startswith("3.5.") for version in versions):
+                for _ in range(entries_per_snapshot // AT_ONCE + 1):
+                    # This reads the alarms, which goes through Raft and so appends an entry.
+                    await asyncio.gather(*(etcd.full_members() for _ in range(AT_ONCE)))
         return DONE
 
 
 def before_etcd(old: str, new: str) -> tuple[Phase, ...]:
     """Return the phases to run before the first member is upgraded from etcd version `old` to `new`."""
-    return (AdvanceEtcdSnapshot(),) if old.startswith("3.5.") and new.startswith("3.6.") else ()
+    if old.startswith("3.5.") and new.startswith("3.6."):
+        return (AdvanceEtcdSnapshot(),)
+    return ()

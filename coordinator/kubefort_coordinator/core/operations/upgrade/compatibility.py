@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from kubefort import findings
 from kubefort.errors import KubefortError
+from kubefort.model.document import Object
 from kubefort.model.text import first_lines, format_names
 from kubefort.model.versions import Version, parse
 
@@ -21,55 +22,68 @@ ANSWER_S = 30.0
 
 async def deprecated_api_requests(coordinator: Coordinator, target: Version) -> list[str]:
     """Warn about APIs that `target` removes and that were requested since the API servers started."""
-    texts = await asyncio.gather(
+    metrics_texts = await asyncio.gather(
         *(coordinator.kubernetes(host.name).metrics() for host in coordinator.hosts.control_planes())
     )
-    found = {api for text in texts for api in metrics.deprecated(text)}
-    return [
-        f"a client uses {api.resource} in {api.api_version}, which is removed in {api.removed}; "
-        "check the audit log to identify it"
-        for api in sorted(found, key=lambda api: (api.removed, api.api_version, api.resource))
-        if int(api.removed.partition(".")[2]) <= target.minor
-    ]
+    requested_apis = {api for text in metrics_texts for api in metrics.deprecated(text)}
+    warnings: list[str] = []
+    for api in sorted(requested_apis, key=lambda api: (api.removed, api.api_version, api.resource)):
+        # `removed` is a release such as "1.32".
+        removed_in_minor = int(api.removed.partition(".")[2])
+        if removed_in_minor <= target.minor:
+            warnings.append(
+                f"a client uses {api.resource} in {api.api_version}, which is removed in {api.removed}; "
+                "check the audit log to identify it"
+            )
+    return warnings
 
 
-async def nodes(coordinator: Coordinator, target: Version) -> list[str]:
+async def nodes_with_disk_pressure(coordinator: Coordinator, target: Version) -> list[str]:
     """Warn about nodes with disk pressure."""
-    found = [
-        f"{node['metadata']['name']} has disk pressure: its kubelet may garbage-collect the new images"
-        async for page in coordinator.kubernetes().pages("Node")
-        for node in page
-        for condition in (node.get("status") or {}).get("conditions") or []
-        if condition["type"] == "DiskPressure" and condition["status"] == "True"
-    ]
-    return first_lines(found)
+    warnings: list[str] = []
+    async for page in coordinator.kubernetes().pages("Node"):
+        for node in page:
+            if _has_disk_pressure(node):
+                name = node["metadata"]["name"]
+                warnings.append(f"{name} has disk pressure: its kubelet may garbage-collect the new images")
+    return first_lines(warnings)
 
 
-async def unhealthy(coordinator: Coordinator, target: Version) -> list[str]:
-    """Warn about what the upgrade would wait for before changing anything."""
-    connected = [
-        host.name for host in coordinator.hosts.members() if coordinator.sessions.session(host.name).connections
-    ]
-    waits = [host_health.settled_blocker(coordinator, name) for name in connected]
-    return first_lines([f"the upgrade will not start while waiting for {wait}" for wait in waits if wait])
+def _has_disk_pressure(node: Object) -> bool:
+    status = node.get("status") or {}
+    conditions = status.get("conditions") or []
+    return any(condition["type"] == "DiskPressure" and condition["status"] == "True" for condition in conditions)
 
 
-async def checks(coordinator: Coordinator, version: str, ignored: tuple[str, ...]) -> list[str]:
+async def unhealthy_hosts(coordinator: Coordinator, target: Version) -> list[str]:
+    """Warn about the connected hosts that the upgrade would wait for before changing anything."""
+    warnings: list[str] = []
+    for host in coordinator.hosts.members():
+        if not coordinator.sessions.session(host.name).connections:
+            continue
+        if wait := host_health.settled_blocker(coordinator, host.name):
+            warnings.append(f"the upgrade will not start while waiting for {wait}")
+    return first_lines(warnings)
+
+
+async def preflight_warnings(coordinator: Coordinator, version: str, ignored: tuple[str, ...]) -> list[str]:
     """Run preflight on the cluster's hosts, and return one message for each failed check, errors first."""
-    found = preflight.by_check(await preflight.of_members(coordinator, version, ignored, total_s=ANSWER_S))
-    lines = [
-        f"{prefix}{format_names(names)}: {findings.describe(check, names[0])}"
-        for severity, prefix in (("error", "preflight would fail on "), ("warning", ""))
-        for check, names in found.items()
-        if check.severity == severity
-    ]
-    return first_lines(lines, preflight.MAX_FINDINGS)
+    failed_checks = await preflight.of_members(coordinator, version, ignored, total_s=ANSWER_S)
+    errors: list[str] = []
+    warnings: list[str] = []
+    for check, hosts in preflight.by_check(failed_checks).items():
+        message = f"{format_names(hosts)}: {findings.describe(check, hosts[0])}"
+        if check.severity == "error":
+            errors.append(f"preflight would fail on {message}")
+        elif check.severity == "warning":
+            warnings.append(message)
+    return first_lines(errors + warnings, preflight.MAX_FINDINGS)
 
 
 CHECKS: tuple[Callable[[Coordinator, Version], Awaitable[list[str]]], ...] = (
     deprecated_api_requests,
-    nodes,
-    unhealthy,
+    nodes_with_disk_pressure,
+    unhealthy_hosts,
 )
 
 
@@ -78,8 +92,11 @@ async def check_compatibility(coordinator: Coordinator, version: str) -> tuple[s
     by_name = {check.__name__: check for check in CHECKS}
     target = parse(version)
     answers = await fan_out(by_name, lambda name: by_name[name](coordinator, target), timeout=ANSWER_S)
-    found = [warning for warnings in answers.results.values() for warning in warnings]
+    warnings: list[str] = []
+    for warnings_of_check in answers.results.values():
+        warnings += warnings_of_check
     for error in answers.failures.values():
-        why = error.message if isinstance(error, KubefortError) else f"no answer within {ANSWER_S:.0f} s"
-        found.append(f"cannot check the cluster for APIs removed in {version}: {why}")
-    return tuple(dict.fromkeys(found))
+        reason = error.message if isinstance(error, KubefortError) else f"no answer within {ANSWER_S:.0f} s"
+        warnings.append(f"cannot check the cluster for APIs removed in {version}: {reason}")
+    # Several checks may fail for the same reason, which is shown once.
+    return tuple(dict.fromkeys(warnings))

@@ -39,6 +39,11 @@ def has_switched(coordinator: Coordinator, name: str) -> bool:
     return node_upgrade is not None and node_upgrade.step == "node"
 
 
+def version_in_spec(coordinator: Coordinator, name: str) -> str:
+    """Return the Kubernetes version that a host's current spec tells it to run."""
+    return coordinator.publisher.spec(name).running.cluster.kubernetes_version
+
+
 @dataclass(frozen=True)
 class ChangeVersion(ChangeHosts):
     """The base of the phases that take hosts to another version of Kubernetes."""
@@ -59,16 +64,19 @@ class ChangeVersion(ChangeHosts):
         """Apply the labels that the node should have in `version`. The host has changed, so a refusal only warns."""
         if name in self._warnings:
             return
-        done = await writes.send(coordinator, [objects.node_labels(coordinator, name, self.version)], is_repair=True)
-        if done.warnings:
-            self._warnings[name] = done.warnings
+        outcome = await writes.send(coordinator, [objects.node_labels(coordinator, name, self.version)], is_repair=True)
+        if outcome.warnings:
+            self._warnings[name] = outcome.warnings
 
 
 @dataclass(frozen=True)
 class UpgradeNodes(ChangeVersion):
-    """Cordon, drain, upgrade and release all `hosts` at once.
+    """Cordon, drain, upgrade and release all `hosts` at once. The next health gate checks that they stay healthy.
 
-    The next health gate checks that they stay healthy.
+    Attributes:
+        ignored: The preflight checks to skip.
+        checked: The workers that were offline at the start of the upgrade, and have passed its checks since.
+        leases: Control-plane host → the leader election leases that it held before its upgrade.
     """
 
     ignored: tuple[str, ...] = ()
@@ -89,30 +97,45 @@ class UpgradeNodes(ChangeVersion):
         return f"upgrade {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        deferred = (name for name in unchecked.among(coordinator, self.hosts) if name not in self.checked)
-        due = [host for host in map(coordinator.records.require_host, deferred) if self.changes(coordinator, host)]
-        if due and (outcome := await self._check_late(coordinator, due)):
-            return outcome
+        # Workers that were offline at the start of the upgrade have missed its checks.
+        hosts_to_check: list[HostRecord] = []
+        for name in unchecked.among(coordinator, self.hosts):
+            if name in self.checked:
+                continue
+            host = coordinator.records.require_host(name)
+            if self.changes(coordinator, host):
+                hosts_to_check.append(host)
+
+        if hosts_to_check:
+            outcome = await self._run_missed_checks(coordinator, hosts_to_check)
+            if outcome is not None:
+                return outcome
         return await super().run(coordinator)
 
-    async def _check_late(self, coordinator: Coordinator, hosts: list[HostRecord]) -> Wait | Pause | None:
-        """Do what these workers missed at the start of the upgrade, before any host of the batch is drained."""
+    async def _run_missed_checks(self, coordinator: Coordinator, hosts: list[HostRecord]) -> Wait | Pause | None:
+        """Run the checks that these workers missed, before any of the batch is drained. Return None if they pass."""
         names = [host.name for host in hosts]
         resume = "then run `kfctl operation resume`"
-        if absent := [name for name in names if coordinator.sessions.disconnected_for(name) > RETURN_TIMEOUT_S]:
+        absent = [name for name in names if coordinator.sessions.disconnected_for(name) > RETURN_TIMEOUT_S]
+        if absent:
             hint = f"run `systemctl status kubefort-agent` on the host, {resume}\n{unchecked.SKIP_HINT}"
             return Pause(f"cannot upgrade {format_names(absent)}: the agent is not connected", hint)
+
         try:
             require_usable(coordinator, self.version, names)
-        except Withdrawn as error:  # other hosts are already upgraded
+        except Withdrawn as error:
+            # It is too late to withdraw the upgrade, because other hosts are already upgraded.
             return Pause(error.message, error.hint)
-        if isinstance(wait := wait_for_all([host_health.health_blocker(coordinator, name) for name in names]), Wait):
-            return wait
-        found = await preflight.of_members(coordinator, self.version, self.ignored, hosts, final=True)
-        if any(check.severity == "error" for _, check in found):
+
+        health = wait_for_all([host_health.health_blocker(coordinator, name) for name in names])
+        if isinstance(health, Wait):
+            return health
+
+        failed_checks = await preflight.of_members(coordinator, self.version, self.ignored, hosts, final=True)
+        if any(check.severity == "error" for _, check in failed_checks):
             hint = f"fix the errors, {resume}; to skip a check, re-run the command with --ignore-preflight-errors=NAME"
-            return Pause(f"preflight found {preflight.report(found)}", hint)
-        for name, check in found:
+            return Pause(f"preflight found {preflight.report(failed_checks)}", hint)
+        for name, check in failed_checks:
             coordinator.events.record(name, "PreflightWarning", findings.describe(check, name), warning=True)
         self.checked.update(names)
         return None
@@ -134,10 +157,11 @@ class UpgradeNodes(ChangeVersion):
     async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
         if coordinator.hosts.has_version(name, self.version):
             return ""
-        if name in self.leases and has_switched(coordinator, name):  # after a revert, the old processes may still run
-            await self.leases[name].release(coordinator, replaced=not host_health.not_converged(coordinator, name))
-        running = coordinator.publisher.spec(name).running.cluster.kubernetes_version
-        return await host_health.node_blocker(coordinator, name, running)
+        # After a revert, the host is no longer switched, and the old processes may still run and hold their leases.
+        if name in self.leases and has_switched(coordinator, name):
+            has_converged = not host_health.not_converged(coordinator, name)
+            await self.leases[name].release(coordinator, replaced=has_converged)
+        return await host_health.node_blocker(coordinator, name, version_in_spec(coordinator, name))
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:
         if not coordinator.hosts.has_version(name, self.version):
@@ -146,15 +170,21 @@ class UpgradeNodes(ChangeVersion):
         return await return_to_service(coordinator, name)
 
     def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str:
+        """Return why a host whose upgrade has failed cannot return to its old version, if there is a reason."""
         if host.role != CONTROL_PLANE:
             return ""
-        old = version_of(coordinator.records.require_cluster(), host)
+        old_version = version_of(coordinator.records.require_cluster(), host)
+        old_minor = parse(old_version).minor
         workers = [member.name for member in coordinator.hosts.members() if member.role != CONTROL_PLANE]
-        versions = {name: coordinator.publisher.spec(name).running.cluster.kubernetes_version for name in workers}
-        if ahead := [name for name, version in versions.items() if parse(version).minor > parse(old).minor]:
-            return f"the kubelet on {format_names(ahead)} would be newer than an API server of {old}"
-        before, after = (etcd_version(coordinator.bundles, each, host.overrides) for each in (old, self.version))
-        return etcd_revert_blocker(before, after, failure(coordinator, host.name)) if host.etcd is not None else ""
+        newer_workers = [name for name in workers if parse(version_in_spec(coordinator, name)).minor > old_minor]
+        if newer_workers:
+            return f"the kubelet on {format_names(newer_workers)} would be newer than an API server of {old_version}"
+
+        old_etcd = etcd_version(coordinator.bundles, old_version, host.overrides)
+        new_etcd = etcd_version(coordinator.bundles, self.version, host.overrides)
+        if host.etcd is None:
+            return ""
+        return etcd_revert_blocker(old_etcd, new_etcd, failure(coordinator, host.name))
 
     def hint(self, coordinator: Coordinator) -> str:
         return "to give up the upgrade and return every host to the previous version, run `kfctl upgrade rollback`"

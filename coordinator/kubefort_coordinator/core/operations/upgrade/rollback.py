@@ -9,7 +9,6 @@ Nor does it stop at an object that the API server refuses to update: it says wha
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -26,7 +25,7 @@ from kubefort_coordinator.core.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.core.checks import etcd_members, host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.load_balancers import require_image
-from kubefort_coordinator.core.desired.render import run_modes, version_of
+from kubefort_coordinator.core.desired.render import version_of
 from kubefort_coordinator.core.desired.version_overrides import etcd_version
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
@@ -35,7 +34,8 @@ from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
     DistributeArtifacts,
     plan_of,
 )
-from kubefort_coordinator.core.operations.upgrade.node_phases import ChangeVersion, has_switched
+from kubefort_coordinator.core.operations.upgrade.node_phases import ChangeVersion, has_switched, version_in_spec
+from kubefort_coordinator.core.operations.upgrade.requirements import require_systemd_binaries
 from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.phases.drain import drain_host
 from kubefort_coordinator.core.phases.kube_proxy import UpdateKubeProxy
@@ -45,47 +45,68 @@ from kubefort_coordinator.core.state.records.documents import HostRecord, NodeUp
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    recorded = coordinator.records.require_cluster().upgrade
-    plan = recorded if recorded and recorded.rollback else make_plan(arguments, coordinator)
+    """Return the phases of a rollback: first the cluster's objects, then the workers, then the control plane."""
+    plan = coordinator.records.require_cluster().upgrade
+    if plan is None or not plan.rollback:
+        # The rollback has not begun, as in a dry run.
+        plan = make_plan(arguments, coordinator)
     version = plan.old
-    proxy = UpdateKubeProxy(max_unavailable=arguments.max_unavailable, is_repair=True)
-    cluster_wide = (
-        CommitVersion(version=version),
-        ApplyObjects(is_repair=True),
-        proxy,
-        ApplyCoreComponents(is_repair=True),
-    )
-    reverse = rollout.phases(
+
+    preparation: list[Phase] = [DistributePreviousArtifacts(version=version)]
+    has_upgraded_objects = plan.adopted
+    if has_upgraded_objects:
+        preparation += [
+            CommitVersion(version=version),
+            ApplyObjects(is_repair=True),
+            UpdateKubeProxy(max_unavailable=arguments.max_unavailable, is_repair=True),
+            ApplyCoreComponents(is_repair=True),
+        ]
+    control_plane_batches = [(host,) for host in plan.control_planes]
+    rollout_phases = rollout.phases(
         arguments,
         coordinator,
         lambda batch: [RollBackNodes(hosts=batch, version=version, settings=arguments.drain.for_repair())],
-        order=[*plan.workers, *((host,) for host in plan.control_planes)],
+        order=[*plan.workers, *control_plane_batches],
         drains=True,
         is_rollback=True,
-        before=(DistributePreviousArtifacts(version=version), *(cluster_wide if plan.adopted else ())),
+        before=preparation,
     )
-    return (*reverse, CompleteUpgrade())
+    return (*rollout_phases, CompleteUpgrade())
 
 
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
     """Return a plan with the upgraded hosts in reverse order, and those that the upgrade has cordoned."""
     upgrade = require_upgrade(coordinator)
-    names = (*upgrade.control_planes, *(name for batch in upgrade.workers for name in batch))
-    order = {name: position for position, name in enumerate(names)}
-    hosts = [host for host in coordinator.hosts.members() if host.name not in arguments.skipped]
-    upgraded = [
-        host for host in hosts if has_upgraded(coordinator, host, upgrade) or (host.cordon and host.node_upgrade)
-    ]
-    upgraded.sort(key=lambda host: order.get(host.name, len(order)), reverse=True)
-    workers = tuple(host.name for host in upgraded if host.role != CONTROL_PLANE)
+    hosts: list[HostRecord] = []
+    for host in coordinator.hosts.members():
+        if host.name in arguments.skipped:
+            continue
+        is_cordoned_by_upgrade = host.cordon is not None and host.node_upgrade is not None
+        if has_upgraded(coordinator, host, upgrade) or is_cordoned_by_upgrade:
+            hosts.append(host)
+
+    # A host that the upgrade does not list counts as its last one, so it is rolled back first.
+    positions = {name: position for position, name in enumerate(_hosts_in_order(upgrade))}
+    hosts.sort(key=lambda host: positions.get(host.name, len(positions)), reverse=True)
+
+    workers = tuple(host.name for host in hosts if host.role != CONTROL_PLANE)
+    worker_batches = rollout.batches(msgspec.structs.replace(arguments, hosts=workers), coordinator)
     return msgspec.structs.replace(
         upgrade,
-        control_planes=tuple(host.name for host in upgraded if host.role == CONTROL_PLANE),
-        workers=tuple(rollout.batches(msgspec.structs.replace(arguments, hosts=workers), coordinator)),
+        control_planes=tuple(host.name for host in hosts if host.role == CONTROL_PLANE),
+        workers=tuple(worker_batches),
         skipped=arguments.skipped,
         done=False,
         rollback=True,
     )
+
+
+def _hosts_in_order(plan: UpgradeRecord) -> list[str]:
+    """Return the control-plane hosts of a plan, followed by its workers."""
+    names = list(plan.control_planes)
+    for batch in plan.workers:
+        names += batch
+    return names
 
 
 def require_upgrade(coordinator: Coordinator) -> UpgradeRecord:
@@ -101,7 +122,7 @@ def require_upgrade(coordinator: Coordinator) -> UpgradeRecord:
 
 def has_upgraded(coordinator: Coordinator, host: HostRecord, upgrade: UpgradeRecord) -> bool:
     """Return whether the host runs the upgrade's target version."""
-    return coordinator.publisher.spec(host.name).running.cluster.kubernetes_version == upgrade.new
+    return version_in_spec(coordinator, host.name) == upgrade.new
 
 
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
@@ -112,21 +133,25 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         raise Refused(f"cannot roll back to {arguments.version}: the last upgrade started from {upgrade.old}")
     if upgrade.done and record.cluster.kubernetes_version == upgrade.old:
         raise Refused(f"the cluster already runs {upgrade.old}", "run `kfctl upgrade status`")
-    ahead = [
-        name for name in arguments.skipped if has_upgraded(coordinator, coordinator.records.require_host(name), upgrade)
-    ]
-    if ahead:
+    skipped_hosts = [coordinator.records.require_host(name) for name in arguments.skipped]
+    left_ahead = [host.name for host in skipped_hosts if has_upgraded(coordinator, host, upgrade)]
+    if left_ahead:
         raise Refused(
-            f"{', '.join(ahead)} cannot stay at {upgrade.new}: a kubelet must not be newer than the API server",
+            f"{', '.join(left_ahead)} cannot stay at {upgrade.new}: a kubelet must not be newer than the API server",
             "bring the host back online, or remove it with `kfctl node remove HOST --force --no-drain`",
         )
     _require_runnable(coordinator, upgrade.old)
-    old, new = (etcd_version(coordinator.bundles, each, record.overrides) for each in (upgrade.old, upgrade.new))
-    if (
-        minor_of(old) != minor_of(new)
-        and not record.cluster.external_etcd
-        and not etcd_members.can_return_to(coordinator, old)
-    ):
+    _require_readable_etcd_data(coordinator, upgrade)
+
+
+def _require_readable_etcd_data(coordinator: Coordinator, upgrade: UpgradeRecord) -> None:
+    """Raise Refused if the etcd from before the upgrade can no longer read the members' data."""
+    record = coordinator.records.require_cluster()
+    old = etcd_version(coordinator.bundles, upgrade.old, record.overrides)
+    new = etcd_version(coordinator.bundles, upgrade.new, record.overrides)
+    if minor_of(old) == minor_of(new) or record.cluster.external_etcd:
+        return
+    if not etcd_members.can_return_to(coordinator, old):
         restore = f"`kfctl restore --snapshot {upgrade.snapshot} --discard-current-data`"
         raise Refused(
             f"cannot roll back: all etcd members were upgraded to {new}, and etcd {old} cannot read their data",
@@ -137,9 +162,7 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
 def _require_runnable(coordinator: Coordinator, version: str) -> None:
     """Raise Refused or InvalidInput if `version` cannot run with the settings, which may be newer than the upgrade."""
     cluster = in_version(coordinator.records.require_cluster().cluster, version)
-    modes = [run_modes(cluster, host) for host in coordinator.hosts.members()]
-    units = {name: None for each in modes for name, mode in each.items() if mode == "systemd"}
-    coordinator.bundles.require_binaries(version, units)
+    require_systemd_binaries(coordinator, cluster, version)
     require_image(cluster, coordinator.bundles.artifacts(version))
     require_known_flags(cluster, coordinator.bundles)
 
@@ -147,14 +170,15 @@ def _require_runnable(coordinator: Coordinator, version: str) -> None:
 def losses(coordinator: Coordinator) -> tuple[Loss, ...]:
     """Return what the older version may drop from the objects in etcd."""
     upgrade = require_upgrade(coordinator)
-    if minor_of(upgrade.old) == minor_of(upgrade.new):
-        return ()
     old = minor_of(upgrade.old)
     new = minor_of(upgrade.new)
+    if old == new:
+        return ()
     return (Loss("data", f"{old} ignores or drops object fields that were added in {new}"),)
 
 
 def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
+    """Record the plan of the rollback, and each host's version, because the cluster's version changes first."""
     plan = make_plan(arguments, coordinator)
     record = coordinator.records.require_cluster()
     coordinator.publisher.update_cluster(upgrade=plan)
@@ -173,15 +197,15 @@ class DistributePreviousArtifacts(DistributeArtifacts):
         return f"Download the {self.version} binaries and images to the upgraded hosts"
 
     def hosts(self, coordinator: Coordinator) -> list[HostRecord]:
-        plan = plan_of(coordinator)
-        names: Iterable[str] = (*plan.control_planes, *(name for batch in plan.workers for name in batch))
-        hosts = [coordinator.records.require_host(name) for name in names]
+        hosts = [coordinator.records.require_host(name) for name in _hosts_in_order(plan_of(coordinator))]
         return [host for host in hosts if host.node_upgrade is None or host.node_upgrade.done]
 
     def record_changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         if host.node_upgrade is not None:
             return {}
-        return {"version": self.version, "node_upgrade": NodeUpgradeState(plan_of(coordinator).new, "node", done=True)}
+        # Restore the record of a host that was just upgraded, which keeps the artifacts of both versions.
+        upgraded = NodeUpgradeState(plan_of(coordinator).new, step="node", done=True)
+        return {"version": self.version, "node_upgrade": upgraded}
 
 
 @dataclass(frozen=True)
@@ -198,7 +222,8 @@ class RollBackNodes(ChangeVersion):
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         if not has_switched(coordinator, host.name):
             return {}
-        return {"version": self.version, "node_upgrade": NodeUpgradeState(plan_of(coordinator).new), "attempt": None}
+        not_yet_upgraded = NodeUpgradeState(plan_of(coordinator).new, step="artifacts")
+        return {"version": self.version, "node_upgrade": not_yet_upgraded, "attempt": None}
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
         if wait := await self._drain(coordinator, host.name):
@@ -214,8 +239,14 @@ class RollBackNodes(ChangeVersion):
         return await return_to_service(coordinator, name)
 
     async def _drain(self, coordinator: Coordinator, name: str) -> str:
-        """Drain the host, unless its own API server is down: its kubelet would not see the evictions."""
-        if not coordinator.publisher.spec(name).is_control_plane or (await coordinator.kubernetes(name).ready())[0]:
+        """Drain the host if that is possible, and return what to wait for."""
+        if not coordinator.publisher.spec(name).is_control_plane:
             return await drain_host(coordinator, name, self.settings)
-        alone = len(coordinator.hosts.control_planes()) == 1
-        return "" if alone else await etcd_members.prepare_stop(coordinator, coordinator.records.require_host(name))
+        is_api_server_ready, _ = await coordinator.kubernetes(name).ready()
+        if is_api_server_ready:
+            return await drain_host(coordinator, name, self.settings)
+
+        # The kubelet would not see evictions while its own API server is down. Only prepare to stop the etcd member.
+        if len(coordinator.hosts.control_planes()) == 1:
+            return ""
+        return await etcd_members.prepare_stop(coordinator, coordinator.records.require_host(name))

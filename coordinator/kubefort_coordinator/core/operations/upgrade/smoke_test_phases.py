@@ -38,7 +38,7 @@ class TryArtifacts(Phase):
     """
 
     version: str = ""
-    component: str = ""
+    component: str | None = None
     ignored: tuple[str, ...] = ()
     name: ClassVar[str] = "try-artifacts"
     deadline: ClassVar[float] = 3600.0
@@ -48,35 +48,52 @@ class TryArtifacts(Phase):
         return f"Try the {self.component or 'binaries and images'} of bundle {self.version} on the hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        hosts = [
-            host
-            for host in health_gates.participants(coordinator)
-            if host.attempt is None and (self.component or not coordinator.hosts.has_version(host.name, self.version))
-        ]
-        skipped = [
-            host.name for host in hosts if CHECK.lower() in map(str.lower, (*self.ignored, *host.ignored_checks))
-        ]
-        offline = unchecked.offline_workers(coordinator, hosts)
-        left_out = set(skipped)
-        hosts = [host for host in hosts if host.name not in left_out]
+        candidates = [host for host in health_gates.participants(coordinator) if self._will_change(coordinator, host)]
+        skipped = [host.name for host in candidates if self._is_ignored_on(host)]
+        offline = unchecked.offline_workers(coordinator, candidates)
+        hosts = [host for host in candidates if not self._is_ignored_on(host)]
         if self.component == "etcd":
             hosts = [host for host in hosts if host.role == CONTROL_PLANE]
-        # Only a component's smoke test downloads anything. See DistributeArtifacts for why etcd members take turns.
-        turns = [[host] for host in hosts if self.component and host.role == CONTROL_PLANE]
-        later = len(hosts)
-        for group in (*turns, [host for host in hosts if [host] not in turns]):
-            later -= len(group)
-            due = [host.name for host in group if host.smoke_test is None]
-            await in_batches(coordinator, due, partial(self._request, coordinator, secrets.token_hex(8)))
+
+        hosts_in_later_groups = len(hosts)
+        for group in self._groups(hosts):
+            hosts_in_later_groups -= len(group)
+            not_requested = [host.name for host in group if host.smoke_test is None]
+            await in_batches(coordinator, not_requested, partial(self._request, coordinator, secrets.token_hex(8)))
             waits = [host_health.not_converged(coordinator, host.name) for host in group if host.name not in offline]
             require_usable(coordinator, self.version, (host.name for host in group))
             if any(waits):
-                return wait_for_all(waits, later=later)
-        ignored = f"nothing was tried on {format_names(skipped)}: {CHECK} is ignored" if skipped else ""
-        return Done("\n".join(filter(None, (ignored, unchecked.defer(coordinator, offline)))))
+                return wait_for_all(waits, later=hosts_in_later_groups)
+
+        warnings: list[str] = []
+        if skipped:
+            warnings.append(f"nothing was tried on {format_names(skipped)}: {CHECK} is ignored")
+        if offline_warning := unchecked.defer(coordinator, offline):
+            warnings.append(offline_warning)
+        return Done("\n".join(warnings))
+
+    def _will_change(self, coordinator: Coordinator, host: HostRecord) -> bool:
+        """Return whether the host's change is still to come: it is neither under way nor finished."""
+        if host.attempt is not None:
+            return False
+        return bool(self.component) or not coordinator.hosts.has_version(host.name, self.version)
+
+    def _is_ignored_on(self, host: HostRecord) -> bool:
+        """Return whether the request, or the host's own settings, ignore the smoke test."""
+        return any(name.lower() == CHECK.lower() for name in (*self.ignored, *host.ignored_checks))
+
+    def _groups(self, hosts: list[HostRecord]) -> list[list[HostRecord]]:
+        """Return the hosts in the groups that run the smoke test one after the other."""
+        if not self.component:
+            return [hosts]
+        # A component's smoke test also downloads its artifacts. As in DistributeArtifacts, control-plane hosts take
+        # turns, because heavy disk writes slow down etcd.
+        groups = [[host] for host in hosts if host.role == CONTROL_PLANE]
+        groups.append([host for host in hosts if host.role != CONTROL_PLANE])
+        return groups
 
     def _request(self, coordinator: Coordinator, id: str, name: str) -> None:
-        """Hosts get the same `id`, so that their specs are rendered and stored once."""
+        """Add the smoke test to a host's spec. With the same `id`, hosts' specs are rendered and stored only once."""
         artifacts = self._artifacts(coordinator, coordinator.records.require_host(name))
         coordinator.publisher.update_host(name, smoke_test=SmokeTestSpec(id, artifacts))
 
@@ -84,39 +101,54 @@ class TryArtifacts(Phase):
         """Return the host's artifacts to try, each with the version that it must report."""
         bundles = coordinator.bundles
         overrides = {} if self.component else host.overrides
-        expected = {
-            **dict.fromkeys((*CONTROL_PLANE_COMPONENTS, PROXY), self.version),
-            "kubelet": version_overrides.source(bundles, self.version, overrides, "kubelet"),
-            "etcd": version_overrides.etcd_version(bundles, self.version, overrides),
-        }
+        expected_versions = dict.fromkeys((*CONTROL_PLANE_COMPONENTS, PROXY), self.version)
+        expected_versions["kubelet"] = version_overrides.source(bundles, self.version, overrides, "kubelet")
+        expected_versions["etcd"] = version_overrides.etcd_version(bundles, self.version, overrides)
+
         cluster = coordinator.records.require_cluster().cluster
-        return tuple(
-            msgspec.structs.replace(each, version=expected.get(each.name, each.version))
-            for each in artifacts_for(cluster, host, version_overrides.artifacts(bundles, self.version, overrides))
-            if each.kind != "cni" and (not self.component or each.name in version_overrides.PARTS[self.component])
-        )
+        to_try: list[Artifact] = []
+        for artifact in artifacts_for(cluster, host, version_overrides.artifacts(bundles, self.version, overrides)):
+            if artifact.kind == "cni":
+                continue
+            if self.component and artifact.name not in version_overrides.PARTS[self.component]:
+                continue
+            version = expected_versions.get(artifact.name, artifact.version)
+            to_try.append(msgspec.structs.replace(artifact, version=version))
+        return tuple(to_try)
 
 
 def require_usable(coordinator: Coordinator, version: str, hosts: Iterable[str]) -> None:
     """Raise Withdrawn if a host cannot import or execute an artifact of bundle `version`."""
-    failures: dict[str, list[str]] = {}
+    hosts_by_failure: dict[str, list[str]] = {}
     for name in hosts:
-        status = coordinator.sessions.session(name).status
-        if status is None or status.observed_generation != coordinator.publisher.generation(name):
-            coordinator.timers.reset("import-failed", name)
-            continue
-        imports = status.pending_with(reasons.IMPORT_FAILED)
-        lasting = coordinator.timers.elapsed("import-failed", name, active=bool(imports)) > IMPORT_GRACE_S
-        for each in (*status.pending_with(reasons.SMOKE_TEST_FAILED), *(imports if lasting else ())):
-            failures.setdefault(each.message, []).append(name)
-    if failures:
-        lines = [f"  {format_names(names)}: {message}" for message, names in failures.items()][:MAX_FAILURES]
-        raise Withdrawn(
-            "\n".join([f"cannot use bundle {version}; this step stopped and changed nothing:", *lines]),
-            "correct a rejected flag in the named file or with `kfctl apply`, "
-            "or else create the bundle again and run `kfctl bundle add`; "
-            f"then re-run the command; if only the smoke test is at fault, pass --ignore-preflight-errors={CHECK}",
-        )
+        for message in _failures_of(coordinator, name):
+            hosts_by_failure.setdefault(message, []).append(name)
+    if not hosts_by_failure:
+        return
+    lines = [f"  {format_names(names)}: {message}" for message, names in hosts_by_failure.items()]
+    raise Withdrawn(
+        "\n".join([f"cannot use bundle {version}; this step stopped and changed nothing:", *lines[:MAX_FAILURES]]),
+        "correct a rejected flag in the named file or with `kfctl apply`, "
+        "or else create the bundle again and run `kfctl bundle add`; "
+        f"then re-run the command; if only the smoke test is at fault, pass --ignore-preflight-errors={CHECK}",
+    )
+
+
+def _failures_of(coordinator: Coordinator, name: str) -> list[str]:
+    """Return the messages of a host's failed smoke tests, and of its image imports once they have failed for too long.
+
+    This starts and resets the timer for those imports. A status that is not about the current spec has no failures.
+    """
+    status = coordinator.sessions.session(name).status
+    if status is None or status.observed_generation != coordinator.publisher.generation(name):
+        coordinator.timers.reset("import-failed", name)
+        return []
+    failures = list(status.pending_with(reasons.SMOKE_TEST_FAILED))
+    failed_imports = status.pending_with(reasons.IMPORT_FAILED)
+    failing_for_s = coordinator.timers.elapsed("import-failed", name, active=bool(failed_imports))
+    if failing_for_s > IMPORT_GRACE_S:
+        failures += failed_imports
+    return [failure.message for failure in failures]
 
 
 def end_smoke_tests(coordinator: Coordinator) -> None:
