@@ -46,6 +46,8 @@ from kubefort_coordinator.core.util.timers import Activity, Timers
 
 T = TypeVar("T")
 
+ETCD_CLIENT_PORT = 2379
+
 
 class Coordinator:
     """The components of one coordinator process.
@@ -72,12 +74,13 @@ class Coordinator:
         self.fleet_port = fleet_port
         self.changed = Notifier()
         self.store_kind: StoreKind = "sqlite" if store is None else "etcd"
-        self.requests = Activity(lambda: self.monotonic())  # of operators and joining hosts
-
         # The lambdas look the clocks up on each call, so that replacing one here reaches those components too.
+        self.requests = Activity(lambda: self.monotonic())  # of operators and joining hosts
         self.timers = Timers(lambda: self.monotonic())
+
         self.records = Records(store or SqliteStore(directory / DATABASE.name), self._on_record_change)
-        if store is None and is_outdated(self.records.store):
+        if self.store_kind == "sqlite" and is_outdated(self.records.store):
+            # Keep a copy of the state as it was before the migration.
             files.write(directory / BEFORE_MIGRATION.name, copy_database(directory / DATABASE.name), 0o600)
         migrate(self.records.store)
         self.events = EventRecorder(self.records, lambda: self.clock())
@@ -114,6 +117,7 @@ class Coordinator:
         self._memory.pop(kind, None)
 
     def _wake_all(self) -> None:
+        """Wake everything that waits for a change, including the stream of each host."""
         self.changed.notify()
         for host in self.records.hosts():
             self.publisher.notifier(host.name).notify()
@@ -124,18 +128,21 @@ class Coordinator:
 
     def kubernetes(self, *hosts: str) -> KubernetesClient:
         """Return a client for the API servers on the named hosts (default: all control-plane hosts)."""
-        chosen = [self.records.require_host(name) for name in hosts] or self.hosts.control_planes()
-        servers = [f"https://{host_port(host.address)}" for host in chosen]
+        if hosts:
+            control_planes = [self.records.require_host(name) for name in hosts]
+        else:
+            control_planes = self.hosts.control_planes()
+        servers = [f"https://{host_port(host.address)}" for host in control_planes]
         tls = self.credentials.client_tls("kubernetes", "system:masters")
         return KubernetesClient(servers, *tls, connections=self._api_connections, before=self.records.store.durable)
 
     def etcd(self, *hosts: HostRecord) -> EtcdClient:
         """Return a client for the external etcd if there is one, else for the members on `hosts` (default: all)."""
-        endpoints = [f"https://{host_port(host.address, 2379)}" for host in hosts or self.hosts.control_planes("etcd")]
-        external = self.records.require_cluster().cluster.external_etcd
-        return EtcdClient(
-            external or endpoints, *self.credentials.client_tls("etcd"), before=self.records.store.durable
-        )
+        member_hosts = hosts or self.hosts.control_planes("etcd")
+        member_endpoints = [f"https://{host_port(host.address, ETCD_CLIENT_PORT)}" for host in member_hosts]
+        external_endpoints = self.records.require_cluster().cluster.external_etcd
+        tls = self.credentials.client_tls("etcd")
+        return EtcdClient(external_endpoints or member_endpoints, *tls, before=self.records.store.durable)
 
     @property
     def fleet_address(self) -> str:

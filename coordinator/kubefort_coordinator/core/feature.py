@@ -54,9 +54,9 @@ class Feature:
         """Return the phases to insert at this point of an operation."""
         return ()
 
-    async def prepare(self, coordinator: Coordinator, step: Step) -> str:
-        """Do what must precede a step of the core. Return what to wait for, or "". It is called repeatedly."""
-        return ""
+    async def prepare(self, coordinator: Coordinator, step: Step) -> str | None:
+        """Do what must precede a step of the core. Return what to wait for, or None. It is called repeatedly."""
+        return None
 
     async def blockers(self, coordinator: Coordinator, drain: PlannedDrain) -> Sequence[str | Loss]:
         """Return what will stop or delay these drains, as warnings of a plan, and their losses. Change nothing."""
@@ -113,12 +113,12 @@ def phases(coordinator: Coordinator, point: Point) -> tuple[Phase, ...]:
     return tuple(inserted)
 
 
-async def prepare(coordinator: Coordinator, step: Step) -> str:
-    """Let the features prepare a step, in order. Return what the first one waits for, or "" if all are ready."""
+async def prepare(coordinator: Coordinator, step: Step) -> str | None:
+    """Let the features prepare a step, in order. Return what the first one waits for, or None if all are ready."""
     for feature in installed_features(coordinator):
         if waiting_for := await feature.prepare(coordinator, step):
             return waiting_for
-    return ""
+    return None
 
 
 async def blockers(coordinator: Coordinator, drain: PlannedDrain) -> tuple[str | Loss, ...]:

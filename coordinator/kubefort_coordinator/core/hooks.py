@@ -48,10 +48,14 @@ class Verify(NamedTuple):
 
 
 class AfterBootstrap(NamedTuple):
+    """A bootstrap has run all its own phases."""
+
     cluster: Cluster
 
 
 class BeforeJoin(NamedTuple):
+    """A join has not changed the host yet."""
+
     host: str
 
 
@@ -73,6 +77,8 @@ class BeforeBatch(NamedTuple):
 
 
 class AfterBatch(NamedTuple):
+    """A rollout has changed what the pods of `hosts` depend on."""
+
     hosts: tuple[str, ...]
     gate: GateSettings
 
@@ -133,14 +139,14 @@ class ServerStarts(NamedTuple):
 
 
 class HostConnected(NamedTuple):
-    """`held`: the spec that the host says it has."""
+    """An agent has connected. `held` is the spec that it says it has, if it has sent one."""
 
     host: str
     held: NodeSpec | None = None
 
 
 class HostReported(NamedTuple):
-    """`first`: it is the first status on this connection."""
+    """An agent has sent its status. `first` says whether that is the first one on this connection."""
 
     host: str
     status: NodeStatus
@@ -161,6 +167,8 @@ class HostRevoked(NamedTuple):
 
 
 class HostRemoved(NamedTuple):
+    """A host is no longer in the coordinator state."""
+
     host: str
 
 

@@ -12,8 +12,8 @@ from kubefort.system import files
 from kubefort.system.retry import within
 from kubefort_agent.agent import Agent
 from kubefort_coordinator.core.checks.host_health import not_converged
+from kubefort_coordinator.core.engine.executor import Executor
 from kubefort_coordinator.core.engine.phase import Outcome, Phase, Wait
-from kubefort_coordinator.core.engine.runner import Runner
 
 from tests.support.coordinator.agent import NOTHING, Checks, no_checks
 from tests.support.coordinator.records import CLUSTER
@@ -56,13 +56,13 @@ def unknown_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def short_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run a waiting phase again soon, because simulated hosts and servers are ready at once. Timeouts do not change."""
-    once = Runner._once
+    once = Executor._run_once
 
-    async def sooner(runner: Runner, phase: Phase, end: float) -> Outcome:
-        outcome = await once(runner, phase, end)
+    async def sooner(executor: Executor, phase: Phase, end: float) -> Outcome:
+        outcome = await once(executor, phase, end)
         return dataclasses.replace(outcome, retry_after=POLL_S) if isinstance(outcome, Wait) else outcome
 
-    monkeypatch.setattr(Runner, "_once", sooner)
+    monkeypatch.setattr(Executor, "_run_once", sooner)
     monkeypatch.setattr("kubefort_coordinator.core.rollout.gate.POLL_INTERVAL_S", POLL_S)
     monkeypatch.setattr("kubefort_coordinator.core.checks.host_health.SETTLED_S", POLL_S)
 

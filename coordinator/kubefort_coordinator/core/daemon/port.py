@@ -19,6 +19,10 @@ from kubefort_coordinator.core.api.transport.listener import FairListener
 from kubefort_coordinator.core.api.transport.metering import MeteringInterceptor
 from kubefort_coordinator.core.state.records.access import Records
 
+BACKLOG = 4096
+STOP_GRACE_S = 0.2
+"""How long running calls may continue when the port stops."""
+
 _OPTIONS = (
     # Only a last resort: clients ping more often, and Connection notices when they stop or their host dies.
     ("grpc.keepalive_time_ms", 120_000),
@@ -55,22 +59,27 @@ class GrpcPort:
         turned_away: Callable[[Caller], None] = lambda _: None,
     ) -> None:
         """`streams` is the number of concurrent calls on a connection, and `message_bytes` the largest request."""
-        own = (("grpc.max_concurrent_streams", streams), ("grpc.max_receive_message_length", message_bytes))
+        port_options = (("grpc.max_concurrent_streams", streams), ("grpc.max_receive_message_length", message_bytes))
         metering = MeteringInterceptor(records, lambda: self.listener, turned_away)
-        self.server = grpc.aio.server(interceptors=(metering, *interceptors), options=(*_OPTIONS, *own))
-        self.listener: FairListener
+        self.server = grpc.aio.server(interceptors=(metering, *interceptors), options=(*_OPTIONS, *port_options))
+        self.listener: FairListener  # set by `bind`
         self._limits = limits
-        self._open = contextlib.ExitStack()
+        self._cleanup = contextlib.ExitStack()
 
     def bind(self, listen: str, port: int, credentials: Any, is_worker: Callable[[str], bool]) -> int:
-        """Bind the port, and return its number. Raises KubefortError if it is in use. See Listener for `is_worker`."""
+        """Bind the port, and return its number. Raises KubefortError if it is in use.
+
+        The listener accepts the TCP connections, and relays them to the gRPC server over a Unix socket. `is_worker`
+        returns whether an IP address belongs to a worker.
+        """
         # The socket's file is deleted at once. Only this process can reach it then, and a crash leaves nothing behind.
         with tempfile.TemporaryDirectory(dir=os.environ.get("RUNTIME_DIRECTORY")) as directory:
             self.server.add_secure_port(f"unix:{directory}/grpc", credentials)
             descriptor = os.open(f"{directory}/grpc", os.O_PATH)
-        self._open.callback(os.close, descriptor)
-        self.listener = FairListener(listen_on(listen, port), f"/proc/self/fd/{descriptor}", self._limits, is_worker)
-        self._open.callback(self.listener.close)
+        self._cleanup.callback(os.close, descriptor)
+        grpc_socket_path = f"/proc/self/fd/{descriptor}"
+        self.listener = FairListener(listen_on(listen, port), grpc_socket_path, self._limits, is_worker)
+        self._cleanup.callback(self.listener.close)
         return self.listener.port
 
     async def start(self) -> None:
@@ -78,23 +87,26 @@ class GrpcPort:
         self.listener.start()
 
     async def stop(self) -> None:
-        with self._open:
-            if hasattr(self, "listener"):
+        with self._cleanup:
+            is_bound = hasattr(self, "listener")
+            if is_bound:
                 self.listener.stop_accepting()
-            await self.server.stop(0.2)
-            await asyncio.sleep(0)  # relay gRPC's last frames
+            await self.server.stop(STOP_GRACE_S)
+            # Let the listener relay gRPC's last frames.
+            await asyncio.sleep(0)
 
 
 def listen_on(listen: str, port: int) -> socket.socket:
     """Return a listening TCP socket. Raises KubefortError if the port is in use."""
     host = listen.strip("[]")
-    everywhere = host == "::"
-    if everywhere and not socket.has_dualstack_ipv6():
+    is_dual_stack = host == "::"
+    if is_dual_stack and not socket.has_dualstack_ipv6():
+        # Listen on all IPv4 addresses instead.
         host = ""
-        everywhere = False
+        is_dual_stack = False
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        return socket.create_server((host, port), family=family, backlog=4096, dualstack_ipv6=everywhere)
+        return socket.create_server((host, port), family=family, backlog=BACKLOG, dualstack_ipv6=is_dual_stack)
     except OSError as error:
         hint = f"run `ss -ltnp sport = :{port}` to see what uses it"
         raise KubefortError(f"cannot listen on port {port}", hint) from error

@@ -10,7 +10,7 @@ from kubefort.system import log
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.engine.controller import Controller
-from kubefort_coordinator.core.feature import installed_features
+from kubefort_coordinator.core.feature import Due, installed_features
 
 LOG = log.get("schedule")
 
@@ -20,30 +20,39 @@ TURN_S = 10.0
 
 class Scheduler(Controller):
     name = "scheduler"
-    delay_s = interval_s = 15.0
+    delay_s = 15.0
+    interval_s = 15.0
 
     async def check(self) -> None:
         coordinator = self._coordinator
-        coordinator.audit.flush()  # collects the entries of local commands
+        # This also collects the entries of local commands.
+        coordinator.audit.flush()
         coordinator.uploads.expire()
-        if await feature.prepare(coordinator, hooks.StartScheduled()) or self._is_data_in_doubt():
+        waiting_for = await feature.prepare(coordinator, hooks.StartScheduled())
+        if waiting_for or self._is_data_in_doubt():
             return
-        for kind, due in (job for feature in installed_features(coordinator) for job in feature.schedule.items()):
-            if kind not in self.tasks:
-                job = self.start(kind, partial(self._begin_if_due, kind, due))
-                await asyncio.wait({job}, timeout=TURN_S * self._supervisor.time_scale)
+        for installed in installed_features(coordinator):
+            for kind_name, due in installed.schedule.items():
+                if kind_name not in self.tasks:
+                    job = self.start(kind_name, partial(self._begin_if_due, kind_name, due))
+                    await asyncio.wait({job}, timeout=TURN_S * self._supervisor.time_scale)
 
     def _is_data_in_doubt(self) -> bool:
-        """With unexpected data, even a rebuild does harm: the member that fails may have the only good data."""
+        """Return whether a restored state is unconfirmed, or etcd has unexpected data.
+
+        Even a rebuild would then do harm: the member that fails may have the only good data.
+        """
         record = self._coordinator.records.cluster()
         return record is not None and bool(record.unconfirmed or record.data_problem)
 
-    async def _begin_if_due(self, kind: str, due: feature.Due) -> None:
+    async def _begin_if_due(self, kind_name: str, due: Due) -> None:
         coordinator = self._coordinator
-        if (arguments := await due(coordinator)) is None or self._is_data_in_doubt():
+        arguments = await due(coordinator)
+        # The data may have come into doubt while `due` ran.
+        if arguments is None or self._is_data_in_doubt():
             return
-        state = self._runner.begin(kind, arguments, requested_by="scheduler")
-        details = {"kind": kind, "operation": state.id, "title": state.title}
+        state = self._runner.begin(kind_name, arguments, requested_by="scheduler")
+        details = {"kind": kind_name, "operation": state.id, "title": state.title}
         entry = AuditEntry(coordinator.clock(), "scheduler", "StartOperation", "succeeded", "", details)
         coordinator.audit.record(entry)
         LOG.info("started scheduled operation", operation=state.id)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from functools import partial
+from typing import NamedTuple
 
 import grpc
 from kubefort.system import log
@@ -32,52 +33,64 @@ from kubefort_coordinator.core.util import memory
 LOG = log.get("server")
 
 
+class _TlsFiles(NamedTuple):
+    """What a TLS server needs, in PEM."""
+
+    key: bytes
+    chain: bytes
+    trusted_cas: bytes
+
+    def for_grpc(self) -> grpc.ServerCertificateConfiguration:
+        return grpc.ssl_server_certificate_configuration([(self.key, self.chain)], self.trusted_cas)
+
+
 class ServerCertificate:
-    """Reissued for a new address, and at each step of a rotation of the fleet CA. It lasts as long as that CA."""
+    """The certificate of both ports. It lasts as long as the fleet CA.
+
+    It is reissued for a new address, and at each step of a rotation of that CA.
+    """
 
     def __init__(self) -> None:
-        self._issued_for = "", ""
-        self._current = b"", b"", b""
+        self._issued_for: tuple[str, str] | None = None
+        self._current = _TlsFiles(b"", b"", b"")
 
     def refresh(self, coordinator: Coordinator) -> None:
         """Issue the certificate, unless it is current."""
-        trusted = coordinator.pki.fleet_bundle
+        trusted_cas = coordinator.pki.fleet_bundle
         address = coordinator.records.settings().address
-        if (trusted, address) != self._issued_for:
+        if (trusted_cas, address) != self._issued_for:
             key, chain = coordinator.pki.server(address)
-            self._issued_for = (trusted, address)
-            self._current = (key.encode(), chain.encode(), trusted.encode())
+            self._issued_for = (trusted_cas, address)
+            self._current = _TlsFiles(key.encode(), chain.encode(), trusted_cas.encode())
 
     def credentials(self, *, mutual: bool) -> grpc.ServerCredentials:
-        """Return the credentials for one port. With `mutual`, clients must present a certificate."""
-        last = self._current
+        """Return one port's credentials, which follow each `refresh`. With `mutual`, clients need a certificate."""
+        in_use = self._current
 
-        def configuration() -> grpc.ServerCertificateConfiguration:
-            key, chain, trusted = last
-            return grpc.ssl_server_certificate_configuration([(key, chain)], trusted)
-
-        def fetch() -> grpc.ServerCertificateConfiguration | None:
-            """gRPC calls this on its own thread for every handshake, so it must not use the store."""
-            nonlocal last
-            if last is self._current:
+        def fetch_if_changed() -> grpc.ServerCertificateConfiguration | None:
+            # gRPC calls this on its own thread for every handshake, so it must not use the store.
+            nonlocal in_use
+            if in_use is self._current:
                 return None
-            last = self._current
-            return configuration()
+            in_use = self._current
+            return in_use.for_grpc()
 
-        return grpc.dynamic_ssl_server_credentials(configuration(), fetch, mutual)  # type: ignore[arg-type]
+        return grpc.dynamic_ssl_server_credentials(in_use.for_grpc(), fetch_if_changed, mutual)  # type: ignore[arg-type]
 
 
 class Reissuer(Controller):
+    """Refreshes the server certificate after every change."""
+
     name = "server-certificate"
     interval_s = 0.0
     essential = True
 
     async def check(self) -> None:
-        self._seen = self._coordinator.changed.count
+        self._changes_seen = self._coordinator.changed.count
         self._coordinator.memory(ServerCertificate).refresh(self._coordinator)
 
     async def idle(self) -> None:
-        await self._coordinator.changed.wait(self._seen)
+        await self._coordinator.changed.wait(self._changes_seen)
 
 
 CONTROLLERS: tuple[type[Controller], ...] = (Reissuer, scheduler.Scheduler, cordon.Cordons)
@@ -89,32 +102,55 @@ class Server:
 
     def __init__(self, coordinator: Coordinator, limits: Limits | None = None) -> None:
         self._coordinator = coordinator
-        self.runner = Runner(coordinator, operation_types(installed_features(coordinator)))
-        of_features = (kind for feature in installed_features(coordinator) for kind in feature.controllers)
-        self.controllers = {kind.name: kind for kind in (*CONTROLLERS, *of_features)}
-        gate = AuthorizationInterceptor(coordinator.records, Auditor(coordinator))
-        self.rpcs = gate.counts
+        self._loops: list[asyncio.Task[None]] = []
+
+        features = installed_features(coordinator)
+        self.runner = Runner(coordinator, operation_types(features))
+        controllers = list(CONTROLLERS)
+        for installed in features:
+            controllers += installed.controllers
+        self.controllers = {controller.name: controller for controller in controllers}
+
+        authorization = AuthorizationInterceptor(coordinator.records, Auditor(coordinator))
+        self.rpcs = authorization.counts
         limits = limits or Limits()
-        self._enrolment = GrpcPort(coordinator.records, (gate,), limits, streams=4, message_bytes=64 * KIB)
+        self._enrolment = GrpcPort(coordinator.records, (authorization,), limits, streams=4, message_bytes=64 * KIB)
         self._fleet = GrpcPort(
             coordinator.records,
-            (gate,),
+            (authorization,),
             limits,
             streams=64,
             message_bytes=16 * MIB,
             turned_away=partial(contested.turned_away, coordinator),
         )
+
         add_EnrolmentServiceServicer_to_server(Enrolment(coordinator, self.runner), self._enrolment.server)
         add_FleetServiceServicer_to_server(Fleet(coordinator, self.runner), self._fleet.server)
         control = Control(coordinator, self.runner)  # type: ignore[abstract]  # features answer the remaining RPCs
         add_ControlServiceServicer_to_server(control, self._fleet.server)
-        self._loops: list[asyncio.Task[None]] = []
 
     async def start(self, listen: str = "[::]", controllers: Collection[str] | None = None) -> None:
-        """Listen on both ports, and start the runner, the essential controllers and these (default: all).
+        """Listen on both ports, and start the runner and the controllers. Raises KubefortError if a port is in use.
 
-        Raises KubefortError if a port is in use.
+        If `controllers` names some, only those and the essential ones start.
         """
+        coordinator = self._coordinator
+        self._bind_ports(listen)
+
+        coordinator.bundles.recover()
+        feature.notice(coordinator, hooks.ServerStarts())
+        memory.expect_hosts(len(coordinator.records.hosts()))
+        coordinator.publisher.publish()
+
+        await self._enrolment.start()
+        await self._fleet.start()
+        self._loops = [asyncio.create_task(coordinator.shutdown.suspending(self.runner.run))]
+        for name, controller in self.controllers.items():
+            if controller.essential or controllers is None or name in controllers:
+                self.start_controller(name)
+        LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
+
+    def _bind_ports(self, listen: str) -> None:
         coordinator = self._coordinator
         certificate = coordinator.memory(ServerCertificate)
         certificate.refresh(coordinator)
@@ -123,26 +159,16 @@ class Server:
         is_worker = coordinator.pacing.is_worker_address
         coordinator.enrolment_port = self._enrolment.bind(listen, coordinator.enrolment_port, server_only, is_worker)
         coordinator.fleet_port = self._fleet.bind(listen, coordinator.fleet_port, mutual, is_worker)
-        coordinator.bundles.recover()
-        feature.notice(coordinator, hooks.ServerStarts())
-        memory.expect_hosts(len(coordinator.records.hosts()))
-        coordinator.publisher.publish()
-        await self._enrolment.start()
-        await self._fleet.start()
-        self._loops = [asyncio.create_task(coordinator.shutdown.suspending(self.runner.run))]
-        for name, kind in self.controllers.items():
-            if kind.essential or controllers is None or name in controllers:
-                self.start_controller(name)
-        LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
 
     def start_controller(self, name: str) -> None:
         """Run a controller until the server stops. Only an essential one runs during a shutdown of the cluster."""
-        kind = self.controllers[name]
+        controller_type = self.controllers[name]
 
         async def run() -> None:
-            await kind(self._coordinator, self.runner).run()
+            await controller_type(self._coordinator, self.runner).run()
 
-        self._loops.append(asyncio.create_task(run() if kind.essential else self._coordinator.shutdown.suspending(run)))
+        work = run() if controller_type.essential else self._coordinator.shutdown.suspending(run)
+        self._loops.append(asyncio.create_task(work))
 
     def connections(self) -> dict[str, int]:
         """Return the number of open connections of each port, after `start`."""
@@ -161,5 +187,6 @@ class Server:
         if self._loops:
             await asyncio.wait(self._loops)
         await asyncio.gather(self._enrolment.stop(), self._fleet.stop())
-        if not self._coordinator.shutdown.leaderless:  # its store is discarded, and the entries must not be
+        # The store of a coordinator that runs without a leader is discarded, so the entries must not move into it.
+        if not self._coordinator.shutdown.leaderless:
             self._coordinator.audit.flush()

@@ -22,8 +22,22 @@ Interruption = Literal["concurrent", "queue", "refuse", "interrupt"]
 """concurrent: both run (steps that must not overlap set Phase.exclusive); queue: the new operation waits; refuse: the
 new operation does not start; interrupt: the running operation is aborted."""
 
-Time = IntEnum("Time", "SECONDS MINUTES HOURS")
-Urgency = IntEnum("Urgency", "NONE CORDON REMOVAL RESTORE")
+
+class Time(IntEnum):
+    """Roughly how long an operation lasts, or is willing to wait."""
+
+    SECONDS = 1
+    MINUTES = 2
+    HOURS = 3
+
+
+class Urgency(IntEnum):
+    """How urgent an operation is, from least to most."""
+
+    NONE = 1
+    CORDON = 2
+    REMOVAL = 3
+    RESTORE = 4
 
 
 @dataclass(frozen=True)
@@ -34,7 +48,8 @@ class Needs:
         name: Its row and column in the documentation.
         exclusive, shared: The resources that it needs to itself, and those that it can share.
         after: The resources that it does not hold, but that no operation may have to itself when it starts.
-        urgency, yields_to: A new operation aborts a running one that yields to its urgency or to a lower one.
+        urgency, yields_to: A new operation aborts a running one that yields to its urgency or to a lower one. One
+            that yields to None is never aborted.
         lasts, waits: Otherwise it is queued if it waits as long as the running one lasts, and else refused.
     """
 
@@ -50,30 +65,57 @@ class Needs:
 
 NOTHING = Needs("other")
 """For what disturbs no operation, and for what any other operation may be waiting for."""
-BOOTSTRAP = Needs("bootstrap", ("cluster", "host"), yields_to=None, lasts=Time.HOURS, waits=Time.SECONDS)
-JOIN = Needs("join", ("host",), ("members",), ("cluster", "removals"), yields_to=Urgency.REMOVAL, waits=Time.HOURS)
+BOOTSTRAP = Needs("bootstrap", exclusive=("cluster", "host"), yields_to=None, lasts=Time.HOURS, waits=Time.SECONDS)
+JOIN = Needs(
+    "join",
+    exclusive=("host",),
+    shared=("members",),
+    after=("cluster", "removals"),
+    yields_to=Urgency.REMOVAL,
+    waits=Time.HOURS,
+)
 """A host can stall its own join, so a join keeps neither a bootstrap nor the removal of another host from starting."""
 RESET = Needs(
-    "reset", ("host", "removals", "vip"), ("cluster", "members"), urgency=Urgency.REMOVAL, yields_to=Urgency.REMOVAL
+    "reset",
+    exclusive=("host", "removals", "vip"),
+    shared=("cluster", "members"),
+    urgency=Urgency.REMOVAL,
+    yields_to=Urgency.REMOVAL,
 )
-ROLLING = Needs("rolling", ("members", "vip"), ("cluster",), lasts=Time.HOURS, waits=Time.SECONDS)
+ROLLING = Needs("rolling", exclusive=("members", "vip"), shared=("cluster",), lasts=Time.HOURS, waits=Time.SECONDS)
 UPGRADE = replace(ROLLING, name="upgrade", exclusive=(*ROLLING.exclusive, "cordons"))
 """A rollout that drains nodes."""
-VIP = Needs("vip", ("vip",), ("cluster",), yields_to=Urgency.REMOVAL, lasts=Time.SECONDS)
-CORDON = Needs("cordon", ("host/cordon",), ("cluster", "host", "cordons"), urgency=Urgency.CORDON, lasts=Time.SECONDS)
+VIP = Needs("vip", exclusive=("vip",), shared=("cluster",), yields_to=Urgency.REMOVAL, lasts=Time.SECONDS)
+CORDON = Needs(
+    "cordon",
+    exclusive=("host/cordon",),
+    shared=("cluster", "host", "cordons"),
+    urgency=Urgency.CORDON,
+    lasts=Time.SECONDS,
+)
 DRAIN = replace(CORDON, name="drain", yields_to=Urgency.CORDON, lasts=Time.MINUTES)
-LABEL = Needs("label", ("host/labels",), ("cluster", "host"), lasts=Time.SECONDS, waits=Time.HOURS)
-RESTORE = Needs("restore", ("cluster", "members"), urgency=Urgency.RESTORE, yields_to=None, waits=Time.SECONDS)
+LABEL = Needs("label", exclusive=("host/labels",), shared=("cluster", "host"), lasts=Time.SECONDS, waits=Time.HOURS)
+RESTORE = Needs(
+    "restore", exclusive=("cluster", "members"), urgency=Urgency.RESTORE, yields_to=None, waits=Time.SECONDS
+)
 
 
 def interruption(running: Needs, new: Needs, *, same_host: bool) -> Interruption:
-    """Return what happens to a new operation. `same_host`: the two have a host in common."""
-    contested = set(running.exclusive) & {*new.exclusive, *new.shared, *new.after} | set(running.shared) & set(
-        new.exclusive
-    )
-    if not any(same_host or not each.startswith("host") for each in contested):
+    """Return what happens to a new operation. `same_host` says whether the two have a host in common."""
+    if not _contested_resources(running, new, same_host=same_host):
         return "concurrent"
-    replaces = same_host or new != running  # the removal of one host does not abort that of another
-    if running.yields_to is not None and new.urgency >= running.yields_to and replaces:
+    is_urgent_enough = running.yields_to is not None and new.urgency >= running.yields_to
+    # For example, the removal of one host does not abort that of another.
+    is_same_work_on_other_host = new == running and not same_host
+    if is_urgent_enough and not is_same_work_on_other_host:
         return "interrupt"
     return "queue" if running.lasts <= new.waits else "refuse"
+
+
+def _contested_resources(running: Needs, new: Needs, *, same_host: bool) -> set[str]:
+    """Return the resources that one of the two operations needs to itself, and the other needs at all."""
+    contested = set(running.exclusive) & {*new.exclusive, *new.shared, *new.after}
+    contested |= set(running.shared) & set(new.exclusive)
+    if same_host:
+        return contested
+    return {resource for resource in contested if not resource.startswith("host")}

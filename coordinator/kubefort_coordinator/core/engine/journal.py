@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from kubefort.model.document import Document, encode
@@ -16,7 +16,10 @@ from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 
+D = TypeVar("D", bound=Document)
+
 ENDED_KEPT = 100
+"""How many ended operations the journal keeps, apart from those that are still needed (see `prune`)."""
 LARGE = 1000
 LARGE_KEPT = 2
 """Of the ended operations with more than LARGE hosts and phases, only the newest LARGE_KEPT of each kind are kept."""
@@ -38,12 +41,18 @@ OVERRIDES = {
 
 def new_id(records: Records, kind: str) -> str:
     """Return the ID for the next operation, such as "upgrade-7". All kinds share one sequence of numbers."""
-    return f"{kind}-{max((_number(operation) for operation in records.operations()), default=0) + 1}"
+    highest = max((_number(operation) for operation in records.operations()), default=0)
+    return f"{kind}-{highest + 1}"
 
 
 def stored(arguments: Document) -> dict[str, object]:
     """Return arguments in the form in which they are journalled."""
     return msgspec.json.decode(encode(arguments), type=dict[str, object])
+
+
+def arguments_of(record: OperationRecord, arguments_type: type[D]) -> D:
+    """Return the journalled arguments of an operation as a document."""
+    return msgspec.convert(record.arguments, arguments_type)
 
 
 def without_consent(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -55,19 +64,23 @@ def without_consent(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def find_same(records: Records, kind: str, arguments: Document) -> OperationRecord | None:
-    """Return the newest started operation with these arguments.
-
-    Ignores the order of hosts, which follows the VIP, and the consent to the losses of drains.
-    """
-
-    def comparable(values: Mapping[str, Any]) -> dict[str, Any]:
-        return without_consent(values) | {"hosts": sorted(values.get("hosts", ()), key=str), "splits": ()}
-
-    wanted = comparable(stored(arguments))
+    """Return the newest started operation of this kind with the same arguments (see `_comparable`), if any."""
+    wanted = _comparable(stored(arguments))
     for record in reversed(records.operations()):
-        if record.state.kind == kind and not record.deferred and comparable(record.arguments) == wanted:
+        if record.state.kind == kind and not record.deferred and _comparable(record.arguments) == wanted:
             return record
     return None
+
+
+def _comparable(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return journalled arguments without what may differ between two identical requests.
+
+    That is the consent to the losses of drains, the order of hosts, which follows the VIP, and the splits of batches.
+    """
+    comparable = without_consent(arguments)
+    comparable["hosts"] = sorted(arguments.get("hosts", ()), key=str)
+    comparable["splits"] = ()
+    return comparable
 
 
 def replace_consent(records: Records, id: str, request: Document) -> None:
@@ -78,91 +91,132 @@ def replace_consent(records: Records, id: str, request: Document) -> None:
         records.put_operation(msgspec.structs.replace(record, arguments=record.arguments | {"drain": drain}))
 
 
-def resume_blocker(records: Records, record: OperationRecord) -> str:
-    """Return why an operation cannot be resumed, or "": nothing is left, or a later operation replaced it."""
+def resume_blocker(records: Records, record: OperationRecord) -> str | None:
+    """Return why an operation cannot be resumed (nothing is left, or a later one replaced it), or None if it can."""
     if not record.deferred and all(phase.status == "done" for phase in record.state.phases):
         return f"it has no phases left to run (status: {record.state.status})"
     for later in records.operations():
         if _supersedes(later, record):
             return f"it was superseded by {later.state.id} ({later.state.title})"
-    return ""
+    return None
 
 
 def superseded_by(record: OperationRecord, operations: Iterable[OperationRecord]) -> str:
-    """Return the ID of the later operation that made a stopped one history, or "".
-
-    Resetting some of its hosts does not: its work on the others is still unfinished.
-    """
-    left = set(record.hosts)
+    """Return OperationState.superseded_by: the ID of the later operation that made a stopped one needless, or ""."""
+    remaining_hosts = set(record.hosts)
     for later in operations:
-        if _supersedes(later, record):
-            left -= set(later.hosts) if later.state.kind == "reset" else set(left)
-            if not left:
-                return later.state.id
+        if not _supersedes(later, record):
+            continue
+        if later.state.kind != "reset":
+            return later.state.id
+        # After the reset of some of its hosts, the operation's work on the others is still unfinished.
+        remaining_hosts -= set(later.hosts)
+        if not remaining_hosts:
+            return later.state.id
     return ""
 
 
 def _supersedes(later: OperationRecord, record: OperationRecord) -> bool:
-    if later.deferred or _number(later) <= _number(record):  # by number, because a clock may be set back
+    """Return whether `later` has started after `record`, and repeats or undoes at least a part of its work."""
+    # Numbers give the order, because a clock may be set back.
+    if later.deferred or _number(later) <= _number(record):
         return False
-    same_kind = later.state.kind == record.state.kind
-    overrides = record.state.kind in OVERRIDES.get(later.state.kind, ())
-    common = later.hosts == record.hosts or bool(set(later.hosts) & set(record.hosts))
-    if (same_kind and record.deferred) or (overrides and not record.hosts):
+    is_same_kind = later.state.kind == record.state.kind
+    is_overriding_kind = record.state.kind in OVERRIDES.get(later.state.kind, ())
+    # A deferred operation has no hosts yet, and a cluster-wide one has none at all. For them, the kind decides.
+    if is_same_kind and record.deferred:
         return True
-    return common and (same_kind or overrides or later.state.kind == "reset")
+    if is_overriding_kind and not record.hosts:
+        return True
+    have_same_subject = later.hosts == record.hosts or not set(later.hosts).isdisjoint(record.hosts)
+    return have_same_subject and (is_same_kind or is_overriding_kind or later.state.kind == "reset")
 
 
 def prune(records: Records) -> None:
     """Delete old operations, except those that created the cluster, hold up a queue, or left a host unfinished."""
     operations = records.operations()
-    ended = [operation for operation in operations if operation.state.status != "running" and not operation.deferred]
-    old = {each.state.id for each in ended[:-ENDED_KEPT]}
-    large = Counter[str]()
-    for each in reversed(ended):
-        if len(each.hosts) + len(each.state.phases) > LARGE:
-            large[each.state.kind] += 1
-            if large[each.state.kind] > LARGE_KEPT:
-                old.add(each.state.id)
-    old -= set([operation.state.id for operation in operations if operation.state.kind in ("bootstrap", "adopt")][-1:])
-    old -= {operation.state.after for operation in operations if operation.deferred}
-    if not old:
+    expired_ids = _expired_ids(operations)
+    if not expired_ids:
         return
-    newest_for = dict[str, set[str]]()
-    seen = set[str]()
-    for each in reversed(operations):
-        if each.state.id in old:
-            newest_for[each.state.id] = set(each.hosts) - seen
-        seen.update(each.hosts)
-    stopped = set[str]()  # a success must stay for as long as an earlier failure on the same host does
-    for each in operations:
-        id = each.state.id
-        succeeded = each.state.status == "succeeded"
-        hosts = filter(None, map(records.host, newest_for.get(id, ())))
-        if id in old and all(succeeded and host.joined and host.name not in stopped for host in hosts):
-            records.delete_operation(id)
-        elif not succeeded:
-            stopped.update(each.hosts)
+    last_id_by_host: dict[str, str] = {}
+    for operation in operations:
+        last_id_by_host.update(dict.fromkeys(operation.hosts, operation.state.id))
+
+    # The hosts of the earlier operations that have not succeeded, and that stay in the journal.
+    hosts_with_failure: set[str] = set()
+    for operation in operations:
+        if operation.state.id in expired_ids:
+            hosts_without_later_operation = [
+                name for name in operation.hosts if last_id_by_host[name] == operation.state.id
+            ]
+            if not any(
+                _is_needed_for_host(records, operation, name, hosts_with_failure)
+                for name in hosts_without_later_operation
+            ):
+                records.delete_operation(operation.state.id)
+                continue
+        if operation.state.status != "succeeded":
+            hosts_with_failure.update(operation.hosts)
+
+
+def _is_needed_for_host(records: Records, last: OperationRecord, name: str, hosts_with_failure: set[str]) -> bool:
+    """Return whether the `last` operation of a host must stay in the journal, however old it is."""
+    host = records.host(name)
+    if host is None:
+        return False
+    is_unfinished = last.state.status != "succeeded" or not host.joined
+    # A success must stay for as long as an earlier failure on the same host does.
+    return is_unfinished or name in hosts_with_failure
+
+
+def _expired_ids(operations: Sequence[OperationRecord]) -> set[str]:
+    """Return the IDs of the ended operations beyond ENDED_KEPT and LARGE_KEPT. `operations` has the oldest first."""
+    ended = [operation for operation in operations if operation.state.status != "running" and not operation.deferred]
+    expired_ids = {operation.state.id for operation in ended[:-ENDED_KEPT]}
+
+    large_by_kind: Counter[str] = Counter()
+    for operation in reversed(ended):
+        if len(operation.hosts) + len(operation.state.phases) > LARGE:
+            large_by_kind[operation.state.kind] += 1
+            if large_by_kind[operation.state.kind] > LARGE_KEPT:
+                expired_ids.add(operation.state.id)
+
+    # The operation that created the cluster never expires, and neither does one that a deferred operation follows.
+    creations = [operation for operation in operations if operation.state.kind in ("bootstrap", "adopt")]
+    if creations:
+        expired_ids.discard(creations[-1].state.id)
+    expired_ids -= {operation.state.after for operation in operations if operation.deferred}
+    return expired_ids
 
 
 def of_phases(phases: Iterable[Phase]) -> tuple[PhaseState, ...]:
     """Return phases in the form in which they are journalled before they start."""
     return tuple(
-        PhaseState(p.name, printable_lines(p.title), host=p.host, batch=() if p.host else p.batch) for p in phases
+        PhaseState(phase.name, printable_lines(phase.title), host=phase.host, batch=() if phase.host else phase.batch)
+        for phase in phases
     )
 
 
 def after_split(old: Sequence[PhaseState], new: Sequence[PhaseState]) -> tuple[PhaseState, ...]:
-    """Return the `new` phases. One continues the `old` one in its place if that runs, or is done for its hosts."""
+    """Return the `new` phases of a rollout whose batches have changed, with the progress that the `old` ones made."""
+    phases = list(new)
+    for position, (old_phase, new_phase) in enumerate(zip(old, new, strict=False)):
+        if _keeps_progress(old_phase, new_phase):
+            phases[position] = msgspec.structs.replace(
+                old_phase, title=new_phase.title, host=new_phase.host, batch=new_phase.batch
+            )
+    return tuple(phases)
 
-    def continued(before: PhaseState, after: PhaseState) -> PhaseState:
-        is_part = before.name == after.name and set(after.batch or (after.host,)) < set(before.batch)
-        is_done = before.status == "done" and (is_part or before.title == after.title)
-        if is_done or (before.status, before.name) == ("running", after.name):
-            return msgspec.structs.replace(before, title=after.title, host=after.host, batch=after.batch)
-        return after
 
-    return (*map(continued, old, new), *new[len(old) :])
+def _keeps_progress(old: PhaseState, new: PhaseState) -> bool:
+    """Return whether a phase takes over the status of the one that had its position before a split."""
+    if old.status == "running":
+        return old.name == new.name
+    if old.status == "done":
+        new_hosts = set(new.batch or (new.host,))
+        is_for_part_of_batch = old.name == new.name and new_hosts < set(old.batch)
+        return is_for_part_of_batch or old.title == new.title
+    return False
 
 
 def update_phase(records: Records, id: str, position: int, **changes: object) -> None:

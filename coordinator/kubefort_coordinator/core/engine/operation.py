@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeVar
 
+from kubefort.errors import InvalidInput
 from kubefort.model.document import Document
 from kubefort.model.operations.operation import Loss, OperationState
 from msgspec.structs import replace
@@ -179,6 +180,13 @@ class OperationType(Generic[A]):
 
 Kinds = Mapping[str, OperationType[Any]]
 """Types of operation, by name."""
+
+
+def require_kind(kinds: Kinds, name: str) -> OperationType[Any]:
+    """Return the kind of operation with this name. Raises InvalidInput if there is none."""
+    if name not in kinds:
+        raise InvalidInput(f"unknown kind of operation {name!r}", f"choose from {', '.join(sorted(kinds))}")
+    return kinds[name]
 
 
 def interruption(kinds: Kinds, running: str, new: str, *, same_host: bool) -> Interruption:

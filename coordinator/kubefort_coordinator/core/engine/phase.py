@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
@@ -85,7 +85,7 @@ class Phase(ABC):
     KubefortError to fail the operation, or Unavailable to be retried.
 
     Attributes:
-        host: The host that the phase acts on; "" if it acts on several.
+        host: The host that the phase acts on, as in the journal: "" if it acts on several or on the whole cluster.
         name: The stable identifier of the phase in the journal and in JSON output.
         deadline: Seconds that the phase may go without progress (see Wait), counted again from zero after a resume.
         timeout_hint: What to run if the deadline passes; by default, the command that resumes the operation.
@@ -122,10 +122,12 @@ class Phase(ABC):
         """Make as much progress as is possible without waiting."""
 
     def operation_id(self, coordinator: Coordinator) -> str:
-        """Return the ID of the operation that is running this phase, for a hint."""
-        running = (each.state for each in coordinator.records.running())
-        own = (self.title, "running")
-        return next((each.id for each in running if any((p.title, p.status) == own for p in each.phases)), "ID")
+        """Return the ID of the operation that is running this phase, for a hint; or else the placeholder "ID"."""
+        title = self.title
+        for operation in coordinator.records.running():
+            if any(phase.status == "running" and phase.title == title for phase in operation.state.phases):
+                return operation.state.id
+        return "ID"
 
 
 @dataclass(frozen=True)
@@ -145,46 +147,62 @@ class BatchPhase(Phase):
         return self.hosts
 
 
-def wait_for_all(waits: list[str], retry_after: float = 5.0, *, later: int = 0) -> Outcome:
-    """Return DONE if all "waiting for" texts are empty; otherwise a Wait with the first and a count of the rest.
+def wait_for_all(waits: Sequence[str | None], retry_after: float = 5.0, *, later: int = 0) -> Outcome:
+    """Return a Wait with the first of `waits` and a count of the rest, or DONE if there is nothing to wait for.
 
-    A phase that works in stages passes the number of items in its `later` stages, so that each stage shows progress.
+    Each item completes "waiting for ...", or is None if it is finished. A phase that works in stages passes the number
+    of items in its `later` stages, so that each stage shows progress.
     """
     pending = [wait for wait in waits if wait]
     if not pending:
         return DONE
-    more = f" (and {len(pending) - 1} more)" if len(pending) > 1 else ""
-    return Wait(pending[0] + more, retry_after, left=len(pending) + later)
+    waiting_for = pending[0]
+    if len(pending) > 1:
+        waiting_for += f" (and {len(pending) - 1} more)"
+    return Wait(waiting_for, retry_after, left=len(pending) + later)
+
+
+class _StepPacer:
+    """Spaces out the steps of a batch. A step's commits block the event loop, which must also serve other calls."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._clock = asyncio.get_running_loop().time
+        self._previous_step_began = self._clock()
+
+    async def wait_for_turn(self) -> None:
+        """Rest about as long as the previous step took. An operator's call needs dozens of passes of the event loop."""
+        async with self._lock:
+            blocked_s = self._clock() - self._previous_step_began
+            rest_s = min(blocked_s, MAX_STEP_REST_S) if blocked_s > MIN_STEP_REST_S else 0
+            await asyncio.sleep(rest_s)
+            self._previous_step_began = self._clock()
 
 
 async def wait_concurrently(
-    hosts: Iterable[str], step: Callable[[str], Awaitable[str]], finished: set[str], retry_after: float = 0.5
+    hosts: Iterable[str], step: Callable[[str], Awaitable[str | None]], finished: set[str], retry_after: float = 0.5
 ) -> Outcome:
     """Run one step for each host of a batch, AT_ONCE at a time. A host that raises Unavailable does not block others.
 
-    `finished` collects the hosts whose step returned "", which later calls skip. It is emptied when all have finished.
+    `step` returns what its host waits for, or None if the host has finished. `finished` collects those hosts, so that
+    later calls skip them. It is emptied when all have finished.
     """
     names = [name for name in hosts if name not in finished]
-    turn = asyncio.Lock()
-    clock = asyncio.get_running_loop().time
-    began = clock()
+    pacer = _StepPacer()
 
-    async def step_in_turn(name: str) -> str:
-        # A step's commits block the event loop, and an operator's call needs dozens of its passes.
-        nonlocal began
-        async with turn:
-            blocked = clock() - began
-            await asyncio.sleep(min(blocked, MAX_STEP_REST_S) if blocked > MIN_STEP_REST_S else 0)
-            began = clock()
+    async def paced_step(name: str) -> str | None:
+        await pacer.wait_for_turn()
         return await step(name)
 
-    answers = await fan_out(names, step_in_turn, timeout=None, at_once=AT_ONCE)
-    waits = answers.results
+    answers = await fan_out(names, paced_step, timeout=None, at_once=AT_ONCE)
+    wait_by_host = answers.results
     for name, error in answers.failures.items():
         if not isinstance(error, Unavailable):
             raise error
-        waits[name] = error.message
-    finished.update(name for name in names if not waits[name])
-    if not any(waits.values()):
+        wait_by_host[name] = error.message
+
+    if any(wait_by_host.values()):
+        finished.update(name for name in names if not wait_by_host[name])
+    else:
         finished.clear()
-    return wait_for_all([waits[name] for name in names], retry_after)
+    return wait_for_all([wait_by_host[name] for name in names], retry_after)

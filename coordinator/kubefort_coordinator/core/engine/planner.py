@@ -6,8 +6,7 @@ import hashlib
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
-from typing import Generic
+from typing import Any, Generic
 
 import msgspec
 from kubefort.errors import Refused
@@ -19,7 +18,7 @@ from kubefort.model.text import first_lines, printable_lines
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.concurrency import interruption
-from kubefort_coordinator.core.engine.operation import A, with_live_warnings
+from kubefort_coordinator.core.engine.operation import A, OperationType, with_live_warnings
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util import off_loop
@@ -29,8 +28,8 @@ from kubefort_coordinator.core.util import off_loop
 class Steps:
     """A planner's result: `operations` as (kind, arguments), in order. See Plan for the other fields.
 
-    Only the first kind is checked against the running operations. A later one waits for a conflicting operation.
-    If there are `unconfirmed` removals or steps of etcd, the steps can only be previewed.
+    Only the first operation is checked against the running ones. A later one waits for a conflicting operation.
+    If the operator has yet to confirm a removal or a step of etcd (`unconfirmed`), the steps can only be previewed.
     """
 
     operations: tuple[tuple[str, Document], ...]
@@ -69,46 +68,58 @@ async def preview(planner: Planner[A], arguments: A, runner: Runner, coordinator
     """Return the plan without changing anything. Raises Refused or InvalidInput if `start` would."""
     steps = await off_loop.run(lambda: planner.plan(arguments, coordinator))
     states: list[OperationState] = []
-    differences = steps.differences
-    for name, step in steps.operations:
-        kind = runner.kind(name)
-        if states:
-            state = OperationState("", name, kind.title(step), "queued", ())
-            if planner.predictable:
-                resolved = kind.admission.resolve(step, coordinator)
-                listed = (
-                    PhaseState(phase.name, phase.title, host=phase.host) for phase in kind.phases(resolved, coordinator)
-                )
-                warnings = await off_loop.run(partial(kind.preview.warnings, resolved, coordinator))
-                state = msgspec.structs.replace(state, phases=tuple(listed), warnings=warnings)
+    differences = list(steps.differences)
+    for kind_name, step_arguments in steps.operations:
+        kind = runner.kind(kind_name)
+        if not states:
+            state = await off_loop.run(partial(runner.begin, kind_name, step_arguments, dry_run=True))
         else:
-            state = await off_loop.run(partial(runner.begin, name, step, dry_run=True))
+            state = await _preview_queued(kind, step_arguments, coordinator, with_phases=planner.predictable)
+
         # The first operation that drains may be queued, and its losses are confirmed now.
-        if planner.predictable or all(each.kind != name for each in states):
-            state = with_live_warnings(state, await kind.preview.live_warnings(step, coordinator))
-        found = await kind.preview.consequences(step, coordinator)
-        lost = (each for each in found if isinstance(each, Loss))
-        states.append(msgspec.structs.replace(state, losses=(*state.losses, *lost)))
-        differences += tuple(each for each in found if isinstance(each, str))
-    return Plan(tuple(states), differences, steps.warnings, steps.removals, steps.kept, steps.etcd_steps)
+        is_first_of_its_kind = all(earlier.kind != kind_name for earlier in states)
+        if planner.predictable or is_first_of_its_kind:
+            state = with_live_warnings(state, await kind.preview.live_warnings(step_arguments, coordinator))
+
+        consequences = await kind.preview.consequences(step_arguments, coordinator)
+        differences += [consequence for consequence in consequences if isinstance(consequence, str)]
+        losses = [consequence for consequence in consequences if isinstance(consequence, Loss)]
+        states.append(msgspec.structs.replace(state, losses=(*state.losses, *losses)))
+    return Plan(tuple(states), tuple(differences), steps.warnings, steps.removals, steps.kept, steps.etcd_steps)
+
+
+async def _preview_queued(
+    kind: OperationType[Any], arguments: Document, coordinator: Coordinator, *, with_phases: bool
+) -> OperationState:
+    """Return the state that a dry run shows for an operation after the first. `with_phases` also adds its warnings."""
+    state = OperationState(id="", kind=kind.name, title=kind.title(arguments), status="queued", phases=())
+    if not with_phases:
+        return state
+    resolved = kind.admission.resolve(arguments, coordinator)
+    phases = tuple(PhaseState(phase.name, phase.title, host=phase.host) for phase in kind.phases(resolved, coordinator))
+    warnings = await off_loop.run(partial(kind.preview.warnings, resolved, coordinator))
+    return msgspec.structs.replace(state, phases=phases, warnings=warnings)
 
 
 async def require_consent(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator) -> None:
     """Raise Refused if the plan has a loss that the request does not confirm. A running request has been confirmed."""
-    confirmed = planner.confirmed(arguments)
-    request = _request(planner, arguments)
-    if confirmed is None or any(each.request == request for each in coordinator.records.running()):
+    confirmed_messages = planner.confirmed(arguments)
+    if confirmed_messages is None:
+        return
+    request = _request_id(planner, arguments)
+    if any(operation.request == request for operation in coordinator.records.running()):
         return
     steps = await off_loop.run(lambda: planner.plan(arguments, coordinator))
-    found = [
-        consequence
-        for name, step in steps.operations
-        for consequence in await runner.kind(name).preview.consequences(step, coordinator)
-    ]
-    _refuse([each.message for each in found if isinstance(each, Loss) and each.message not in confirmed])
+    unconfirmed: list[str] = []
+    for kind_name, step_arguments in steps.operations:
+        for consequence in await runner.kind(kind_name).preview.consequences(step_arguments, coordinator):
+            if isinstance(consequence, Loss) and consequence.message not in confirmed_messages:
+                unconfirmed.append(consequence.message)
+    _refuse_if_unconfirmed(unconfirmed)
 
 
-def _request(planner: Planner[A], arguments: A) -> str:
+def _request_id(planner: Planner[A], arguments: A) -> str:
+    """Return "<planner>:<digest>", by which OperationRecord.request recognizes a repeated request."""
     return f"{planner.name}:{hashlib.sha256(planner.identity(arguments)).hexdigest()}"
 
 
@@ -119,80 +130,116 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
     may have changed: the runner resumes the first operation if it is the same, and the rest of the queue is replaced.
     """
     records = coordinator.records
-    request = _request(planner, arguments)
+    request = _request_id(planner, arguments)
     earlier = [operation for operation in records.operations() if operation.request.partition(":")[0] == planner.name]
-    if running := next((each for each in earlier if each.state.status == "running"), None):
+    running = next((operation for operation in earlier if operation.state.status == "running"), None)
+    if running is not None:
         id = running.state.id
-        if running.request != request:
-            if only_waits(running.state, coordinator.clock()):
-                steps = _confirmed(planner.plan(arguments, coordinator))
-                if started := _start_concurrently(running, steps, requested_by, runner, coordinator):
-                    return started
-            raise Refused(
-                f"another operation is running for a different request: {running.state.title} ({id})",
-                f"wait for it with `kfctl operation watch {id}`, or run `kfctl operation abort {id}`",
-            )
-        return Plan(_states(runner, coordinator, id))
-    steps = _confirmed(planner.plan(arguments, coordinator))
-    replanned = [(name, journal.without_consent(journal.stored(step))) for name, step in steps.operations]
+        if running.request == request:
+            return Plan(_queue_states(runner, coordinator, id))
+        if only_waits(running.state, coordinator.clock()):
+            steps = _confirmed_steps(planner, arguments, coordinator)
+            if started := _start_concurrently(running, steps, requested_by, runner, coordinator):
+                return started
+        raise Refused(
+            f"another operation is running for a different request: {running.state.title} ({id})",
+            f"wait for it with `kfctl operation watch {id}`, or run `kfctl operation abort {id}`",
+        )
+
+    steps = _confirmed_steps(planner, arguments, coordinator)
+    first_id = None
     with coordinator.publisher.transaction():
-        for record in earlier:
-            if record.deferred and records.operation(record.state.id) is not None:
-                queue.drop_after(coordinator, record.state.after, replanned)
-        first = _journal(steps, request, requested_by, runner, coordinator) if steps.operations else ""
-    states = _states(runner, coordinator, first)
+        _drop_deferred(earlier, steps, coordinator)
+        if steps.operations:
+            first_id = _journal_queue(steps.operations, runner, coordinator, request=request, requested_by=requested_by)
+    states = () if first_id is None else _queue_states(runner, coordinator, first_id)
     return Plan(states, steps.differences, steps.warnings, steps.removals, steps.kept, steps.etcd_steps)
 
 
-def _confirmed(steps: Steps) -> Steps:
-    _refuse(steps.unconfirmed)
+def _confirmed_steps(planner: Planner[A], arguments: A, coordinator: Coordinator) -> Steps:
+    """Plan the request. Raises Refused if the operator has yet to confirm one of its steps."""
+    steps = planner.plan(arguments, coordinator)
+    _refuse_if_unconfirmed(steps.unconfirmed)
     return steps
 
 
-def _refuse(unconfirmed: Sequence[str]) -> None:
+def _refuse_if_unconfirmed(unconfirmed: Sequence[str]) -> None:
     if unconfirmed:
         hint = "nothing was changed; re-run the command and confirm, or pass --yes"
         raise Refused(f"cannot continue without a confirmation: {'; '.join(first_lines(unconfirmed))}", hint)
 
 
+def _drop_deferred(earlier: Sequence[OperationRecord], new_steps: Steps, coordinator: Coordinator) -> None:
+    """Delete the operations that earlier requests have queued and not started, because the new steps replace them."""
+    replanned = [
+        (kind_name, journal.without_consent(journal.stored(arguments))) for kind_name, arguments in new_steps.operations
+    ]
+    for record in earlier:
+        # An earlier pass may have dropped this operation together with its predecessor.
+        if record.deferred and coordinator.records.operation(record.state.id) is not None:
+            queue.drop_after(coordinator, record.state.after, replanned)
+
+
 def _start_concurrently(
     running: OperationRecord, steps: Steps, requested_by: str, runner: Runner, coordinator: Coordinator
 ) -> Plan | None:
-    """Start the first operations, such as turning fencing off, as far as they do not conflict with a waiting one."""
-    needs = runner.kind(running.state.kind).needs
-    free = tuple(
-        takewhile(
-            lambda step: interruption(needs, runner.kind(step[0]).needs, same_host=True) == "concurrent",
-            steps.operations,
-        )
-    )
-    if not free:
+    """Start the leading operations of `steps` that do not conflict with `running`, such as turning fencing off.
+
+    Return their plan, with a warning about the others, or None if the very first one conflicts.
+    """
+    running_needs = runner.kind(running.state.kind).needs
+    concurrent: list[tuple[str, Document]] = []
+    for kind_name, arguments in steps.operations:
+        if interruption(running_needs, runner.kind(kind_name).needs, same_host=True) != "concurrent":
+            break
+        concurrent.append((kind_name, arguments))
+    if not concurrent:
         return None
     with coordinator.publisher.transaction():
-        first = _journal(Steps(free), "", requested_by, runner, coordinator)
-    left = ", ".join(runner.kind(name).title(step) for name, step in steps.operations[len(free) :])
-    warning = f"not started while {running.state.id} is running: {left}; run the command again afterwards"
-    return Plan(_states(runner, coordinator, first), steps.differences, (*steps.warnings, *([warning] if left else [])))
+        first_id = _journal_queue(concurrent, runner, coordinator, requested_by=requested_by)
+
+    warnings = list(steps.warnings)
+    if not_started := steps.operations[len(concurrent) :]:
+        titles = ", ".join(runner.kind(kind_name).title(arguments) for kind_name, arguments in not_started)
+        warnings.append(f"not started while {running.state.id} is running: {titles}; run the command again afterwards")
+    return Plan(_queue_states(runner, coordinator, first_id), steps.differences, tuple(warnings))
 
 
-def _journal(steps: Steps, request: str, requested_by: str, runner: Runner, coordinator: Coordinator) -> str:
-    """Begin the first operation, queue the others behind it, and return the ID of the first."""
+def _journal_queue(
+    operations: Sequence[tuple[str, Document]],
+    runner: Runner,
+    coordinator: Coordinator,
+    *,
+    requested_by: str,
+    request: str = "",
+) -> str:
+    """Begin the first of these (kind, arguments), queue the others behind it, and return the ID of the first.
+
+    For `request`, see OperationRecord.
+    """
     records = coordinator.records
-    (name, step), *later = steps.operations
-    first = runner.begin(name, step, requested_by=requested_by).id
-    last = msgspec.structs.replace(records.require_operation(first), request=request)
-    records.put_operation(last)
-    for name, step in later:
-        id = journal.new_id(records, name)
-        title = printable_lines(runner.kind(name).title(step))
-        journal.update(records, last, next=id)
+    first_kind_name, first_arguments = operations[0]
+    first_id = runner.begin(first_kind_name, first_arguments, requested_by=requested_by).id
+    previous = msgspec.structs.replace(records.require_operation(first_id), request=request)
+    records.put_operation(previous)
+
+    for kind_name, arguments in operations[1:]:
         state = OperationState(
-            id, name, title, "queued", (), created=coordinator.clock(), requested_by=requested_by, after=last.state.id
+            id=journal.new_id(records, kind_name),
+            kind=kind_name,
+            title=printable_lines(runner.kind(kind_name).title(arguments)),
+            status="queued",
+            phases=(),
+            created=coordinator.clock(),
+            requested_by=requested_by,
+            after=previous.state.id,
         )
-        last = OperationRecord(state, journal.stored(step), deferred=True, request=request)
-        records.put_operation(last)
-    return first
+        journal.update(records, previous, next=state.id)
+        record = OperationRecord(state, journal.stored(arguments), deferred=True, request=request)
+        records.put_operation(record)
+        previous = record
+    return first_id
 
 
-def _states(runner: Runner, coordinator: Coordinator, first: str) -> tuple[OperationState, ...]:
-    return tuple(runner.state(each.state.id) for each in queue.starting_at(coordinator.records, first))
+def _queue_states(runner: Runner, coordinator: Coordinator, first_id: str) -> tuple[OperationState, ...]:
+    return tuple(runner.state(record.state.id) for record in queue.starting_at(coordinator.records, first_id))

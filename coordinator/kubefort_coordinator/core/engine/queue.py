@@ -23,19 +23,23 @@ RECONNECT_S = 30.0
 
 
 def starting_at(records: Records, id: str) -> list[OperationRecord]:
-    """Return the operation `id` and all that follow it in its queue; empty if `id` is ""."""
-    found = []
-    while id and (record := records.operation(id)) is not None:
-        found.append(record)
+    """Return the operation `id` and all that follow it in its queue. The last one has no ID in `next`."""
+    operations: list[OperationRecord] = []
+    while id:
+        record = records.operation(id)
+        if record is None:
+            break
+        operations.append(record)
         id = record.state.next
-    return found
+    return operations
 
 
 def blocker(records: Records, id: str) -> str:
     """Return the ID of the running or stopped operation that `id` waits for; `id` itself if it is not queued."""
-    while (state := records.require_operation(id).state).status == "queued":
-        id = state.after
-    return id
+    state = records.require_operation(id).state
+    while state.status == "queued":
+        state = records.require_operation(state.after).state
+    return state.id
 
 
 def is_blocked(records: Records, record: OperationRecord) -> bool:
@@ -47,14 +51,14 @@ def advance(coordinator: Coordinator, succeeded: OperationRecord) -> None:
     """Start the operation after `succeeded`, or pause it if the pause was requested during the last phase."""
     records = coordinator.records
     now = coordinator.clock()
-    record = records.operation(succeeded.state.next) if succeeded.state.next else None
-    if record is None or record.state.status != "queued":
+    following = records.operation(succeeded.state.next) if succeeded.state.next else None
+    if following is None or following.state.status != "queued":
         return
     if succeeded.pausing:
-        hint = journal.resume_hint(record.state.id)
-        journal.update(records, record, status="paused", created=now, ended=now, hint=hint)
+        hint = journal.resume_hint(following.state.id)
+        journal.update(records, following, status="paused", created=now, ended=now, hint=hint)
     else:
-        journal.update(records, record, status="running", created=now)
+        journal.update(records, following, status="running", created=now)
 
 
 async def wait_for_agents(coordinator: Coordinator) -> None:
@@ -62,46 +66,61 @@ async def wait_for_agents(coordinator: Coordinator) -> None:
 
     The wait is limited, because agents that keep connecting and disconnecting would otherwise prolong it forever.
     """
-    deadline = coordinator.monotonic() + RECONNECT_S + (pace := coordinator.pacing.workers()).ping_s + pace.spread_s
+    pace = coordinator.pacing.workers()
+    deadline = coordinator.monotonic() + RECONNECT_S + pace.ping_s + pace.spread_s
     while coordinator.monotonic() < deadline:
-        seen = coordinator.changed.count
-        if not any(
-            0 < coordinator.sessions.disconnected_for(host.name) < RECONNECT_S for host in coordinator.hosts.members()
-        ):
+        changes_seen = coordinator.changed.count
+        if not any(_has_just_disconnected(coordinator, host.name) for host in coordinator.hosts.members()):
             return
-        await coordinator.changed.wait(seen, 1.0)
+        await coordinator.changed.wait(changes_seen, 1.0)
+
+
+def _has_just_disconnected(coordinator: Coordinator, name: str) -> bool:
+    return 0 < coordinator.sessions.disconnected_for(name) < RECONNECT_S
 
 
 def drop_after(coordinator: Coordinator, id: str, replanned: Collection[tuple[str, dict[str, object]]] = ()) -> None:
-    """Delete the deferred operations after `id`, with an event for each whose (kind, arguments) is not in `replanned`.
+    """Delete the deferred operations that are queued after `id`, and record an event for each.
 
-    The arguments in `replanned` are without their consent, which does not make an operation another one.
-    What remains of the queue no longer fulfils its request, so a repeated request must not attach to it.
+    There is no event for an operation that the caller is about to queue again. `replanned` lists those as (kind,
+    journalled arguments without consent).
     """
     records = coordinator.records
-    first, *rest = starting_at(records, id)
-    if not rest:
+    kept, *dropped = starting_at(records, id)
+    if not dropped:
         return
-    journal.update(records, first, next="")
-    for record in rest:
+    journal.update(records, kept, next="")
+    for record in dropped:
         state = record.state
         records.delete_operation(state.id)
         if (state.kind, journal.without_consent(record.arguments)) not in replanned:
             message = f"{state.title} ({state.id}) was removed from the queue: a newer request replaces it"
             coordinator.events.record("", "OperationDequeued", message, warning=True)
+
+    # What remains of the queue no longer fulfils its request ("<planner>:<digest>"). Without the digest, a repeated
+    # request does not attach to it.
+    planner_name = kept.request.partition(":")[0]
     for record in records.operations():
-        if record.request == first.request:
-            records.put_operation(msgspec.structs.replace(record, request=first.request.partition(":")[0]))
+        if record.request == kept.request:
+            records.put_operation(msgspec.structs.replace(record, request=planner_name))
 
 
 def drop_outdated(coordinator: Coordinator) -> None:
     """Delete deferred operations that a newer operation replaced, or that wait for one that cannot be resumed."""
     records = coordinator.records
-    for id in [operation.state.id for operation in records.operations() if operation.deferred]:
+    deferred_ids = [operation.state.id for operation in records.operations() if operation.deferred]
+    for id in deferred_ids:
+        # An earlier pass may have dropped this operation together with its predecessor.
         record = records.operation(id)
         if record is None or record.state.status == "running":
             continue
-        before = records.require_operation(record.state.after)
-        stopped = before.state.status not in ("running", "succeeded")
-        if journal.resume_blocker(records, record) or (stopped and journal.resume_blocker(records, before)):
-            drop_after(coordinator, before.state.id)
+        predecessor = records.require_operation(record.state.after)
+        is_superseded = journal.resume_blocker(records, record) is not None
+        if is_superseded or _has_stopped_for_good(records, predecessor):
+            drop_after(coordinator, predecessor.state.id)
+
+
+def _has_stopped_for_good(records: Records, record: OperationRecord) -> bool:
+    if record.state.status in ("running", "succeeded"):
+        return False
+    return journal.resume_blocker(records, record) is not None

@@ -179,7 +179,7 @@ async def return_to_service(coordinator: Coordinator, name: str) -> str:
     Returns what to wait for, or "".
     """
     if any(name in operation.worked for operation in coordinator.records.running()):
-        return await feature.prepare(coordinator, hooks.ReturnToService(name))
+        return await feature.prepare(coordinator, hooks.ReturnToService(name)) or ""
     return await release_in_rollout(coordinator, name)
 
 

@@ -63,7 +63,7 @@ class Eviction:
         self._progress.kept_pods = bool(kept)
         wait = await self._wait_before_cordon()
         wait = wait or await self._cordon()
-        wait = wait or await feature.prepare(self.coordinator, hooks.Evict(self.name))
+        wait = wait or await feature.prepare(self.coordinator, hooks.Evict(self.name)) or ""
         return wait or await self._remove_pods(kept)
 
     async def with_deadline(self, attempt: Awaitable[str]) -> str:

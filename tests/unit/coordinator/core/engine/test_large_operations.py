@@ -101,7 +101,7 @@ async def test_an_expensive_phase_does_not_run_after_every_change(
         return Wait("all hosts")
 
     monkeypatch.setattr(time, "thread_time", lambda: used[0])
-    monkeypatch.setattr("kubefort_coordinator.core.engine.runner.MAX_REST_S", 600.0)
+    monkeypatch.setattr("kubefort_coordinator.core.engine.executor.MAX_REST_S", 600.0)
     bench.steps["a"] = expensive
     bench.runner.begin("restart", Arguments())
     await bench.until(lambda: bool(bench.log))

@@ -199,7 +199,7 @@ async def test_runner_stops_if_a_failure_cannot_be_journalled(bench: Bench, monk
         raise OSError("the disk is full")
 
     bench.steps["a"] = fail
-    monkeypatch.setattr(bench.runner, "_stop", fail)
+    monkeypatch.setattr(bench.runner._executor, "_stop", fail)
     bench.runner.begin("join", Arguments())
     assert bench.task is not None
     with pytest.raises(OSError, match="the disk is full"):

@@ -14,8 +14,8 @@ from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import health_gates
 from kubefort_coordinator.core.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.engine.executor import Executor
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Wait
-from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.phases.restart import Restart
 from kubefort_coordinator.core.rollout.gate import HealthGate, NextBatch, RecordProblems
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, OperationRecord
@@ -49,7 +49,7 @@ class Api:
 
 @pytest.fixture
 async def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
-    monkeypatch.setattr(Runner, "_execute", lambda *_: asyncio.Event().wait())  # the tests run the phases themselves
+    monkeypatch.setattr(Executor, "execute", lambda *_: asyncio.Event().wait())  # the tests run the phases themselves
     result = Fleet(tmp_path)
     yield result
     await result.close()

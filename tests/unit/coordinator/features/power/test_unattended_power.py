@@ -154,7 +154,7 @@ class Rack:
             await asyncio.gather(*self.controller.tasks.values())
             for each in self.runner.states():
                 if each.status == "running" and each.kind != "reboot":
-                    await asyncio.wait_for(self.runner._execute(each.id), 60)
+                    await asyncio.wait_for(self.runner._executor.execute(each.id), 60)
 
     def refusal(self, name: str) -> str:
         return self.coordinator.memory(PowerMemory).fence_refusals[name].reason
