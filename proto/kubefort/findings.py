@@ -466,6 +466,7 @@ AGENT_DISCONNECTED = declare(
     "the agent is not connected",
     fixes.power_on("{host}", "power {host} on, if it is off"),
 )
+"""Its fix is for the hosts of a large group, of which only the name is known. So is that of HOST_OFF."""
 HOST_UNREACHABLE = declare("HostUnreachable", "error", "the host is unreachable")
 HOST_OFF = declare("HostPoweredOff", "error", "the host is powered off", fixes.power_on("{host}", "power {host} on"))
 HOST_FENCED = declare("HostFenced", "error", "the host is fenced")

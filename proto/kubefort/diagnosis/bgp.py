@@ -15,7 +15,7 @@ _PING = fixes.inspect("ping", "-c", "3", "{peer}", host="{host}")
 _APPLY = "in cluster.yaml, and run `kfctl apply`"
 _ALLOW = fixes.by_hand(f"allow TCP port {bgp.BGP_PORT} from {{address}} to {{peer}}, on the router and on the host")
 _CAUSES: dict[BgpFailure, tuple[str, Fixes]] = {
-    # failure: what is wrong, and what to do
+    # failure: the message, and the fixes with the fields that _fill_in replaces
     BgpFailure.LOCAL_AS: (
         "the BGP peer expects another AS number of the host",
         (
@@ -100,7 +100,10 @@ def examine(host: str, status: NodeStatus) -> Iterator[Finding]:
 
 
 def of_session(session: BgpSession, host: str, *, are_all_down: bool = False) -> Finding:
-    """Return the finding for a session that is down, or whose BFD is. It is an error if the host has no other."""
+    """Return the finding for a session that is down, or whose BFD is down.
+
+    A session that is down is an error if all sessions of the host are, and otherwise a warning.
+    """
     source = session.source or "none"
     endpoints = f"peer {session.peer} (AS {session.peer_as}), local address {source}, local AS {session.local_as}"
     if session.established:

@@ -151,7 +151,7 @@ def _check_single_endpoint(overview: Overview) -> Iterator[Finding]:
         return
     control_planes = {host.address: host.name for host in overview.control_planes}
     message = on_one_host(overview.cluster, control_planes)
-    if not message:
+    if message is None:
         return
     has_one_control_plane = len(control_planes) == 1
     detail = "if that host is lost, kubectl stops working"
@@ -164,11 +164,11 @@ def _check_single_endpoint(overview: Overview) -> Iterator[Finding]:
     yield findings.ENDPOINT_ON_ONE_HOST.report(message, detail, fixes=tuple(todo))
 
 
-def on_one_host(cluster: Cluster, control_planes: Mapping[str, str]) -> str:
-    """Return a warning if the API endpoint is the address of a control-plane host (address → name), or else ""."""
+def on_one_host(cluster: Cluster, control_planes: Mapping[str, str]) -> str | None:
+    """Return a warning if the API endpoint is the address of a control-plane host (address → name), or else None."""
     endpoint_address = cluster.endpoint.rpartition(":")[0].strip("[]")
     name = control_planes.get(endpoint_address)
-    return f"the cluster depends on {name}, because its address is the API endpoint" if name else ""
+    return f"the cluster depends on {name}, because its address is the API endpoint" if name else None
 
 
 def _check_single_coordinator(overview: Overview) -> Iterator[Finding]:

@@ -85,8 +85,8 @@ def next_change(host: HostOverview, now: float) -> float:
 def _check_connection(host: HostOverview, overview: Overview) -> Iterator[Finding]:
     """Report why the agent is rejected or not connected, and the state of the host's fencing."""
     if host.refusal:
-        hint = fixes.hinted(host.refused_hint) or None
-        yield findings.HOST_REFUSED.report(detail=host.refusal, fixes=hint, hosts=(host.name,), variant=host.refusal)
+        todo = fixes.hinted(host.refused_hint) or findings.HOST_REFUSED.fixes_for(host.name)
+        yield findings.HOST_REFUSED.report(detail=host.refusal, fixes=todo, hosts=(host.name,), variant=host.refusal)
     if host.identity != "valid":
         state = "has expired" if host.identity == "expired" else "was revoked"
         message = f"the agent's client certificate {state}"

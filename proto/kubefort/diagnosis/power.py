@@ -65,7 +65,7 @@ def check_fencing(host: HostOverview, now: float) -> Iterator[Finding]:
     elif power.refusal and power.refusal.reason not in _EXPECTED_REFUSALS:
         yield findings.HOST_NOT_FENCED.report(
             detail=power.refusal.message,
-            fixes=fixes.hinted(power.refusal.hint) or None,
+            fixes=fixes.hinted(power.refusal.hint) or findings.HOST_NOT_FENCED.fixes,
             hosts=(host.name,),
             subject=power.refusal.reason,
         )

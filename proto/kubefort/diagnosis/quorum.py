@@ -180,7 +180,8 @@ def power_on(names: Sequence[str]) -> Fixes:
 
 def _has_custom_etcd_settings(cluster: Cluster) -> bool:
     etcd = cluster.component("etcd")
-    return bool(etcd.extra_args or etcd.extra_envs or etcd.extra_volumes or etcd.patch or cluster.files)
+    settings = (etcd.extra_args, etcd.extra_envs, etcd.extra_volumes, etcd.patch, cluster.files)
+    return any(settings)
 
 
 def _restore_fixes(members: _VotingMembers, overview: Overview) -> Iterator[Fix]:

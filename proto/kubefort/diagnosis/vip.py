@@ -22,12 +22,13 @@ class VipCandidate:
     """A host that can hold the virtual IP.
 
     Attributes:
-        known: Whether the rest is current. If not, the host may or may not hold the address.
+        known: Whether the host's report is current. If not, the host may or may not hold the address.
         holds: Whether the host holds the address or, if `anycast`, announces it over BGP.
         answers: Whether kubefort-vip responds on the host.
         status: None if kubefort-vip does not respond, or responds in a format that this version cannot decode.
         clock: The host's clock minus the coordinator's in seconds, or None if unknown.
-        etcd: The reason why etcd is unhealthy on the host, or "" if it is healthy.
+        etcd: The reason why etcd is unhealthy on the host, or None.
+        anycast: Whether the virtual IP is announced over BGP, by any number of hosts, instead of held with VRRP.
     """
 
     name: str
@@ -37,7 +38,7 @@ class VipCandidate:
     holds: bool
     status: VipStatus | None
     clock: float | None
-    etcd: str = ""
+    etcd: str | None = None
     anycast: bool = False
     bgp: BgpStatus | None = None
 
@@ -88,7 +89,7 @@ def _candidate(host: HostOverview, bgp_address: str | None, *, is_late: bool) ->
         holds=host.connected and holds,
         status=status_of(status.vip),
         clock=clock_ahead_s,
-        etcd=etcd.message if etcd is not None and etcd.failed else "",
+        etcd=etcd.message if etcd is not None and etcd.failed else None,
         anycast=anycast,
         bgp=status.bgp,
     )
@@ -126,7 +127,9 @@ def why_not_announced(member: VipCandidate) -> str:
         return "kubefort-vip is not responding"
     if not member.status.health.healthy:
         return f"the API server is unhealthy: {member.status.health.reason}"
-    return "no established session carries its IP family" if member.status.holder else member.status.reason
+    if member.status.holder:  # kubefort-vip offers the address, but BIRD exports it to no peer
+        return "no established session carries its IP family"
+    return member.status.reason
 
 
 def conflicting_routers(status: VipStatus) -> tuple[str, ...]:

@@ -27,6 +27,32 @@ EXTRA_ARGS = (fixes.by_hand("remove it from the component's extraArgs", "kfctl",
 
 MAX_LINES = 5
 MAX_LINE_LENGTH = 400
+_MAX_SEARCHED_LENGTH = 4096
+
+_FATAL = re.compile(r'panic: |F\d{4} |\{"level":"(fatal|panic)"')
+"""The start of a Go panic, or of a fatal message of klog or zap."""
+_ABOUT_A_WORKLOAD = re.compile(
+    r'[ "](pod|podUID|podSandboxID|podName|containerName|containerID|image|URI|event|key|object)(":|=)["{]'
+    r"|\bpodName:|&Container\{|start failed in pod"
+    r'|^time="[^"]*" level=\w+ msg="\w*(Image|Container|Sandbox|Exec)'
+    r'|^\{"level":"(debug|info|warn)".*/registry/'
+)
+"""Such a line of a component, containerd or etcd can quote whatever a tenant has written, so it explains no crash."""
+_STACK_TRACE = re.compile(
+    r"\s*$|\t|goroutine \d|created by |\[signal |[\w./*()\[\]%-]+\(.*\)$|exit status \d|runtime stack:|\w+ +0x\w+$"
+)
+"""A line of a Go stack trace, or an empty one."""
+_BELOW_ERROR_LEVEL = re.compile(
+    r'^[IW]\d{4} |^time="[^"]*" level=(trace|debug|info|warn)|^\{"level":"(debug|info|warn)"|^\{"ts":.*,"v":\d'
+)
+"""The levels below "error" in klog, logrus, zap and Kubernetes' JSON format."""
+_CHECKPOINT = re.compile(r"(?i)\bcheckpoint\b")
+_CHECKPOINT_OR_STATE = re.compile(r"(?i)\b(checkpoint|state)\b")
+_HOST_FAULT = re.compile(
+    r"no space left on device|disk quota exceeded|input/output error|read-only file system|structure needs cleaning"
+    r"|permission denied|operation not permitted|too many open files|cannot allocate memory|out of memory"
+    r"|\btimeout\b|timed out|deadline exceeded"
+)
 
 
 @dataclass(frozen=True)
@@ -321,8 +347,12 @@ SIGNATURES: tuple[CrashSignature, ...] = (
 
 def explain(component: str, lines: Sequence[str]) -> CrashSignature | None:
     """Return the signature that matches the most recent recognized line, or None."""
-    known = [(re.compile(cause.pattern), cause) for cause in SIGNATURES if component in cause.components]
-    return next((cause for line in reversed(lines) for pattern, cause in known if pattern.search(line)), None)
+    signatures = [signature for signature in SIGNATURES if component in signature.components]
+    for line in reversed(lines):
+        for signature in signatures:
+            if re.search(signature.pattern, line):
+                return signature
+    return None
 
 
 def termination_log(component: str, lines: Iterable[str]) -> tuple[str, ...]:
@@ -331,15 +361,19 @@ def termination_log(component: str, lines: Iterable[str]) -> tuple[str, ...]:
     Go stack traces are dropped because they do not help an operator.
     """
     messages = [line[:MAX_LINE_LENGTH] for line in _messages(lines)]
-    known = [index for index, line in enumerate(messages) if explain(component, [line])]
-    known = known or [index for index, line in enumerate(messages) if not _NO_ERROR.search(line)]
-    end = known[-1] + 1 if known else len(messages)
-    return tuple(messages[max(0, end - MAX_LINES) : end])
+    recognized = [index for index, line in enumerate(messages) if explain(component, [line])]
+    error_indexes = [index for index, line in enumerate(messages) if not _BELOW_ERROR_LEVEL.search(line)]
+    if recognized:
+        messages = messages[: recognized[-1] + 1]
+    elif error_indexes:
+        messages = messages[: error_indexes[-1] + 1]
+    return tuple(messages[-MAX_LINES:])
 
 
 def errors(lines: Iterable[str]) -> tuple[str, ...]:
     """Return the last MAX_LINES lines of a log that are neither below the level "error" nor part of a stack trace."""
-    return tuple(line for line in _messages(lines) if not _NO_ERROR.search(line))[-MAX_LINES:]
+    error_lines = [line for line in _messages(lines) if not _BELOW_ERROR_LEVEL.search(line)]
+    return tuple(error_lines[-MAX_LINES:])
 
 
 def blames_the_host(lines: Iterable[str]) -> bool:
@@ -349,50 +383,43 @@ def blames_the_host(lines: Iterable[str]) -> bool:
 
 def paths_below(directory: str, lines: Iterable[str]) -> set[str]:
     """Return the paths inside `directory` that the lines name."""
+    # The directory must not be the end of a longer path. A dot at the end of a sentence is not part of the name.
     pattern = re.compile(rf"(?<![\w./-]){re.escape(directory)}(?:/[\w~-]+(?:\.[\w~-]+)*)+")
     return {path for line in lines for path in pattern.findall(line)}
 
 
 def rejects_checkpoint(errors: Sequence[str], path: str) -> bool:
-    """Return whether the kubelet's last errors say that the file at `path` is a checkpoint which it cannot use.
-
-    They give the path of a "checkpoint". Or the file is called NAME_state, and they give its name or, as for a state
-    that no longer matches the host, only that of its manager (pkg/kubelet/cm/container_manager_linux.go).
-    """
+    """Return whether the kubelet's last errors say that the file at `path` is a checkpoint which it cannot use."""
     directory, _, name = path.rpartition("/")
-    lines = [line for line in errors if path in paths_below(directory, [line]) and _CHECKPOINT.search(line)]
-    if name.endswith("_state") and any(_STATE.search(line) for line in errors):
+    # Most errors give the path, and call the file a checkpoint.
+    about_file = [line for line in errors if path in paths_below(directory, [line]) and _CHECKPOINT.search(line)]
+    if name.endswith("_state") and any(_CHECKPOINT_OR_STATE.search(line) for line in errors):
+        about_file += [line for line in errors if _mentions_state_file(line, name)]
+    return bool(about_file) and not blames_the_host(about_file)
+
+
+def _mentions_state_file(line: str, name: str) -> bool:
+    """Return whether an error of the kubelet is about a file such as cpu_manager_state.
+
+    It gives the name of the file or, if the state no longer matches the host, only that of its manager
+    (pkg/kubelet/cm/container_manager_linux.go).
+    """
+    phrases = [name]
+    if name.endswith("_manager_state"):
         manager = name.removesuffix("_state").replace("_", " ")
-        names = (name, f"start {manager} error") if name.endswith("_manager_state") else (name,)
-        lines += [line for line in errors if any(re.search(rf"(?<![\w.-]){re.escape(n)}\b", line) for n in names)]
-    return bool(lines) and not blames_the_host(lines)
+        phrases.append(f"start {manager} error")
+    return any(re.search(rf"(?<![\w.-]){re.escape(phrase)}\b", line) for phrase in phrases)
 
 
 def _messages(lines: Iterable[str]) -> list[str]:
-    own = (line[:_LONGEST] for line in lines if _FATAL.match(line) or not _ABOUT_A_WORKLOAD.search(line))
-    return [line.partition(',"stacktrace"')[0].rstrip() for line in own if not _TRACE.match(line)]
-
-
-_LONGEST = 4096
-_FATAL = re.compile(r'panic: |F\d{4} |\{"level":"(fatal|panic)"')
-_ABOUT_A_WORKLOAD = re.compile(
-    r'[ "](pod|podUID|podSandboxID|podName|containerName|containerID|image|URI|event|key|object)(":|=)["{]'
-    r"|\bpodName:|&Container\{|start failed in pod"
-    r'|^time="[^"]*" level=\w+ msg="\w*(Image|Container|Sandbox|Exec)'
-    r'|^\{"level":"(debug|info|warn)".*/registry/'
-)
-"""Such a line of a component, containerd or etcd can quote whatever a tenant has written, so it explains no crash."""
-_TRACE = re.compile(
-    r"\s*$|\t|goroutine \d|created by |\[signal |[\w./*()\[\]%-]+\(.*\)$|exit status \d|runtime stack:|\w+ +0x\w+$"
-)
-_NO_ERROR = re.compile(
-    r'^[IW]\d{4} |^time="[^"]*" level=(trace|debug|info|warn)|^\{"level":"(debug|info|warn)"|^\{"ts":.*,"v":\d'
-)
-"""The levels below "error" in klog, logrus, zap and Kubernetes' JSON format."""
-_CHECKPOINT = re.compile(r"(?i)\bcheckpoint\b")
-_STATE = re.compile(r"(?i)\b(checkpoint|state)\b")
-_HOST_FAULT = re.compile(
-    r"no space left on device|disk quota exceeded|input/output error|read-only file system|structure needs cleaning"
-    r"|permission denied|operation not permitted|too many open files|cannot allocate memory|out of memory"
-    r"|\btimeout\b|timed out|deadline exceeded"
-)
+    """Return the lines that can explain a crash: without those about workloads, and without stack traces."""
+    messages = []
+    for line in lines:
+        if not _FATAL.match(line) and _ABOUT_A_WORKLOAD.search(line):
+            continue
+        shortened = line[:_MAX_SEARCHED_LENGTH]
+        if not _STACK_TRACE.match(shortened):
+            # zap puts the stack trace into the last field of the same line.
+            message, _, _ = shortened.partition(',"stacktrace"')
+            messages.append(message.rstrip())
+    return messages

@@ -10,6 +10,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from kubefort.model.hosts.status import AgentReport
+from kubefort.model.text import join_nonempty
 
 Kind = Literal["run", "inspect", "power-on", "by-hand", "wait"]
 """run: the command repairs the problem. inspect: the command changes nothing, and shows more. power-on: switch `host`
@@ -42,9 +43,14 @@ class Fix(AgentReport, frozen=True):
         """Return the line that kfctl prints."""
         is_script = self.arguments[:2] == _SHELL
         command = self.arguments[2] if is_script else shlex.join(self.arguments)
-        note = ": ".join(filter(None, ("DESTRUCTIVE" if self.destructive else "", self.description)))
-        text = "    # ".join(filter(None, (command, note)))
-        return f"on {self.host}: {text}" if self.host and self.kind != "power-on" else text
+        note = self.description
+        if self.destructive:
+            note = join_nonempty(": ", "DESTRUCTIVE", note)
+        text = join_nonempty("    # ", command, note)
+        # A host is not powered on from its own shell, and the description already names it.
+        if self.host and self.kind != "power-on":
+            return f"on {self.host}: {text}"
+        return text
 
 
 Fixes = tuple[Fix, ...]
@@ -92,17 +98,19 @@ def hinted(hint: str) -> Fixes:
 
 
 def shell(line: str, shows: str = "", host: str = "{host}") -> Fix:
-    """Return a line for the shell of a host that only shows more. Without `host`, the result is a template."""
+    """Return a line for the shell of a host that only shows more. Without `host`, the result is a template for
+    `filled`.
+    """
     return inspect(*script(line), shows=shows, host=host)
 
 
-def logs(component: str, host: str = "") -> Fix:
+def logs(component: str, host: str | None = None) -> Fix:
     """Return the command that shows the last lines of a component's log, on one host or on all."""
-    on = ("--host", host) if host else ()
-    return inspect("kfctl", "logs", component, *on, "--tail", "50")
+    host_flag = ("--host", host) if host else ()
+    return inspect("kfctl", "logs", component, *host_flag, "--tail", "50")
 
 
-def system_pods(app: str = "", shows: str = "") -> Fix:
+def system_pods(app: str | None = None, shows: str = "") -> Fix:
     """Return the command that lists the pods in kube-system, or those whose label k8s-app is `app`."""
     selector = ("-l", f"k8s-app={app}") if app else ()
     return inspect(*KUBECTL_SYSTEM, "get", "pods", *selector, "-o", "wide", shows=shows)
@@ -126,8 +134,9 @@ def of_silent_agent(host: str) -> Fixes:
 
 
 def readmit(host: str) -> Fix:
-    then = f"then run the printed command on {host}, as root; the node is preserved"
-    return by_hand(then, "kfctl", "node", "readmit", host)
+    """Return the steps that give a host a new client certificate."""
+    next_step = f"then run the printed command on {host}, as root; the node is preserved"
+    return by_hand(next_step, "kfctl", "node", "readmit", host)
 
 
 def filled(templates: Iterable[Fix], **values: object) -> Fixes:
@@ -143,15 +152,18 @@ def filled(templates: Iterable[Fix], **values: object) -> Fixes:
     )
 
 
-def ordered(found: Iterable[Fix]) -> Fixes:
+def ordered(todo: Iterable[Fix]) -> Fixes:
     """Return the fixes without repetitions: those that power a host on first, and the destructive ones last."""
-    return tuple(sorted(dict.fromkeys(found), key=lambda each: (each.destructive, each.kind != "power-on")))
+    unique = dict.fromkeys(todo)
+    return tuple(sorted(unique, key=lambda fix: (fix.destructive, fix.kind != "power-on")))
 
 
-def merged(by_host: Sequence[Fixes]) -> Fixes:
-    """Return all fixes of the first host, and those of the next hosts that repair something."""
-    others = (each for own in by_host[1:MAX_HOSTS] for each in own if each.kind in ("run", "power-on"))
-    return ordered((*by_host[0], *others))
+def merged(fixes_by_host: Sequence[Fixes]) -> Fixes:
+    """Return all fixes of the first host, and those of the next hosts that repair something. See MAX_HOSTS."""
+    todo = list(fixes_by_host[0])
+    for host_fixes in fixes_by_host[1:MAX_HOSTS]:
+        todo += [fix for fix in host_fixes if fix.kind in ("run", "power-on")]
+    return ordered(todo)
 
 
 def argument(name: str) -> str:

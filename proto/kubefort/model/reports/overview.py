@@ -251,8 +251,9 @@ class Overview(Document, frozen=True):
     @property
     def known_hosts(self) -> tuple[HostOverview, ...]:
         """Every host that the overview describes, once."""
-        listed = {host.name for host in self.hosts}
-        return (*self.hosts, *(host for host in self.other_hosts if host.name not in listed))
+        selected_names = {host.name for host in self.hosts}
+        others = tuple(host for host in self.other_hosts if host.name not in selected_names)
+        return self.hosts + others
 
     @property
     def control_planes(self) -> tuple[HostOverview, ...]:
@@ -262,9 +263,8 @@ class Overview(Document, frozen=True):
     @property
     def running(self) -> list[OperationState]:
         """The running operations, oldest first."""
-        return sorted(
-            (operation for operation in self.operations if operation.status == "running"), key=lambda each: each.created
-        )
+        running = [operation for operation in self.operations if operation.status == "running"]
+        return sorted(running, key=lambda operation: operation.created)
 
     @property
     def failed(self) -> list[OperationState]:

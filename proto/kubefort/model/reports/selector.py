@@ -13,10 +13,15 @@ MAX_LENGTH = 4096
 _KEY = r"[A-Za-z0-9][\w./-]*"
 _VALUE = r"[\w.-]*"
 _TERM = re.compile(
-    rf"!\s*(?P<absent>{_KEY})"
-    rf"|(?P<key>{_KEY})(?:\s*(?P<sign>==?|!=)\s*(?P<value>{_VALUE})|\s+(?P<word>in|notin)\s*\((?P<set>[\w.,\s-]*)\))?",
+    # !KEY, or KEY
+    rf"!\s*(?P<absent_key>{_KEY})|(?P<key>{_KEY})"
+    # which can be followed by =VALUE, ==VALUE or !=VALUE
+    rf"(?:\s*(?P<operator>==?|!=)\s*(?P<value>{_VALUE})"
+    # or by in (A,B) or notin (A,B)
+    r"|\s+(?P<set_operator>in|notin)\s*\((?P<values>[\w.,\s-]*)\))?",
     re.ASCII,
 )
+_COMMA_OUTSIDE_PARENTHESES = re.compile(r",(?![^(]*\))")
 
 
 class Requirement(NamedTuple):
@@ -27,26 +32,34 @@ class Requirement(NamedTuple):
     negated: bool
 
     def matches(self, labels: Mapping[str, str]) -> bool:
-        return (self.key in labels if self.values is None else labels.get(self.key) in self.values) != self.negated
+        if self.values is None:
+            has_label = self.key in labels
+        else:
+            has_label = labels.get(self.key) in self.values
+        return not has_label if self.negated else has_label
 
 
 def parse(selector: str) -> tuple[Requirement, ...]:
     """Return the requirements, all of which must match. Raises InvalidInput."""
     if len(selector) > MAX_LENGTH:
         raise InvalidInput(f"the label selector has {len(selector)} characters, expected at most {MAX_LENGTH}")
-    terms = re.split(r",(?![^(]*\))", selector) if selector.strip() else []
-    return tuple(_requirement(term.strip()) for term in terms)
+    if not selector.strip():
+        return ()
+    return tuple(_parse_term(term.strip()) for term in _COMMA_OUTSIDE_PARENTHESES.split(selector))
 
 
-def _requirement(term: str) -> Requirement:
-    found = _TERM.fullmatch(term)
-    if found is None:
+def _parse_term(term: str) -> Requirement:
+    match = _TERM.fullmatch(term)
+    if match is None:
         raise InvalidInput(
             f"invalid label selector {term!r}",
             "use KEY=VALUE, KEY!=VALUE, KEY, !KEY, 'KEY in (A,B)' or 'KEY notin (A,B)', separated by commas",
         )
-    if found["absent"]:
-        return Requirement(found["absent"], None, True)
-    if found["word"]:
-        return Requirement(found["key"], frozenset(map(str.strip, found["set"].split(","))), found["word"] == "notin")
-    return Requirement(found["key"], frozenset({found["value"]}) if found["sign"] else None, found["sign"] == "!=")
+    if match["absent_key"]:
+        return Requirement(match["absent_key"], values=None, negated=True)
+    if match["set_operator"]:
+        values = frozenset(value.strip() for value in match["values"].split(","))
+        return Requirement(match["key"], values, negated=match["set_operator"] == "notin")
+    if match["operator"]:
+        return Requirement(match["key"], frozenset({match["value"]}), negated=match["operator"] == "!=")
+    return Requirement(match["key"], values=None, negated=False)
