@@ -30,4 +30,4 @@ def command(config: Path, follow: bool, host: str, output: Output) -> None:
     """
     from kfctl.actions.diagnostics.events import show_events
 
-    run(show_events(config, host, follow, output))
+    run(show_events(config, host, output, follow=follow))

@@ -19,7 +19,7 @@ from kubefort.model.hosts.status import Condition
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
 from kubefort.model.reports.health import ClusterHealth, Finding
-from kubefort.model.reports.overview import Overview
+from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.text import duration
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
@@ -35,9 +35,13 @@ from kfctl.local.enrolment import check_valid, lost_address, stored_spec
 from kfctl.output.status import coverage
 
 ELECTION_WAIT_S = 5.0
+"""How long to wait for a leader before asking the hosts instead."""
 JUST_NOW_S = 25
-_UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vip.service")
-_PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
+"""A connectivity check of at most this age is described as "just now"."""
+_OPERATOR_CERTIFICATE_WARNING = datetime.timedelta(days=14)
+_COORDINATOR_UNIT = "kubefort-coordinator.service"
+_UNITS = (_COORDINATOR_UNIT, "kubefort-agent.service", "kubefort-vip.service")
+_UNIT_PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
 
 async def examine(
@@ -46,39 +50,60 @@ async def examine(
     """Return all findings. An unavailable coordinator is reported as a finding. `quiet` prints nothing."""
     try:
         async with connect(config, redact=redact, wait_s=ELECTION_WAIT_S) as client:
-            asked = time.time()
+            asked_at = time.time()
             overview = await client.checked_overview(query, thorough=True)
-            found = [
-                *with_local_missing_data(diagnose(overview, advice=True)),
-                *_own_clock(overview, asked, time.time()),
-            ]
+            about_cluster = list(with_local_missing_data(diagnose(overview, advice=True)))
+            about_cluster += _check_local_clock(overview, asked_at, answered_at=time.time())
             if not await client.bundles():
-                found.append(findings.NO_BUNDLE.report())
+                about_cluster.append(findings.NO_BUNDLE.report())
     except KubefortError as error:
-        view = await cluster_view.gather(await probes.own_state())
-        found = leaderless.diagnose(view, error, await _why_not_leading())
-        has_quorum = not any(each.reason == findings.ETCD_QUORUM_LOST.id for each in found)
-        found += (*(local_missing_data() or await _components(has_quorum=has_quorum)), *await _own_address())
+        about_cluster = await _examine_without_coordinator(error)
     else:
         require_found(overview)
-        if overview.health and overview.health.max_age and not quiet:
-            click.echo(f"Checked {coverage(overview.health)}.", err=True)
-        if overview.health and overview.cluster and not quiet:
-            click.echo(_with_pods(overview.health), err=True)
-    local = await examine_host(config)
-    damage = [each for each in local if each.reason == findings.FILE_DAMAGED.id]  # it may be the cause of all others
-    return (*damage, *found, *(each for each in local if each not in damage))
+        if not quiet:
+            _print_coverage(overview)
+
+    about_host = await examine_host(config)
+    # A damaged file comes first, because it may be the cause of all other findings.
+    damaged = [finding for finding in about_host if finding.reason == findings.FILE_DAMAGED.id]
+    others = [finding for finding in about_host if finding.reason != findings.FILE_DAMAGED.id]
+    return (*damaged, *about_cluster, *others)
+
+
+async def _examine_without_coordinator(error: KubefortError) -> list[Finding]:
+    """Ask the control-plane hosts, and check this host, to explain why the coordinator has failed with `error`."""
+    view = await cluster_view.gather(await probes.own_state())
+    problems = leaderless.diagnose(view, error, await _why_not_leading())
+    has_quorum = not any(finding.reason == findings.ETCD_QUORUM_LOST.id for finding in problems)
+    problems += await _check_disks_or_components(has_quorum=has_quorum)
+    problems += await _check_address()
+    return problems
 
 
 async def examine_host(config: Path, *, components: bool = False) -> tuple[Finding, ...]:
     """Return the findings that need no coordinator. With `components`, also check this host's components."""
-    found = (local_missing_data() or await _components()) if components else []
+    unhealthy_components = await _check_disks_or_components() if components else []
     spec = stored_spec()
-    damage = damaged_files.problems(spec, spec.node.name if spec else "HOST")
-    return (*damage, *found, *await _services(), *_host_certificate(), *_operator_certificate(config))
+    problems = list(damaged_files.problems(spec, spec.node.name if spec else "HOST"))
+    problems += unhealthy_components
+    problems += await _check_units()
+    problems += _check_host_certificate()
+    problems += _check_operator_certificate(config)
+    return tuple(problems)
 
 
-def _with_pods(health: ClusterHealth) -> str:
+def _print_coverage(overview: Overview) -> None:
+    """Print how fresh the results of the health check are."""
+    health = overview.health
+    if health is None:
+        return
+    if health.max_age:
+        click.echo(f"Checked {coverage(health)}.", err=True)
+    if overview.cluster:
+        click.echo(_describe_connectivity_check(health), err=True)
+
+
+def _describe_connectivity_check(health: ClusterHealth) -> str:
     """Say how fresh the connectivity check is. A viewer, or a caller who asks too often, gets the last one."""
     if not health.with_pods:
         return "Connectivity was not checked with pods."
@@ -86,57 +111,71 @@ def _with_pods(health: ClusterHealth) -> str:
     return f"Checked connectivity with pods on {health.with_pods} node(s) {when}."
 
 
-def _own_clock(overview: Overview, asked: float, answered: float) -> list[Finding]:
-    """Compare this machine's clock with a time on which hosts and the coordinator agree: they may all be wrong."""
-    ahead = overview.time - min(max(overview.time, asked), answered)
-    timed = (host for host in overview.known_hosts if host.connected and host.status and host.status.facts.time)
-    if abs(ahead) <= MAX_CLOCK_SKEW_S or not any(abs(clock_ahead(host)) <= MAX_CLOCK_SKEW_S for host in timed):
-        return []
-    what = f"the cluster's clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} this machine's"
-    todo = (fixes.by_hand("here and on the control-plane hosts; correct the clock that is wrong", "timedatectl"),)
-    return [findings.CLOCK_SKEW.report(what, fixes=todo, severity="warning")]
+def _check_local_clock(overview: Overview, asked_at: float, answered_at: float) -> list[Finding]:
+    """Warn if the hosts and the coordinator agree on a time, but this machine does not: they may all be wrong.
 
-
-async def _components(*, has_quorum: bool = True) -> list[Finding]:
-    """Return the unhealthy components of this host, from `kubefort-agent health`, which needs no coordinator.
-
-    Without a quorum, no API server is healthy, and no etcd member can be rebuilt.
+    `asked_at` and `answered_at` are this machine's times before and after the coordinator made the overview.
     """
+    if overview.time > answered_at + MAX_CLOCK_SKEW_S:
+        difference = f"{duration(overview.time - answered_at)} ahead of"
+    elif overview.time < asked_at - MAX_CLOCK_SKEW_S:
+        difference = f"{duration(asked_at - overview.time)} behind"
+    else:
+        return []
+    if not any(_agrees_with_coordinator_clock(host) for host in overview.known_hosts):
+        return []  # each host that disagrees has a finding of its own
+    todo = (fixes.by_hand("here and on the control-plane hosts; correct the clock that is wrong", "timedatectl"),)
+    message = f"the cluster's clock is {difference} this machine's"
+    return [findings.CLOCK_SKEW.report(message, fixes=todo, severity="warning")]
+
+
+def _agrees_with_coordinator_clock(host: HostOverview) -> bool:
+    if not host.connected or host.status is None or not host.status.facts.time:
+        return False
+    return abs(clock_ahead(host)) <= MAX_CLOCK_SKEW_S
+
+
+async def _check_disks_or_components(*, has_quorum: bool = True) -> list[Finding]:
+    """Report this host's missing disks, or else its unhealthy components. Components wait for a missing disk."""
+    if missing_disks := local_missing_data():
+        return missing_disks
+    return await _check_components(has_quorum=has_quorum)
+
+
+async def _check_components(*, has_quorum: bool) -> list[Finding]:
+    """Return the unhealthy components of this host, from `kubefort-agent health`, which needs no coordinator."""
     try:
         spec = document.decode(paths.SPEC.read_bytes(), NodeSpec, str(paths.SPEC))
         result = await run("kubefort-agent", "health", check=False, timeout=30)
         conditions = document.decode(result.stdout, tuple[Condition, ...], "the output of `kubefort-agent health`")
     except (KubefortError, OSError):
         return []  # not a member, not root, or no agent: other findings report that
-    found = (
-        unhealthy(
-            spec.node.name,
-            condition,
-            run_modes(spec).get(condition.name, ""),
-            0.0,
-            connected=False,
-            has_quorum=has_quorum,
-        )
-        for condition in conditions
-        if not condition.ok
-    )
-    return [each for each in found if has_quorum or each.subject != "kube-apiserver"]
+    problems = []
+    for condition in conditions:
+        is_symptom_of_lost_quorum = condition.name == "kube-apiserver" and not has_quorum
+        if condition.ok or is_symptom_of_lost_quorum:
+            continue
+        run_mode = run_modes(spec).get(condition.name)
+        problems.append(unhealthy(spec.node.name, condition, run_mode, now=0.0, connected=False, has_quorum=has_quorum))
+    return problems
 
 
 async def _why_not_leading() -> str:
-    """Quote the status line of this host's coordinator, if it is one of several."""
+    """Return a sentence with the status line of this host's coordinator if it is one of several, and otherwise ""."""
     if not leaderless.is_replica():
         return ""
     try:
-        result = await run("systemctl", "show", _UNITS[0], "--property=StatusText", "--value", timeout=10)
+        result = await run("systemctl", "show", _COORDINATOR_UNIT, "--property=StatusText", "--value", timeout=10)
     except CommandFailed:
         return ""
-    return result.stdout.strip() and f"the coordinator on this host says: {result.stdout.strip()}"
+    status_line = result.stdout.strip()
+    return f"the coordinator on this host says: {status_line}" if status_line else ""
 
 
-async def _own_address() -> list[Finding]:
+async def _check_address() -> list[Finding]:
     """Report that this host no longer has its address, which may be why the coordinator is unavailable."""
-    if not (old := await lost_address()):
+    old_address = await lost_address()
+    if not old_address:
         return []
     todo = (
         fixes.by_hand(
@@ -144,29 +183,30 @@ async def _own_address() -> list[Finding]:
         ),
         fixes.by_hand("on each other host, with the coordinator's address", "kfctl", "address", "reconnect", "ADDRESS"),
     )
-    return [findings.ADDRESS_LOST.report(f"this host no longer has its address {old}", fixes=todo)]
+    return [findings.ADDRESS_LOST.report(f"this host no longer has its address {old_address}", fixes=todo)]
 
 
-async def _services() -> list[Finding]:
+async def _check_units() -> list[Finding]:
     """Report this host's Kubefort services that are enabled and meet their unit's condition, but are not running."""
-    found: list[Finding] = []
+    problems: list[Finding] = []
     for unit in _UNITS:
         try:
-            result = await run("systemctl", "show", unit, f"--property={_PROPERTIES}", check=False, timeout=10)
+            result = await run("systemctl", "show", unit, f"--property={_UNIT_PROPERTIES}", check=False, timeout=10)
         except CommandFailed:
-            return found
-        state = dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)
-        wanted = state.get("UnitFileState") == "enabled" and state.get("ConditionResult") != "no"
-        if wanted and state.get("ActiveState") not in ("active", "activating"):
-            what = f"{unit} is not running on this host"
-            why = f"the unit is {state.get('ActiveState')}"
-            host = spec.node.name if (spec := stored_spec()) else ""
+            return problems
+        properties = dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)
+        should_run = properties.get("UnitFileState") == "enabled" and properties.get("ConditionResult") != "no"
+        state = properties.get("ActiveState")
+        if should_run and state not in ("active", "activating"):
+            spec = stored_spec()
+            host = spec.node.name if spec else ""
+            message = f"{unit} is not running on this host"
             todo = (fixes.journal(unit, host), fixes.run("systemctl", "start", unit, host=host))
-            found.append(findings.UNIT_NOT_RUNNING.report(what, why, fixes=todo, subject=unit))
-    return found
+            problems.append(findings.UNIT_NOT_RUNNING.report(message, f"the unit is {state}", fixes=todo, subject=unit))
+    return problems
 
 
-def _host_certificate() -> list[Finding]:
+def _check_host_certificate() -> list[Finding]:
     """Report this host's client certificate if it has expired."""
     try:
         check_valid(Identity.load(paths.IDENTITY))
@@ -177,17 +217,16 @@ def _host_certificate() -> list[Finding]:
     return []
 
 
-def _operator_certificate(config: Path) -> list[Finding]:
-    """Report the operator certificate if it expires within 14 days."""
+def _check_operator_certificate(config: Path) -> list[Finding]:
+    """Report the operator certificate if it is still valid, but expires soon."""
     try:
         expires = credentials.load(config).identity.expires
     except KubefortError:
         return []
-    remaining = expires - datetime.datetime.now(datetime.timezone.utc)
-    if not datetime.timedelta() < remaining <= datetime.timedelta(days=14):
+    now = datetime.datetime.now(datetime.timezone.utc)
+    if not now < expires <= now + _OPERATOR_CERTIFICATE_WARNING:
         return []
-    what = "the operator certificate expires soon"
-    why = f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
-    line = fixes.script(f"rm {shlex.quote(str(config))} && kfctl init")
-    todo = (fixes.by_hand("as root on a host that runs a coordinator", *line, destructive=True),)
-    return [findings.OPERATOR_CERTIFICATE_EXPIRING.report(what, why, fixes=todo)]
+    detail = f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
+    renew = fixes.script(f"rm {shlex.quote(str(config))} && kfctl init")
+    todo = (fixes.by_hand("as root on a host that runs a coordinator", *renew, destructive=True),)
+    return [findings.OPERATOR_CERTIFICATE_EXPIRING.report(detail=detail, fixes=todo)]

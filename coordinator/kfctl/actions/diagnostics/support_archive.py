@@ -27,36 +27,59 @@ MAX_BYTES = 256 << 20
 """The limit for the files of all hosts together, before compression."""
 MAX_DOCUMENT_BYTES = 16 << 20
 _MAX_PROBLEMS = 64
+_MAX_PROBLEM_LENGTH = 2000
+_MIN_PART_BYTES = 256
+"""Each part counts as at least this size, so that a host's limit also bounds the number of its parts."""
 
 
 @dataclass
 class HostFiles:
-    """What one host has sent. Nothing in it is trusted."""
+    """What one host has sent. Nothing in it is trusted.
+
+    Attributes:
+        limit: The most bytes that the host may send. `size` is what it has sent so far.
+        source: "local" if kfctl has collected the files itself, on that host.
+        texts: File name → the parts of its content.
+        problems: What is missing from single files.
+        error: Why the collection did not finish, or None.
+    """
 
     name: str
     limit: int = MAX_HOST_BYTES
     source: Literal["agent", "local"] = "agent"
     texts: dict[str, list[str]] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
-    error: str = ""
+    error: str | None = None
     size: int = 0
 
     def add(self, line: str | bytes) -> None:
         """Add an encoded SupportPart. Raises InvalidInput if it is malformed, or if the host has sent too much."""
-        self.size += max(256, len(line.encode() if isinstance(line, str) else line))
+        encoded = line.encode() if isinstance(line, str) else line
+        self.size += max(_MIN_PART_BYTES, len(encoded))
         if self.size > self.limit:
             raise InvalidInput(f"the host has sent more than its limit of {self.limit} bytes")
         try:
             part = document.decode(line, SupportPart, "a file from the host")
         except RecursionError as error:
             raise InvalidInput("a file from the host is nested too deeply") from error
-        problem = part.problem and f"{part.name}: {part.problem}"
+
         if part.name not in FILES:
-            problem = "a file with an unknown name was left out"
-        elif part.text:
+            self._add_problem("a file with an unknown name was left out")
+            return
+        if part.text:
             self.texts.setdefault(part.name, []).append(part.text)
-        if problem and problem not in self.problems and len(self.problems) < _MAX_PROBLEMS:
-            self.problems.append(problem[:2000])
+        if part.problem:
+            self._add_problem(f"{part.name}: {part.problem}")
+
+    def _add_problem(self, problem: str) -> None:
+        if problem not in self.problems and len(self.problems) < _MAX_PROBLEMS:
+            self.problems.append(problem[:_MAX_PROBLEM_LENGTH])
+
+    @property
+    def status(self) -> Literal["collected", "partial", "missing"]:
+        if not self.error:
+            return "collected"
+        return "partial" if self.texts else "missing"
 
 
 @dataclass
@@ -77,42 +100,52 @@ class SupportArchive:
 
 def write(bundle: SupportArchive, path: Path) -> list[str]:
     """Write the archive atomically, readable only by its owner. Return the problems that its index lists."""
-    known = KnownValues(bundle.secrets)
-    everything = KnownValues(bundle.secrets, patterns=True)
+    # Hosts have already applied the patterns to their files, so only the known values remain to be hidden there.
+    hide_values = KnownValues(bundle.secrets)
+    hide_values_and_patterns = KnownValues(bundle.secrets, patterns=True)
     buffer = io.BytesIO()
     now = time.time()
     problems = list(bundle.problems)
-    hosts = []
+    host_entries = []
     with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=6) as archive:
-
-        def add(name: str, content: bytes) -> None:
-            entry = tarfile.TarInfo(f"{TOP}/{name}")
-            entry.size = len(content)
-            entry.mode = 0o600
-            entry.mtime = int(now)
-            archive.addfile(entry, io.BytesIO(content))
-
         for name, value in bundle.documents.items():
-            content = json.dumps(everything.data(msgspec.to_builtins(with_defaults(value))), indent=1).encode()
+            data = hide_values_and_patterns.data(msgspec.to_builtins(with_defaults(value)))
+            content = json.dumps(data, indent=1).encode()
             if len(content) > MAX_DOCUMENT_BYTES:
                 problems.append(f"{name} was left out: it has more than {MAX_DOCUMENT_BYTES} bytes")
             else:
-                add(f"cluster/{name}", content + b"\n")
+                _add_file(archive, f"cluster/{name}", content + b"\n", now)
+
         for number, host in enumerate(bundle.hosts, 1):
-            directory = f"hosts/{host.name if is_host_name(host.name) else f'_{number}'}"
+            # Only a valid host name is safe in a path.
+            directory = f"hosts/{host.name}" if is_host_name(host.name) else f"hosts/_{number}"
             for name, parts in sorted(host.texts.items()):
-                lines = known.lines("".join(parts).split("\n"))
-                add(f"{directory}/{name}", "\n".join(map(_harmless, lines)).encode()[: host.limit])
-            status = "collected" if not host.error else "partial" if host.texts else "missing"
-            told = everything.data({"error": host.error, "problems": host.problems})
-            hosts.append({"name": host.name, "directory": directory, "source": host.source, "status": status, **told})
-        problems = list(map(everything.text, problems))
-        index = {"kfctlVersion": __version__, "created": now, "problems": problems, "hosts": hosts}
-        add("index.json", json.dumps(index, indent=1).encode() + b"\n")
+                lines = hide_values.lines("".join(parts).split("\n"))
+                content = "\n".join(_printable_line(line) for line in lines).encode()
+                _add_file(archive, f"{directory}/{name}", content[: host.limit], now)
+            entry = {"name": host.name, "directory": directory, "source": host.source, "status": host.status}
+            entry |= hide_values_and_patterns.data({"error": host.error or "", "problems": host.problems})
+            host_entries.append(entry)
+
+        problems = [hide_values_and_patterns.text(problem) for problem in problems]
+        index = {"kfctlVersion": __version__, "created": now, "problems": problems, "hosts": host_entries}
+        _add_file(archive, "index.json", json.dumps(index, indent=1).encode() + b"\n", now)
     files.write(path, buffer.getvalue(), 0o600)
-    return [*problems, *(f"{each['name']}: {each['error']}" for each in hosts if each["error"])]
+    host_errors = [f"{entry['name']}: {entry['error']}" for entry in host_entries if entry["error"]]
+    return problems + host_errors
 
 
-def _harmless(line: str) -> str:
-    """Return a line that cannot control the terminal of the person who reads it."""
-    return line if line.isprintable() else "\t".join(printable(part, 4 * len(part)) for part in line.split("\t"))
+def _add_file(archive: tarfile.TarFile, name: str, content: bytes, modified_at: float) -> None:
+    entry = tarfile.TarInfo(f"{TOP}/{name}")
+    entry.size = len(content)
+    entry.mode = 0o600
+    entry.mtime = int(modified_at)
+    archive.addfile(entry, io.BytesIO(content))
+
+
+def _printable_line(line: str) -> str:
+    """Return a line that cannot control the terminal of the person who reads it. Tabs stay."""
+    if line.isprintable():
+        return line
+    # The limit allows for escape sequences, which are longer than the characters that they replace.
+    return "\t".join(printable(part, limit=4 * len(part)) for part in line.split("\t"))

@@ -20,7 +20,7 @@ async def test_events_are_not_repeated_after_reconnect(
     config = tmp_path / "kfctl.json"
     credentials.save(config, coordinator.operator())
     coordinator.fake.events = [Event(1000.0, "w1", "Drift", "first"), Event(999.5, "w2", "Drift", "second")]
-    following = asyncio.create_task(show_events(config, "", True, "text"))
+    following = asyncio.create_task(show_events(config, "", "text", follow=True))
 
     async def until_asked_again() -> None:
         while len(coordinator.fake.requests("WatchEvents")) < 3:
