@@ -43,30 +43,31 @@ def test_malformed_host_file_has_no_settings(tmp_path: Path, content: bytes) -> 
     for name in ("docker/daemon.json", "cni/net.d/a.conf", "kubernetes/manifests/etcd.yaml"):
         files.write(tmp_path / "etc" / name, content)
     found = docker.home(Host(tmp_path)), pod_networks.network(Host(tmp_path)), manifests.arguments(tmp_path, "etcd")
-    assert found == (Path("/var/lib/docker"), "", None)
+    assert found == (Path("/var/lib/docker"), None, None)
 
 
 @pytest.mark.parametrize("later", ["a", ".wh.a", "a/.wh.b"])
 async def test_file_that_its_own_layer_replaces_is_not_missing(tmp_path: Path, later: str) -> None:
     files.write(tmp_path / "layer/a", b"")
     files.write(tmp_path / "blob", tarball({"a/b": b"data", later: b""}))
-    assert await Comparer().difference(tmp_path / "layer", tmp_path / "blob") == ""
+    comparison = await Comparer().compare(tmp_path / "layer", tmp_path / "blob")
+    assert (comparison.is_conclusive, comparison.difference) == (True, None)
 
 
 async def test_archive_is_evidence_only_about_the_layer_with_its_diff_id(tmp_path: Path) -> None:
     files.write(tmp_path / "layer/a", b"real")
     files.write(tmp_path / "blob", blob := tarball({"a": b"fake"}))
     ids = (f"sha256:{sha256(each)}" for each in (b"another layer", gzip.decompress(blob)))
-    other, own = [await Comparer().difference(tmp_path / "layer", tmp_path / "blob", diff_id=each) for each in ids]
-    assert (other, bool(own)) == (None, True)
+    other, own = [await Comparer().compare(tmp_path / "layer", tmp_path / "blob", diff_id=each) for each in ids]
+    assert (other.is_conclusive, bool(own.difference)) == (False, True)
 
 
 @pytest.mark.parametrize(("content", "is_damaged"), [(bytes(8192), False), (b"x" * 8192, True)], ids=["zeros", "code"])
 async def test_zstd_layer_is_compared(tmp_path: Path, content: bytes, is_damaged: bool) -> None:
     files.write(tmp_path / "layer/a", bytes(8192), 0o755)
     files.write(tmp_path / "blob", zstandard.compress(plain := gzip.decompress(tarball({"a": content}))))
-    found = await Comparer().difference(tmp_path / "layer", tmp_path / "blob", diff_id=f"sha256:{sha256(plain)}")
-    assert (found is not None, bool(found)) == (True, is_damaged)
+    found = await Comparer().compare(tmp_path / "layer", tmp_path / "blob", diff_id=f"sha256:{sha256(plain)}")
+    assert (found.is_conclusive, bool(found.difference)) == (True, is_damaged)
 
 
 async def test_executable_of_zeros_in_an_unreadable_layer_is_damage_only_if_the_layer_has_shrunk(
@@ -75,7 +76,7 @@ async def test_executable_of_zeros_in_an_unreadable_layer_is_damage_only_if_the_
     comparer, layer = Comparer(), tmp_path / "layer"
     files.write(layer / "zeros", bytes(8192), 0o755)
     files.write(tmp_path / "blob", b"\x28\xb5\x2f\xfd" * 200)
-    assert await comparer.difference(layer, tmp_path / "blob") is None
+    assert not (await comparer.compare(layer, tmp_path / "blob")).is_conclusive
     size = 512 * (layer / "zeros").stat().st_blocks
     assert [await comparer.has_lost_data(layer, each, certainly=True) for each in (size, 1 << 20)] == [False, True]
 

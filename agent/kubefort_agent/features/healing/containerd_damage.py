@@ -35,7 +35,8 @@ USERS = STATE / "units/containerd-namespaces"
 DOCKER_NAMESPACE = "moby"
 _BY_HAND = f"{NAMESPACE} without the kubelet"
 """Stands for the user of `nerdctl --namespace k8s.io run`."""
-_OWN_CONTAINERS = "kubefort-"
+_KUBEFORT_CONTAINER_PREFIX = "kubefort-"
+_COMMAND_NOT_FOUND = 127
 
 
 @dataclass(frozen=True)
@@ -44,7 +45,7 @@ class ContainerdDamage:
 
     file: Path
     problem: str
-    snapshot: str = ""
+    snapshot: str | None = None
 
     def __str__(self) -> str:
         return f"{self.file} is damaged ({self.problem})"
@@ -57,22 +58,27 @@ def state(store: ContainerdStore) -> Rebuildable:
 async def inspect(host: Host) -> tuple[ContainerdStore, ContainerdDamage | None]:
     """Read the databases. Raises OSError or KubefortError if they cannot be read, which is not damage."""
     store = ContainerdStore(host, await host.containerd.version())
-    return store, await asyncio.to_thread(_damage, host, store)
+    return store, await asyncio.to_thread(_find_damage, host, store)
 
 
-def _damage(host: Host, store: ContainerdStore) -> ContainerdDamage | None:
+def _find_damage(host: Host, store: ContainerdStore) -> ContainerdDamage | None:
     try:
-        # A cut during a pull can leave a key that nothing uses. containerd collects that by itself.
-        used = {container.snapshot for container in store.containers}
-        unknown = (key for key, each in store.snapshots.items() if each is None)
-        lost = [key for key in unknown if key in used or key.startswith("sha256:")]
-        store.numbered  # noqa: B018 - it is not read above if there are no snapshots
+        lost = _lost_snapshots(store)
+        store.numbered  # noqa: B018 - reads the snapshotter's database even if there are no snapshots
     except bolt.Damaged as error:
         is_records = error.path == host.path(store.records_file)
         return ContainerdDamage(store.records_file if is_records else store.snapshots_file, error.message)
     if store.is_plain and lost:
-        return ContainerdDamage(store.snapshots_file, f"it lacks the snapshot {lost[0]}", lost[0])
+        return ContainerdDamage(store.snapshots_file, f"it lacks the snapshot {lost[0]}", snapshot=lost[0])
     return None
+
+
+def _lost_snapshots(store: ContainerdStore) -> list[str]:
+    """Return the keys of the layers and containers that containerd has a record of, but its snapshotter has not."""
+    used = {container.snapshot for container in store.containers}
+    missing = [key for key, snapshot in store.snapshots.items() if snapshot is None]
+    # A power cut during a pull can leave a key that nothing uses. containerd collects that by itself.
+    return [key for key in missing if key in used or key.startswith("sha256:")]
 
 
 def has_invalid_id(host: Host, store: ContainerdStore) -> bool:
@@ -90,30 +96,46 @@ def id_state(store: ContainerdStore) -> Rebuildable:
     return Rebuildable("containerd-id", store.home)
 
 
-async def failure(host: Host, damage: ContainerdDamage) -> str:
-    """Return containerd's own error, or "" if containerd works, is only slow, or fails for a fault of the host."""
+async def failure(host: Host, damage: ContainerdDamage) -> str | None:
+    """Have containerd read its databases, and return its error if that confirms the damage.
+
+    Return None if containerd works, is only slow, or fails for a fault of the host, such as a full disk.
+    """
     try:
         await host.containerd.read_databases(damage.snapshot)
     except CommandFailed as error:
-        if error.code in (None, 127) or (await inspect(host))[1] != damage:  # a snapshot may just have been removed
-            return ""
-        last = await journal.last_run(UNIT)
-        lines = errors(last.lines if last.failed else ()) or errors(error.stderr.splitlines())
-        # ctr reports a timeout if containerd is down, so only a run that has ended counts then.
-        return "" if not lines or blames_the_host(lines[-1:]) else lines[-1]
-    return ""
+        timed_out = error.code is None
+        if timed_out or error.code == _COMMAND_NOT_FOUND:
+            return None
+        _, current_damage = await inspect(host)
+        if current_damage != damage:  # a snapshot may just have been removed
+            return None
+        return await _last_error(error.stderr)
+    return None
+
+
+async def _last_error(ctr_output: str) -> str | None:
+    """Return the last error of containerd's failed run, or else of ctr. Return None if it is a fault of the host."""
+    last_run = await journal.last_run(UNIT)
+    # ctr reports a timeout if containerd is down, so only a run that has ended counts then.
+    lines = errors(last_run.lines) if last_run.failed else ()
+    if not lines:
+        lines = errors(ctr_output.splitlines())
+    if not lines or blames_the_host(lines[-1:]):
+        return None
+    return lines[-1]
 
 
 def blocker(host: Host, store: ContainerdStore, damage: ContainerdDamage, error: str) -> Check | None:
     """Return the finding that says why the agent must not rebuild containerd's data now, or None if it may."""
     running = store.running()
-    active = set(running.values()) - {NAMESPACE}
-    if DOCKER_NAMESPACE in active and not docker_damage.other_users(host):
-        active.remove(DOCKER_NAMESPACE)
-    elsewhere = sorted(other_users(host, store) | active)
+    running_namespaces = set(running.values()) - {NAMESPACE}
+    if DOCKER_NAMESPACE in running_namespaces and not docker_damage.other_users(host):
+        running_namespaces.remove(DOCKER_NAMESPACE)
+    other_namespaces = sorted(other_users(host, store) | running_namespaces)
     finding = findings.CONTAINERD_DAMAGED
-    if elsewhere:
-        why = f"others use this containerd (namespace {', '.join(elsewhere)})"
+    if other_namespaces:
+        why = f"others use this containerd (namespace {', '.join(other_namespaces)})"
     elif not store.is_plain or _spans_file_systems(host, store):
         why = f"the agent cannot move the {store.snapshotter} snapshots"
     elif state(store).was_tried(host):
@@ -128,43 +150,69 @@ def blocker(host: Host, store: ContainerdStore, damage: ContainerdDamage, error:
 
 
 def parts(store: ContainerdStore, damage: ContainerdDamage) -> list[Path]:
-    """Return the paths that a rebuild moves aside, in an order in which each step leaves the evidence in place."""
-    directories = [store.snapshotter_directory(name) for name in SNAPSHOTTERS]
-    paths = [
-        (store.home / BLOBS).parent,
-        *(directory / name for directory in directories for name in ("snapshots", "metadata.db")),
-    ]
-    last = store.records_file if damage.snapshot else damage.file
-    return [*(each for each in (*paths, store.records_file) if each != last), last]
+    """Return the paths that a rebuild moves aside, in order.
+
+    The file that proves the damage comes last, so that an interrupted rebuild is detected and repeated.
+    """
+    evidence = store.records_file if damage.snapshot else damage.file
+    paths = [path for path in _data_paths(store) if path != evidence]
+    return [*paths, evidence]
+
+
+def _data_paths(store: ContainerdStore) -> list[Path]:
+    """Return the paths of containerd's blobs, snapshots and databases."""
+    paths = [(store.home / BLOBS).parent]
+    for name in SNAPSHOTTERS:
+        directory = store.snapshotter_directory(name)
+        paths += [directory / "snapshots", directory / "metadata.db"]
+    paths.append(store.records_file)
+    return paths
 
 
 def _spans_file_systems(host: Host, store: ContainerdStore) -> bool:
-    paths = map(host.path, (store.home, *parts(store, ContainerdDamage(store.records_file, ""))))
-    return len({path.stat().st_dev for path in paths if path.exists()}) > 1
+    paths = [host.path(path) for path in (store.home, *_data_paths(store))]
+    devices = {path.stat().st_dev for path in paths if path.exists()}
+    return len(devices) > 1
 
 
 def other_users(host: Host, store: ContainerdStore) -> set[str]:
     """Return the namespaces in which someone other than Kubernetes and Kubefort's Docker containers keeps anything."""
+    # `users` count in any case. `container_users` may only have run containers, as Docker does for Kubefort.
     try:
-        found = _namespaces(store)
-        runs_containers = {name for name in found if not bolt.at(store.records, name, "content", "blob")}
+        namespaces = _namespaces_with_data(store)
     except bolt.Damaged:
-        found = set(files.visible(host.path(USERS)))
-        runs_containers = set(files.visible(host.path(store.home / TASKS)))
+        users = set(files.visible(host.path(USERS)))
+        container_users = set(files.visible(host.path(store.home / TASKS)))
     else:
-        found -= runs_containers & {DOCKER_NAMESPACE}
-        if any(not container.kind and not container.id.startswith(_OWN_CONTAINERS) for container in store.containers):
-            found.add(_BY_HAND)
+        users = {name for name in namespaces if bolt.at(store.records, name, "content", "blob")}
+        container_users = namespaces - users
+        if _has_manual_containers(store):
+            users.add(_BY_HAND)
+    # The snapshotter has a database of its own, which may still be valid. Its keys start with "NAMESPACE/".
     with contextlib.suppress(KubefortError):
-        found |= {key.partition("/")[0] for key in store.numbered}
-    if DOCKER_NAMESPACE in runs_containers and not docker_damage.other_users(host):
-        runs_containers.remove(DOCKER_NAMESPACE)
-    return (found | runs_containers) - {NAMESPACE}
+        users |= {key.partition("/")[0] for key in store.numbered}
+    if DOCKER_NAMESPACE in container_users and not docker_damage.other_users(host):
+        container_users.remove(DOCKER_NAMESPACE)
+    return (users | container_users) - {NAMESPACE}
 
 
-def _namespaces(store: ContainerdStore) -> set[str]:
-    kinds = (("images",), ("containers",), ("content", "blob"), *(("snapshots", name) for name in SNAPSHOTTERS))
-    return {name for name in store.records if any(bolt.at(store.records, name, *kind) for kind in kinds)}
+def _has_manual_containers(store: ContainerdStore) -> bool:
+    """Return whether Kubernetes' namespace has a container that neither the kubelet nor the agent created."""
+    return any(
+        container.kind is None and not container.id.startswith(_KUBEFORT_CONTAINER_PREFIX)
+        for container in store.containers
+    )
+
+
+def _namespaces_with_data(store: ContainerdStore) -> set[str]:
+    """Return the namespaces that have an image, a container, a blob or a snapshot. Raises bolt.Damaged."""
+    buckets: list[tuple[str, ...]] = [("images",), ("containers",), ("content", "blob")]
+    buckets += [("snapshots", name) for name in SNAPSHOTTERS]
+    namespaces = set()
+    for namespace in store.records:
+        if any(bolt.at(store.records, namespace, *bucket) for bucket in buckets):
+            namespaces.add(namespace)
+    return namespaces
 
 
 def remember_users(host: Host, store: ContainerdStore) -> None:
@@ -172,8 +220,8 @@ def remember_users(host: Host, store: ContainerdStore) -> None:
     if not store.records:  # a missing or empty database says nothing about its users
         return
     users = other_users(host, store)
-    known = set(files.visible(host.path(USERS)))
-    for name in users - known:
+    recorded = set(files.visible(host.path(USERS)))
+    for name in users - recorded:
         files.write(host.path(USERS) / name, b"")
-    for name in known - users:
+    for name in recorded - users:
         files.remove(host.path(USERS) / name)

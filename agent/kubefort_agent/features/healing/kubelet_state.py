@@ -44,6 +44,7 @@ class Suspect:
     Attributes:
         digest: Identifies their content.
         torn: The content alone proves the damage.
+        why: The evidence, for the event about their move.
     """
 
     paths: tuple[Path, ...]
@@ -66,73 +67,112 @@ class KubeletWatcher(HostWatcher):
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
-        self._invocation, self._since = systemd.invocation(UNIT, self._host.root), self._clock()
+        self._invocation = systemd.invocation(UNIT, self._host.root)
+        self._running_since = self._clock()
+        # The ID of the first run of the kubelet that failed with each suspect.
         self._rejected_by: dict[Suspect, str] = {}
-        self._torn: list[Suspect] = []
+        self._torn_and_moved: list[Suspect] = []
 
     async def check(self) -> None:
         """Check once. Raises KubefortError or OSError; a file that cannot be read is not known to be damaged."""
         spec = self._spec_to_heal()
-        before = self._invocation
+        previous_invocation = self._invocation
         self._invocation = systemd.invocation(UNIT, self._host.root)
-        if self._invocation and self._invocation == before:
+        if self._invocation and self._invocation == previous_invocation:  # the kubelet has kept running
             await self._note_recovery()
             return
-        self._since = self._clock()
+        self._running_since = self._clock()
         if spec is None or not spec.reaches("etcd") or is_paused(spec):
             return
         run = await within(READ_TIMEOUT_S, journal.last_run(UNIT))
         if not run.failed:
             return
-        for each in (*checkpoints(self._host, crash_signatures.errors(run.lines)), *certificates(self._host, spec)):
-            # A file that looks intact may be newer than the error, so a second run must reject the same content.
-            if each.torn or self._rejected_by.setdefault(each, run.id) != run.id:
-                await self._move_aside(each)
+        errors = crash_signatures.errors(run.lines)
+        suspects = [*checkpoints(self._host, errors), *certificates(self._host, spec)]
+        for suspect in suspects:
+            if not suspect.torn:
+                # A file that looks intact may be newer than the error, so a second run must reject the same content.
+                first_run_id = self._rejected_by.setdefault(suspect, run.id)
+                if first_run_id == run.id:
+                    continue
+            await self._move_aside(suspect)
 
     async def _move_aside(self, suspect: Suspect) -> None:
-        attempts = [each.kind.rpartition(".")[0] for each in rebuildable.tried(self._host, KUBELET)]
-        if attempts.count(suspect.paths[0].name) >= MAX_ATTEMPTS:
+        # Each kind is FILE_NAME.DIGEST (see `Suspect.state`).
+        moved_names = [state.kind.rpartition(".")[0] for state in rebuildable.tried(self._host, KUBELET)]
+        if moved_names.count(suspect.paths[0].name) >= MAX_ATTEMPTS:
             return
         if await suspect.state.move_aside(self._host, suspect.paths, suspect.why):
             self._rejected_by.clear()
-            self._torn += [suspect] if suspect.torn else []
+            if suspect.torn:
+                self._torn_and_moved.append(suspect)
 
     async def _note_recovery(self) -> None:
-        """The kubelet never writes a torn file, so that damage is over as soon as the kubelet runs without it."""
-        stable = self._clock() - self._since >= ALIVE_S
-        for state in rebuildable.tried(self._host, KUBELET) if stable else [each.state for each in self._torn]:
+        """Record which of the moved files the running kubelet has recovered from: all of them after ALIVE_S."""
+        if self._clock() - self._running_since >= ALIVE_S:
+            states = rebuildable.tried(self._host, KUBELET)
+        else:
+            # The kubelet never writes a torn file, so that damage is over as soon as the kubelet runs without it.
+            states = [suspect.state for suspect in self._torn_and_moved]
+        for state in states:
             await state.recovered(self._host)
-        self._torn.clear()
+        self._torn_and_moved.clear()
 
 
 def checkpoints(host: Host, errors: Sequence[str]) -> Iterator[Suspect]:
     """Yield the checkpoints that the kubelet's last errors reject. Links and the files of others are never included."""
-    named = map(Path, crash_signatures.paths_below(str(KUBELET), errors))
-    top = (KUBELET / each.name for each in host.path(KUBELET).glob("*"))
-    for path in sorted({*named, *top}):
-        relative = path.relative_to(KUBELET)
-        local = host.path(path)
-        is_own = local.is_file() and local.resolve() == host.path(KUBELET).resolve() / relative
-        if is_own and relative.parts[0] not in OF_OTHERS and crash_signatures.rejects_checkpoint(errors, str(path)):
-            content = local.read_bytes()
-            torn = files.is_torn(content)
-            fault = "is damaged" if torn else "is damaged or no longer fits this host"
-            yield Suspect((path,), _digest(content), torn, f"the kubelet cannot start: its checkpoint {path} {fault}")
+    named_in_errors = {Path(path) for path in crash_signatures.paths_below(str(KUBELET), errors)}
+    # An error about a state file may give only its name.
+    top_level = {KUBELET / local.name for local in host.path(KUBELET).glob("*")}
+    for path in sorted(named_in_errors | top_level):
+        if not _is_kubelet_file(host, path) or not crash_signatures.rejects_checkpoint(errors, str(path)):
+            continue
+        content = host.path(path).read_bytes()
+        torn = files.is_torn(content)
+        fault = "is damaged" if torn else "is damaged or no longer fits this host"
+        why = f"the kubelet cannot start: its checkpoint {path} {fault}"
+        yield Suspect(paths=(path,), digest=_digest(content), torn=torn, why=why)
+
+
+def _is_kubelet_file(host: Host, path: Path) -> bool:
+    """Return whether a path is a regular file that no link leads to, outside the directories in OF_OTHERS."""
+    relative = path.relative_to(KUBELET)
+    local = host.path(path)
+    if not local.is_file():
+        return False
+    has_link = local.resolve() != host.path(KUBELET).resolve() / relative
+    return not has_link and relative.parts[0] not in OF_OTHERS
 
 
 def certificates(host: Host, spec: NodeSpec) -> Iterator[Suspect]:
     """Yield the unusable certificates that the kubelet issues or requests by itself. The agent repairs the others."""
-    rotated = (KUBELET_PEM.with_name(each.name) for each in host.path(KUBELET_PEM.parent).glob("*-current.pem"))
-    pairs: list[tuple[Path, ...]] = [(link,) for link in rotated if link != KUBELET_PEM]
-    is_owners = "tlsCertFile" in chosen(spec.cluster) or "tls-cert-file" in spec.cluster.component("kubelet").extra_args
-    for paths in pairs if is_owners else (*pairs, SELF_SIGNED):
-        found = [local.read_bytes() for local in map(host.resolve, paths) if local.exists()]
-        if found and not _loads(host.resolve(paths[0]), host.resolve(paths[-1])):
-            why = f"the kubelet cannot start: its serving certificate {paths[0]} is damaged"
-            yield Suspect(paths, _digest(b"".join(found)), any(map(files.is_torn, found)), why)
+    for paths in _serving_certificates(host, spec):
+        local_paths = [host.resolve(path) for path in paths]
+        contents = [local.read_bytes() for local in local_paths if local.exists()]
+        if not contents or _can_load(certificate=local_paths[0], key=local_paths[-1]):
+            continue
+        yield Suspect(
+            paths=paths,
+            digest=_digest(b"".join(contents)),
+            torn=any(files.is_torn(content) for content in contents),
+            why=f"the kubelet cannot start: its serving certificate {paths[0]} is damaged",
+        )
 
 
-def _loads(certificate: Path, key: Path) -> bool:
+def _serving_certificates(host: Host, spec: NodeSpec) -> list[tuple[Path, ...]]:
+    """Return the files of each serving certificate: one file with both parts, or the certificate and then its key."""
+    groups: list[tuple[Path, ...]] = []
+    for local in host.path(KUBELET_PEM.parent).glob("*-current.pem"):
+        if local.name != KUBELET_PEM.name:  # that is the client certificate
+            groups.append((KUBELET_PEM.with_name(local.name),))
+    extra_args = spec.cluster.component("kubelet").extra_args
+    is_configured = "tlsCertFile" in chosen(spec.cluster) or "tls-cert-file" in extra_args
+    if not is_configured:
+        groups.append(SELF_SIGNED)
+    return groups
+
+
+def _can_load(certificate: Path, key: Path) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.set_ciphers("DEFAULT:@SECLEVEL=0")  # a weak key is not a damaged one
     with contextlib.suppress(ssl.SSLError, FileNotFoundError):

@@ -47,11 +47,11 @@ class Rebuildable:
 
     def was_tried(self, host: Host) -> bool:
         """Return whether the state was moved aside in this boot, and its component has not recovered since."""
-        return self._mark(host).exists()
+        return self._marker_file(host).exists()
 
     def record_try(self, host: Host) -> None:
         """Make `was_tried` hold. Call this if the component has removed the state, and nothing is left to move."""
-        files.write(self._mark(host), str(self.home))
+        files.write(self._marker_file(host), str(self.home))
 
     async def move_aside(self, host: Host, paths: Sequence[Path], why: str) -> bool:
         """Rename those of `paths` that exist, durably and in order, and emit an event with the evidence `why`.
@@ -65,59 +65,70 @@ class Rebuildable:
         directories = tuple(str(path) for path in present if not host.path(path).is_symlink())
         if mounted := mounts.mounted_below(host.root, directories):
             raise Refused(f"cannot move {self.kind} aside: {mounted[0]} is mounted", f"run `umount {mounted[0]}`")
-        number = max(map(_number, self._copies(host)), default=0) + 1  # the clock may be wrong
+        # Copies are numbered and not dated, because the clock may be wrong.
+        number = max(map(_copy_number, self._copies(host)), default=0) + 1
         copy = self.home / DIRECTORY / f"{number}-{self._name}"
         files.make_directory(host.path(copy.parent), 0o700)
         for path in present:
             files.move(host.path(path), host.path(copy / path.relative_to(self.home)))
         self.record_try(host)
         host.event(STATE_MOVED_ASIDE, f"{why}; moved to {copy}", tuple(map(str, present)))
-        await asyncio.to_thread(_prune, self._copies(host), spare=1)
+        await asyncio.to_thread(_prune, self._copies(host), keep_newest=True)
         return True
 
     async def recovered(self, host: Host) -> None:
         """Record that the component works again, so that new damage is healed too. Cheap if nothing was moved."""
         if self.was_tried(host):
-            await asyncio.to_thread(_prune, self._copies(host), spare=0)
-            files.remove(self._mark(host))
+            await asyncio.to_thread(_prune, self._copies(host), keep_newest=False)
+            files.remove(self._marker_file(host))
 
     @property
     def _name(self) -> str:
         return quote(self.kind, safe="")[:200]
 
-    def _mark(self, host: Host) -> Path:
+    def _marker_file(self, host: Host) -> Path:
         return host.path(_TRIED / self._name)
 
     def _copies(self, host: Host) -> list[Path]:
         """Return the copies of all kinds in the home, newest first."""
-        return sorted(filter(_number, host.path(self.home / DIRECTORY).glob("*-*")), key=_number, reverse=True)
+        paths = host.path(self.home / DIRECTORY).glob("*-*")
+        copies = [path for path in paths if _copy_number(path) > 0]
+        return sorted(copies, key=_copy_number, reverse=True)
 
 
 def tried(host: Host, home: Path) -> list[Rebuildable]:
     """Return the kinds of state in `home` for which `was_tried` holds."""
-    marks = (host.path(_TRIED / name) for name in files.visible(host.path(_TRIED)))
-    return [Rebuildable(unquote(mark.name), home) for mark in marks if mark.read_text() == str(home)]
+    markers = (host.path(_TRIED / name) for name in files.visible(host.path(_TRIED)))
+    return [Rebuildable(unquote(marker.name), home) for marker in markers if marker.read_text() == str(home)]
 
 
-def _number(copy: Path) -> int:
+def _copy_number(copy: Path) -> int:
+    """Return the N of a copy called N-KIND, which is at least 1. Return 0 for any other name."""
     prefix = copy.name.partition("-")[0]
     return int(prefix) if is_number(prefix) else 0
 
 
-def _prune(copies: Sequence[Path], spare: int) -> None:
-    """Delete the copies, given newest first, that exceed the limits, except for the first `spare` ones."""
-    kept = total = 0
+def _prune(copies: Sequence[Path], *, keep_newest: bool) -> None:
+    """Delete the copies, given newest first, that exceed the limits. With `keep_newest`, the first one always stays."""
+    kept_count = 0
+    kept_bytes = 0
     for position, copy in enumerate(copies):
         size = _size(copy)
-        if position < spare or (kept < MAX_COPIES and total + size <= MAX_BYTES):
-            kept = kept + 1
-            total = total + size
+        is_protected = keep_newest and position == 0
+        is_within_limits = kept_count < MAX_COPIES and kept_bytes + size <= MAX_BYTES
+        if is_protected or is_within_limits:
+            kept_count += 1
+            kept_bytes += size
         else:
             shutil.rmtree(copy)
 
 
 def _size(directory: Path) -> int:
+    """Return the size of all files below a directory. One that cannot be measured counts as too large."""
+    total = 0
     try:
-        return sum(os.lstat(f"{parent}/{name}").st_size for parent, _, names in os.walk(directory) for name in names)
+        for parent, _, names in os.walk(directory):
+            total += sum(os.lstat(f"{parent}/{name}").st_size for name in names)
     except OSError:  # a container has created a path that is too long
         return MAX_BYTES + 1
+    return total

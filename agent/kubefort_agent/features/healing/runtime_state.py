@@ -34,35 +34,42 @@ class ContainerdState(Resource):
         return "state containerd"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        if isinstance(token := host.check_cache.get(self.key), Token) and token.is_current():
+        intact_token = host.check_cache.get(self.key)
+        if isinstance(intact_token, Token) and intact_token.is_current():
             return ()
         with contextlib.suppress(KubefortError, OSError):  # what cannot be read is not known to be damaged
             store = ContainerdStore(host, await host.containerd.version())
             if containerd_damage.has_invalid_id(host, store) and not await host.containerd.tells_its_id():
                 return (f"{store.id_file} is damaged",)
-            # Pods decide how large the databases are, and nothing is rebuilt while one runs.
+            # Skip reading the databases: pods can make them large, and nothing is rebuilt while a pod runs.
             if store.has_pod_tasks():
                 return ()
             store, damage = await containerd_damage.inspect(host)
             if damage is None:
                 host.check_cache[self.key] = store.token
-            elif error := await containerd_damage.failure(host, damage):
-                return () if containerd_damage.blocker(host, store, damage, error) else (str(damage),)
+            elif await _should_rebuild(host, store, damage):
+                return (str(damage),)
         return ()
 
     async def apply(self, host: Host) -> None:
         store, damage = await containerd_damage.inspect(host)
         if containerd_damage.has_invalid_id(host, store):  # containerd writes a new one at the next request
             await containerd_damage.id_state(store).move_aside(host, [store.id_file], f"{store.id_file} is damaged")
-        error = await containerd_damage.failure(host, damage) if damage else ""
-        if damage is None or not error or containerd_damage.blocker(host, store, damage, error):
+        if damage is None or not await _should_rebuild(host, store, damage):
             return
         await host.systemd.stop(UNIT)
-        store, damage = await containerd_damage.inspect(host)  # now nothing writes, and no container can start
-        if damage and not containerd_damage.blocker(host, store, damage, ""):
+        # Check again, now that nothing writes and no container can start.
+        store, damage = await containerd_damage.inspect(host)
+        if damage and not containerd_damage.blocker(host, store, damage, error=""):
             await containerd_damage.state(store).move_aside(host, containerd_damage.parts(store, damage), str(damage))
         host.clear_caches()
         await host.systemd.start(UNIT)
+
+
+async def _should_rebuild(host: Host, store: ContainerdStore, damage: containerd_damage.ContainerdDamage) -> bool:
+    """Return whether containerd itself fails on the damage, and nothing forbids a rebuild."""
+    error = await containerd_damage.failure(host, damage)
+    return error is not None and containerd_damage.blocker(host, store, damage, error) is None
 
 
 @dataclass(frozen=True)
@@ -84,8 +91,8 @@ class DockerState(Resource):
         return tuple(directory / "*" for directory in docker.TASKS)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        found = await self.damage(host)
-        return (found.evidence,) if found and not found.blocker else ()
+        damage = await self.damage(host)
+        return (damage.evidence,) if damage and not damage.blocker else ()
 
     def all_run(self, host: Host) -> bool:
         """Return whether `damage` found all containers running, and none has started or exited since."""
@@ -97,42 +104,43 @@ class DockerState(Resource):
         if token is not None and self.all_run(host):
             return None
         host.check_cache.pop(self.key, None)
-        with contextlib.suppress(KubefortError, OSError):
+        with contextlib.suppress(KubefortError, OSError):  # what cannot be read is not known to be damaged
             if not await docker.is_up():
                 return await docker_damage.inspect(host)
-            failing = [image for name, image in self.containers if not await docker.is_running(name)]
-            if failing:
+            stopped_images = [image for name, image in self.containers if not await docker.is_running(name)]
+            if stopped_images:
                 comparer = host.check_cache.setdefault("docker layers", Comparer())
                 assert isinstance(comparer, Comparer)
-                return await docker_damage.inspect_images(host, comparer, failing)
-            host.check_cache[self.key] = token, self
+                return await docker_damage.inspect_images(host, comparer, stopped_images)
+            host.check_cache[self.key] = (token, self)  # makes `all_run` true
         return None
 
     async def apply(self, host: Host) -> None:
-        found = await self.damage(host)
-        if found is None or found.blocker:
+        damage = await self.damage(host)
+        if damage is None or damage.blocker:
             return
-        if isinstance(found, docker_damage.DamagedImages):
-            await docker_damage.remove_images(host, found)
+        if isinstance(damage, docker_damage.DamagedImages):
+            await docker_damage.remove_images(host, damage)
             return
         await host.systemd.stop(docker_damage.UNIT)
-        await docker_damage.state(host).move_aside(host, found.paths, found.evidence)
+        await docker_damage.state(host).move_aside(host, damage.paths, damage.evidence)
         await host.systemd.start(docker_damage.UNIT)
 
 
 def docker_state(spec: NodeSpec) -> DockerState:
     """Return the resource that heals what Docker keeps on disk for the host's containers."""
     modes = run_modes(spec)
-    images = (
-        artifact for artifact in spec.artifacts if artifact.kind == "image" and modes.get(artifact.name) == "docker"
-    )
-    return DockerState(tuple((container_name(image.name), image.ref) for image in images))
+    containers = []
+    for artifact in spec.artifacts:
+        if artifact.kind == "image" and modes.get(artifact.name) == "docker":
+            containers.append((container_name(artifact.name), artifact.ref))
+    return DockerState(tuple(containers))
 
 
 def with_runtime_state(resources: Iterable[Resource], spec: NodeSpec) -> Iterator[Resource]:
     """Yield the resources, with the state of each container runtime before the runtime's unit."""
     states = {UNIT: ContainerdState(), docker_damage.UNIT: docker_state(spec)}
-    for each in resources:
-        if isinstance(each, Unit) and each.name in states:
-            yield states[each.name]
-        yield each
+    for resource in resources:
+        if isinstance(resource, Unit) and resource.name in states:
+            yield states[resource.name]
+        yield resource
