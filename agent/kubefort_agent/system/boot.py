@@ -9,6 +9,7 @@ import shutil
 import time
 from collections.abc import Iterable
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 from kubefort.system.files import text_or_empty
@@ -22,6 +23,7 @@ _MARKERS = ("run/reboot-required", "run/reboot-needed")
 _PACKAGES = "run/reboot-required.pkgs"
 _RPM_DATABASES = ("var/lib/rpm/rpmdb.sqlite", "var/lib/rpm/Packages", "usr/lib/sysimage/rpm/rpmdb.sqlite")
 _RELEASE = re.compile(r"(?P<version>\d+(?:[.-]\d+(?![a-z]))*)(?P<build>[^-]*(?:-\d[^-]*)*)(?P<flavor>(?:-.*)?)")
+"""Splits 6.8.0-45-generic into 6.8.0-45, no build and -generic, and 5.14.0-70.el9.x86_64 into 5.14.0-70 and a build."""
 _SAME_FLAVOR = {"deb", "bpo", "sp", "rc", "b"}
 """Words that come and go between the builds of one flavor. Any other word, as in el9uek or el9.elrepo, is a flavor."""
 
@@ -31,19 +33,33 @@ def boot_id(root: Path) -> str:
     return text_or_empty(root / "proc/sys/kernel/random/boot_id").strip()
 
 
+class _KernelRelease(NamedTuple):
+    """The name of a kernel. Only versions of the same flavor can be compared."""
+
+    flavor: tuple[str, ...]
+    version: tuple[int, ...]
+
+
+def _parse_release(name: str) -> _KernelRelease | None:
+    match = _RELEASE.fullmatch(name)
+    if match is None:
+        return None
+    build_words = [word for word in re.findall("[a-z]+", match["build"]) if word not in _SAME_FLAVOR]
+    numbers = re.split("[.-]", match["version"])
+    return _KernelRelease(flavor=(match["flavor"], *build_words), version=tuple(int(number) for number in numbers))
+
+
 def newer_kernels(running: str, installed: Iterable[str]) -> list[str]:
     """Return the installed kernel releases that have the flavor of `running` and are newer, the newest first."""
-
-    def parse(release: str) -> tuple[tuple[str, ...], tuple[int, ...]]:
-        found = _RELEASE.fullmatch(release)
-        if found is None:
-            return (), ()
-        words = (each for each in re.findall("[a-z]+", found["build"]) if each not in _SAME_FLAVOR)
-        return (found["flavor"], *words), tuple(map(int, re.split("[.-]", found["version"])))
-
-    flavor, version = parse(running)
-    newer = [each for each in installed if version and parse(each)[0] == flavor and parse(each)[1] > version]
-    return sorted(newer, key=parse, reverse=True)
+    current = _parse_release(running)
+    if current is None:
+        return []
+    versions = {}
+    for name in installed:
+        release = _parse_release(name)
+        if release and release.flavor == current.flavor and release.version > current.version:
+            versions[name] = release.version
+    return sorted(versions, key=lambda name: versions[name], reverse=True)
 
 
 class RebootCheck:
@@ -72,41 +88,47 @@ class RebootCheck:
         token = self._fingerprints()
         if token == self._token:
             return False
-        self._reasons = await self._check()
+        self._reasons = await self._find_reasons()
         self._token = token
         return True
 
     def _fingerprints(self) -> object:
         return [fingerprint(self._root / name) for name in ("boot", *_MARKERS, _PACKAGES, *_RPM_DATABASES)]
 
-    async def _check(self) -> tuple[str, ...]:
+    async def _find_reasons(self) -> tuple[str, ...]:
         """List each reason separately, so that one that no reboot removes does not hide a new one."""
-        installed = (path.name.removeprefix("vmlinuz-") for path in (self._root / "boot").glob("vmlinuz-*"))
-        found = [f"kernel {kernel} is installed" for kernel in newer_kernels(self._kernel, installed)]
-        found += [f"/{name} exists" for name in _MARKERS if (self._root / name).exists()]
-        packages: list[str] = []
+        installed = [path.name.removeprefix("vmlinuz-") for path in (self._root / "boot").glob("vmlinuz-*")]
+        reasons = [f"kernel {kernel} is installed" for kernel in newer_kernels(self._kernel, installed)]
+        reasons += [f"/{name} exists" for name in _MARKERS if (self._root / name).exists()]
+        reasons += [f"{name} was updated" for name in sorted(await self._updated_packages())]
+        return tuple(reasons)
+
+    async def _updated_packages(self) -> set[str]:
+        """Return the packages whose update needs a reboot, according to Debian's list or to dnf."""
+        packages: set[str] = set()
         with contextlib.suppress(OSError):
-            packages += (self._root / _PACKAGES).read_text(errors="replace").split()
+            packages.update((self._root / _PACKAGES).read_text(errors="replace").split())
         if shutil.which("dnf") and any((self._root / name).exists() for name in _RPM_DATABASES):
             with contextlib.suppress(CommandFailed):
                 # The separate command `needs-restarting` is in a package that most hosts lack.
                 output = await run("dnf", "needs-restarting", "-r", check=False, timeout=120)
-                # An error also exits with 1, and plugins print to stdout. Only the list of packages tells them apart.
+                # Code 1 means that a reboot is needed, or an error. Only the lines " * PACKAGE" tell them apart.
                 if output.code == 1:
-                    packages += re.findall(r"^ +\* (\S+)$", output.stdout, re.MULTILINE)
-        return (*found, *(f"{name} was updated" for name in sorted(set(packages))))
+                    packages.update(re.findall(r"^ +\* (\S+)$", output.stdout, re.MULTILINE))
+        return packages
 
 
 async def is_shutdown_blocked() -> bool:
     """Return whether a process holds a "block" lock on shutdown. Before version 257, systemd lets root ignore it."""
-    return "shutdown" in await _logind("BlockInhibited")
+    return "shutdown" in await _logind_property("BlockInhibited")
 
 
 async def is_shutting_down() -> bool:
     """Return whether a shutdown has begun. logind then refuses another request."""
-    if await _logind("PreparingForShutdown") == ["true"]:
+    if await _logind_property("PreparingForShutdown") == ["true"]:
         return True
-    return (await run("systemctl", "is-system-running", check=False, timeout=30)).stdout.strip() == "stopping"
+    output = await run("systemctl", "is-system-running", check=False, timeout=30)
+    return output.stdout.strip() == "stopping"
 
 
 async def wait_for_shutdown() -> None:
@@ -117,16 +139,17 @@ async def wait_for_shutdown() -> None:
         async for line in lines:
             with contextlib.suppress(ValueError, KeyError, TypeError):
                 message = json.loads(line)
-                if (message["member"], message["payload"]["data"]) == ("PrepareForShutdown", [True]):
+                # The signal's argument is false if a shutdown is cancelled.
+                if message["member"] == "PrepareForShutdown" and message["payload"]["data"] == [True]:
                     return
     raise CommandFailed(argv, 0, "", "the connection to D-Bus was closed")
 
 
-async def _logind(name: str) -> list[str]:
+async def _logind_property(name: str) -> list[str]:
     """Return the words in a property of logind, or none if logind is not available."""
     manager = ("org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager")
     output = await run("busctl", "get-property", *manager, name, check=False, timeout=30)
-    return re.findall(r"[\w-]+", output.stdout)[1:]
+    return re.findall(r"[\w-]+", output.stdout)[1:]  # the first word is the property's type
 
 
 async def reboot() -> None:
@@ -149,8 +172,15 @@ async def force_power_off_at(moment: float, grace_s: float) -> None:
     """
     unit = f"kubefort-deadline-{moment:.0f}.service"
     seconds = max(0.0, moment - time.monotonic())
-    if (await run("systemctl", "is-active", "--quiet", unit, check=False)).code:
-        power_off_and_kill = f"trap '' TERM HUP; systemctl poweroff --force; sleep {grace_s:.1f}; kill -s KILL -- -1"
-        script = f"sleep {seconds:.1f} || exit; {power_off_and_kill}"
-        options = ("--quiet", "--collect", f"--unit={unit}", "--description=Deadline of kfctl shutdown")
-        await run("systemd-run", *options, "--property=DefaultDependencies=no", "/bin/sh", "-c", script)
+    is_active = await run("systemctl", "is-active", "--quiet", unit, check=False)
+    if is_active.code == 0:
+        return
+    steps = (
+        f"sleep {seconds:.1f} || exit",
+        "trap '' TERM HUP",  # this shell gets the signals too
+        "systemctl poweroff --force",
+        f"sleep {grace_s:.1f}",
+        "kill -s KILL -- -1",  # all processes
+    )
+    options = ("--quiet", "--collect", f"--unit={unit}", "--description=Deadline of kfctl shutdown")
+    await run("systemd-run", *options, "--property=DefaultDependencies=no", "/bin/sh", "-c", "; ".join(steps))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import os
+import stat
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Protocol
@@ -19,6 +20,7 @@ from kubefort.system import files
 from kubefort.system.paths import EDITS
 
 MAX_BYTES = 1 << 20
+_MAX_SYMLINKS = 16
 
 Key = tuple[str, ...]
 Data = dict[str, Any]
@@ -51,7 +53,8 @@ def get(data: Mapping[str, Any], key: Key) -> Any:
 def put(data: Data, key: Key, value: object) -> None:
     """Set a nested key, or remove it if `value` is None."""
     if value is None:
-        if isinstance(table := get(data, key[:-1]), dict):
+        table = get(data, key[:-1])
+        if isinstance(table, dict):
             table.pop(key[-1], None)
         return
     for name in key[:-1]:
@@ -74,13 +77,14 @@ def changed_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[Key
 
 def local(root: Path, path: str) -> Path:
     """Return the file behind a host path. Symlinks are followed, so that an edit does not replace them."""
-    found = root / path.lstrip("/")
-    for _ in range(16):
-        if not found.is_symlink():
+    file = root / path.lstrip("/")
+    for _ in range(_MAX_SYMLINKS):
+        if not file.is_symlink():
             break
-        target = os.readlink(found)
-        found = root / target.lstrip("/") if target.startswith("/") else found.parent / target
-    return found
+        target = os.readlink(file)
+        base = root if target.startswith("/") else file.parent
+        file = base / target.lstrip("/")
+    return file
 
 
 def read(root: Path, path: str) -> bytes | None:
@@ -127,15 +131,17 @@ class Edits:
         self.records = decode(stored, dict[str, ConfigEditRecord], str(self.path))
 
     def original(self, path: str) -> bytes | None:
-        """Return the file as it would be without Kubefort's keys. See `original_content`."""
+        """Return the file's text without Kubefort's keys, or None if it would not exist. See `original_content`."""
         text = read(self._root, path)
         record = self.records.get(path)
         if record is None:
             return text
-        if text is None or text in (record.written, record.replaced):
+        if text is None or not _has_owner_edited(text, record):
             return record.original
         reverted = self._syntax.render(text, self.original_content(path))
-        return None if record.original is None and not reverted.strip() else reverted
+        if record.original is None and not reverted.strip():  # Kubefort created it, and nothing else is in it
+            return None
+        return reverted
 
     def original_content(self, path: str) -> Data:
         """Return the file's content without Kubefort's keys. Raises InvalidInput if the file is invalid.
@@ -148,18 +154,17 @@ class Edits:
         if record is None:
             return parse(text or b"", path)
         original = parse(record.original or b"", path)
-        if text is None or text in (record.written, record.replaced):
+        if text is None or not _has_owner_edited(text, record):
             return original
         current = parse(text, path)
         written = parse(record.written, path)
         self._syntax.keep_format(original, written)
         reverted = copy.deepcopy(current)
         for key in changed_keys(original, written):
-            if get(current, key) == get(written, key):
+            still_has_our_value = get(current, key) == get(written, key)
+            if still_has_our_value:
                 put(reverted, key, get(original, key))
-            for table in (key[:length] for length in range(len(key) - 1, 0, -1)):
-                if get(reverted, table) == {} and get(original, table) is None:
-                    put(reverted, table, None)
+            _remove_empty_parents(reverted, key, original)
         self._syntax.keep_dependencies(reverted, current, original)
         return reverted
 
@@ -169,8 +174,14 @@ class Edits:
 
     def exposed(self) -> list[str]:
         """Return the private files to which other users have been given access."""
-        private = ((path, local(self._root, path)) for path, record in self.records.items() if record.private)
-        return [path for path, file in private if file.exists() and file.stat().st_mode & 0o077]
+        paths = []
+        for path, record in self.records.items():
+            if not record.private:
+                continue
+            file = local(self._root, path)
+            if file.exists() and file.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+                paths.append(path)
+        return paths
 
     def write(self, path: str, wanted: Data) -> None:
         """Give the file the content `wanted`. Its comments and owner are kept, and its mode unless it is private."""
@@ -178,17 +189,32 @@ class Edits:
         text = self.render(path, wanted)
         earlier = self.records.get(path)
         was_private = earlier is not None and earlier.private
-        private = _adds_password({} if was_private else self.original_content(path), wanted)
-        mode = file.stat().st_mode & 0o7777 if file.exists() and not was_private else earlier.mode if earlier else 0o644
-        missing = tuple(str(parent) for parent in Path(path).parents if not local(self._root, str(parent)).exists())
-        created = earlier.created if earlier else missing
-        self.records[path] = ConfigEditRecord(self.original(path), text, read(self._root, path), mode, created, private)
+        # Once a file is private, any password keeps it so, not only one that Kubefort adds.
+        private = _has_password(wanted) if was_private else _adds_password(self.original_content(path), wanted)
+        mode = _owners_mode(file, earlier)
+        created = earlier.created if earlier else self._missing_directories(path)
+        self.records[path] = ConfigEditRecord(
+            original=self.original(path),
+            written=text,
+            replaced=read(self._root, path),
+            mode=mode,
+            created=created,
+            private=private,
+        )
         files.write_twice(self.path, encode(self.records), 0o600)
+
+        # Restrict the mode before a password is written, and restore it only after the last one is gone.
+        new_mode = mode & stat.S_IRWXU if private else mode
         if private and file.exists():
-            file.chmod(mode & 0o700)
-        files.rewrite(file, text, mode & 0o700 if private else mode)
+            file.chmod(new_mode)
+        files.rewrite(file, text, new_mode)
         if was_private and not private:
-            file.chmod(mode)
+            file.chmod(new_mode)
+
+    def _missing_directories(self, path: str) -> tuple[str, ...]:
+        """Return the directories above a file that do not exist, deepest first."""
+        parents = [str(parent) for parent in Path(path).parents]
+        return tuple(parent for parent in parents if not local(self._root, parent).exists())
 
     def restore(self) -> None:
         """Remove Kubefort's keys from all files. A file that the owner has deleted or made invalid stays as it is."""
@@ -202,13 +228,40 @@ class Edits:
                 files.remove(file)
             elif read(self._root, path) not in (None, original):
                 files.rewrite(file, original)
-            if record.private and file.exists() and not _adds_password({}, self._syntax.parse(original or b"", path)):
-                file.chmod(record.mode)
+            if record.private and file.exists():
+                content = self._syntax.parse(original or b"", path)
+                if not _has_password(content):
+                    file.chmod(record.mode)
             for directory in record.created:
                 _remove_if_empty(local(self._root, directory))
         files.remove(files.copy_of(self.path))
         files.remove(self.path)
         _remove_if_empty(self.path.parent)
+
+
+def _has_owner_edited(text: bytes, record: ConfigEditRecord) -> bool:
+    """Return whether a file's text is neither that after nor that before Kubefort's last edit."""
+    return text not in (record.written, record.replaced)
+
+
+def _remove_empty_parents(data: Data, key: Key, original: Data) -> None:
+    """Remove the tables around `key` that are empty and are not in `original`, innermost first."""
+    for length in reversed(range(1, len(key))):
+        table = key[:length]
+        if get(data, table) == {} and get(original, table) is None:
+            put(data, table, None)
+
+
+def _owners_mode(file: Path, earlier: ConfigEditRecord | None) -> int:
+    """Return the mode that the owner gave a file. That of a private file is Kubefort's, so the record tells."""
+    is_private = earlier is not None and earlier.private
+    if file.exists() and not is_private:
+        return stat.S_IMODE(file.stat().st_mode)
+    return earlier.mode if earlier else 0o644
+
+
+def _has_password(data: Data) -> bool:
+    return _adds_password({}, data)
 
 
 def _adds_password(old: Data, new: Data) -> bool:

@@ -11,8 +11,10 @@ import re
 import shutil
 import socket
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 from kubefort.kubeadm.addresses import network_of
@@ -26,6 +28,12 @@ from kubefort_agent.system.runtimes import containerd_config, installations
 CAP_SYS_RESOURCE = 24
 
 _CNI_DIRECTORIES = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni")
+_FAMILY_IDS = {
+    "debian": {"debian", "ubuntu"},
+    "el": {"rhel", "fedora", "centos", "rocky", "almalinux", "ol"},
+    "suse": {"suse", "opensuse", "sles"},
+    "arch": {"arch"},
+}
 _PACKAGE_MANAGERS = {"zypper": "suse", "dnf": "el", "pacman": "arch", "dpkg": "debian"}
 """In the order of asking: other distributions often have dpkg installed, to build packages."""
 
@@ -66,7 +74,8 @@ class HostFacts:
 def os_release(root: Path = Path("/")) -> dict[str, str]:
     """Return the fields of /etc/os-release."""
     fields = {}
-    for line in (text_or_empty(root / "etc/os-release") or text_or_empty(root / "usr/lib/os-release")).splitlines():
+    text = text_or_empty(root / "etc/os-release") or text_or_empty(root / "usr/lib/os-release")
+    for line in text.splitlines():
         name, equals, value = line.partition("=")
         if equals:
             fields[name.strip()] = value.strip().strip("\"'")
@@ -75,16 +84,14 @@ def os_release(root: Path = Path("/")) -> dict[str, str]:
 
 def os_family(release: dict[str, str]) -> str:
     """Return the distribution family for the ID and ID_LIKE fields of os-release, or else by the package manager."""
-    words = {release.get("ID", ""), *release.get("ID_LIKE", "").split()}
-    families = {
-        "debian": {"debian", "ubuntu"},
-        "el": {"rhel", "fedora", "centos", "rocky", "almalinux", "ol"},
-        "suse": {"suse", "opensuse", "sles"},
-        "arch": {"arch"},
-    }
-    named = (family for family, names in families.items() if words & names)
-    by_tool = (family for tool, family in _PACKAGE_MANAGERS.items() if shutil.which(tool))
-    return next(itertools.chain(named, by_tool), "unknown")
+    ids = {release.get("ID", ""), *release.get("ID_LIKE", "").split()}
+    for family, family_ids in _FAMILY_IDS.items():
+        if ids & family_ids:
+            return family
+    for binary, family in _PACKAGE_MANAGERS.items():
+        if shutil.which(binary):
+            return family
+    return "unknown"
 
 
 def cgroup_version(root: Path = Path("/")) -> int:
@@ -98,17 +105,24 @@ def _cgroup_driver(version: int, root: Path) -> str:
 
 def _oom_restricted(root: Path) -> bool:
     match = re.search(r"^CapBnd:\s*([0-9a-f]+)", text_or_empty(root / "proc/self/status"), re.MULTILINE)
-    return match is not None and not int(match[1], 16) >> CAP_SYS_RESOURCE & 1
+    if match is None:
+        return False
+    capabilities = int(match[1], 16)
+    return not capabilities & (1 << CAP_SYS_RESOURCE)
+
+
+def _find_cni_directory(root: Path) -> str:
+    """Return the first directory that is not a link and has the bridge plugin, or else the usual one."""
+    for directory in _CNI_DIRECTORIES:
+        local = root / directory.lstrip("/")
+        if not local.is_symlink() and (local / "bridge").exists():
+            return directory
+    return _CNI_DIRECTORIES[0]
 
 
 async def gather(root: Path = Path("/")) -> HostFacts:
     """Gather the facts of the host whose file system is at `root`."""
     version = cgroup_version(root)
-    directories = [directory for directory in _CNI_DIRECTORIES if not (root / directory.lstrip("/")).is_symlink()]
-    cni = next(
-        (directory for directory in directories if (root / directory.lstrip("/") / "bridge").exists()),
-        _CNI_DIRECTORIES[0],
-    )
     return HostFacts(
         cgroup_driver=_cgroup_driver(version, root),
         cgroup_version=version,
@@ -117,7 +131,7 @@ async def gather(root: Path = Path("/")) -> HostFacts:
         containerd_certs_dir=await containerd_config.certs_directory(root),
         selinux=(root / "sys/fs/selinux/enforce").exists(),
         os_family=os_family(os_release(root)),
-        cni_bin_dir=installations.own_cni_directory(root) or cni,
+        cni_bin_dir=installations.own_cni_directory(root) or _find_cni_directory(root),
         oom_restricted=_oom_restricted(root),
         runtime=installations.installed(root),
         cpus=os.cpu_count() or 1,
@@ -132,32 +146,46 @@ def memory(root: Path) -> int:
     return 0
 
 
+class _AssignedAddress(NamedTuple):
+    address: str
+    netmask: str | None
+
+
+def _assigned_addresses() -> Iterator[_AssignedAddress]:
+    """Yield the IP addresses of all interfaces, except IPv6 link-local ones. Raises OSError."""
+    for entry in itertools.chain(*psutil.net_if_addrs().values()):
+        is_link_local = "%" in entry.address
+        if entry.family in (socket.AF_INET, socket.AF_INET6) and not is_link_local:
+            yield _AssignedAddress(entry.address, entry.netmask)
+
+
 def addresses() -> tuple[str, ...]:
     """Return the addresses of the host's interfaces, except loopback and IPv6 link-local ones, or () if unknown."""
     with contextlib.suppress(OSError):
-        assigned = itertools.chain(*psutil.net_if_addrs().values())
-        found = dict.fromkeys(each.address for each in assigned if each.family in (socket.AF_INET, socket.AF_INET6))
-        return tuple(each for each in found if "%" not in each and not ipaddress.ip_address(each).is_loopback)
+        unique = dict.fromkeys(assigned.address for assigned in _assigned_addresses())
+        return tuple(address for address in unique if not ipaddress.ip_address(address).is_loopback)
     return ()
 
 
 def networks(root: Path, address: str) -> tuple[str, ...]:
-    """Return the subnets of the host's `addresses` as CIDRs, or () if unknown. A single address is no subnet.
+    """Return the subnets of the host's interfaces as CIDRs, or () if unknown. A single address is no subnet.
 
-    If none contains the advertise address, as with a /32, the on-link routes follow: they say who the neighbors are.
+    If none contains the advertise `address`, as with a /32, the on-link routes follow: they say who the neighbors are.
     """
-    found: dict[str, None] = {}
+    cidrs = []
     with contextlib.suppress(OSError):
-        for each in itertools.chain(*psutil.net_if_addrs().values()):
-            if each.family in (socket.AF_INET, socket.AF_INET6) and each.netmask and "%" not in each.address:
-                length = int(ipaddress.ip_address(each.netmask)).bit_count()
-                network = ipaddress.ip_network((each.address, length), strict=False)
-                if length < network.max_prefixlen and not network.is_loopback:
-                    found[str(network)] = None
-    if address and not network_of(address, found):
-        routes = sorted((route.network for route in interfaces.subnets(root)), key=lambda route: -route.prefixlen)
-        found |= dict.fromkeys(str(route) for route in routes if not (route.is_link_local or route.is_multicast))
-    return tuple(found)
+        for assigned in _assigned_addresses():
+            if not assigned.netmask:
+                continue
+            prefix_length = int(ipaddress.ip_address(assigned.netmask)).bit_count()
+            network = ipaddress.ip_network((assigned.address, prefix_length), strict=False)
+            if prefix_length < network.max_prefixlen and not network.is_loopback:
+                cidrs.append(str(network))
+    if address and not network_of(address, cidrs):
+        on_link = [route.network for route in interfaces.subnets(root)]
+        on_link.sort(key=lambda subnet: subnet.prefixlen, reverse=True)  # the smallest first
+        cidrs += [str(subnet) for subnet in on_link if not subnet.is_link_local and not subnet.is_multicast]
+    return tuple(dict.fromkeys(cidrs))
 
 
 def report(root: Path, address: str) -> Facts:
@@ -166,7 +194,7 @@ def report(root: Path, address: str) -> Facts:
         hostname=socket.gethostname(),
         machine_id=text_or_empty(root / "etc/machine-id").strip(),
         address=address,
-        # The list is cut if it is long, as with IPVS, which assigns each Service's address to the host.
+        # The order matters, because a long list is cut. IPVS assigns each Service's address to the host.
         addresses=interfaces.lasting_first(addresses(), address, root),
         product_uuid=text_or_empty(root / "sys/class/dmi/id/product_uuid").strip(),
         os=os_release(root).get("PRETTY_NAME", ""),

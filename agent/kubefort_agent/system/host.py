@@ -27,9 +27,9 @@ class FetchInterrupted(Unavailable):
     """The coordinator did not deliver something. That is over as soon as a download receives data again."""
 
 
-def not_reached(what: str) -> Unavailable:
+def not_reached(subject: str) -> Unavailable:
     return FetchInterrupted(
-        f"cannot fetch {what}: the coordinator is unreachable",
+        f"cannot fetch {subject}: the coordinator is unreachable",
         "run `journalctl -u kubefort-agent -n 20` to see the cause; the agent retries automatically",
     )
 
@@ -87,9 +87,9 @@ class Host(HostPaths):
 
     def for_thread(self) -> Host:
         """Return this host with interfaces of its own, because their caches and locks belong to one event loop."""
-        other = Host(self.root, self.source, event=self.event)
-        other.route_file = self.route_file
-        return other
+        host = Host(self.root, self.source, event=self.event)
+        host.route_file = self.route_file
+        return host
 
     async def cached_check(
         self, key: str, token: object, check: Callable[[], Awaitable[tuple[T, ...]]]

@@ -6,7 +6,7 @@ import asyncio
 import ctypes
 import os
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from kubefort.system import log
@@ -37,8 +37,9 @@ class FileWatch:
         self._root = root
         self._changed = changed
         self._paths: frozenset[Path] = frozenset()
-        self._directories: dict[int, Path] = {}
+        self._directories: dict[int, Path] = {}  # by watch descriptor
         self._libc = ctypes.CDLL(None, use_errno=True)
+        # Negative if inotify is not available, and after `close`.
         self._descriptor = self._libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         if self._descriptor < 0:
             reason = os.strerror(ctypes.get_errno())
@@ -60,22 +61,32 @@ class FileWatch:
 
     def read(self) -> None:
         """Dispatch the pending events."""
+        if self._descriptor < 0:
+            return
         try:
-            events = os.read(self._descriptor, 1 << 16) if self._descriptor >= 0 else b""
+            events = os.read(self._descriptor, 1 << 16)
         except BlockingIOError:
             return
-        at = 0
-        while at < len(events):
-            watch, _, _, length = _EVENT.unpack_from(events, at)
-            at += _EVENT.size + length
-            name = os.fsdecode(events[at - length : at].rstrip(b"\0"))
+        for watch, name in _parse_events(events):
             directory = self._directories.get(watch)
-            if directory is not None and name:
-                for path in {directory / name, directory / "*"} & self._paths:
-                    self._changed(path)
+            if directory is None or not name:  # an event without a name is about the directory itself
+                continue
+            for path in {directory / name, directory / "*"} & self._paths:
+                self._changed(path)
 
     def close(self) -> None:
         if self._descriptor >= 0:
             asyncio.get_running_loop().remove_reader(self._descriptor)
             os.close(self._descriptor)
             self._descriptor = -1
+
+
+def _parse_events(events: bytes) -> Iterator[tuple[int, str]]:
+    """Yield the watch descriptor and the file name of each event."""
+    offset = 0
+    while offset < len(events):
+        watch, _, _, name_length = _EVENT.unpack_from(events, offset)
+        offset += _EVENT.size
+        padded_name = events[offset : offset + name_length]
+        offset += name_length
+        yield watch, os.fsdecode(padded_name.rstrip(b"\0"))

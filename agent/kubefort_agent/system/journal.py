@@ -35,7 +35,13 @@ class Run:
 
 
 class _JournalEntry(msgspec.Struct):
-    """An entry of `journalctl --output=json`. A message that is not valid UTF-8 is a list of bytes."""
+    """An entry of `journalctl --output=json`. A message that is not valid UTF-8 is a list of bytes.
+
+    Attributes:
+        from_run: The invocation ID of the unit whose process logged the entry.
+        about_run: The invocation ID of the unit that an entry of systemd is about.
+        failure: How the unit failed, in the entry in which systemd reports that.
+    """
 
     cursor: str = msgspec.field(name="__CURSOR")
     stamp: str = msgspec.field(name="__REALTIME_TIMESTAMP")
@@ -51,66 +57,86 @@ class _JournalEntry(msgspec.Struct):
 
     @property
     def lines(self) -> list[LogLine]:
-        text = self.message if isinstance(self.message, str) else bytes(self.message or b"").decode(errors="replace")
-        return [LogLine(self.time, line) for line in text.rstrip("\n").split("\n") if text]
+        if not self.message:
+            return []
+        text = self.message if isinstance(self.message, str) else bytes(self.message).decode(errors="replace")
+        return [LogLine(self.time, line) for line in text.rstrip("\n").split("\n")]
 
 
 async def read(unit: str, query: LogQuery) -> Log:
     """Yield the journal of a unit, oldest first."""
-    until = [f"--until=@{await _started(unit):.6f}"] if query.previous else []
+    until = [f"--until=@{await _start_time(unit):.6f}"] if query.previous else []
     if query.tail >= 0:
-        begin = await _tail(unit, query.tail, until)
+        start = await _tail_option(unit, query.tail, until)
     else:
-        begin = f"--since=@{query.since:.6f}"
-    async with contextlib.aclosing(_entries(unit, begin, *until, *(["--follow"] if query.follow else []))) as batches:
+        start = f"--since=@{query.since:.6f}"
+    options = [start, *until]
+    if query.follow:
+        options.append("--follow")
+    async with contextlib.aclosing(_entries(unit, *options)) as batches:
         async for batch in batches:
-            if lines := tuple(line for entry in batch for line in entry.lines if line.time > query.since):
-                yield lines
+            lines: list[LogLine] = []
+            for entry in batch:
+                lines += [line for line in entry.lines if line.time > query.since]
+            if lines:
+                yield tuple(lines)
 
 
 async def last_run(unit: str) -> Run:
     """Return the unit's newest run in this boot, or the one before it if only that one has failed.
 
-    The lines are systemd's only if the processes logged nothing. Raises KubefortError or OSError.
+    Return an empty Run if the journal has none. Raises KubefortError or OSError.
     """
-    runs: dict[str, list[_JournalEntry]] = {}
-    current = ""
+    entries_by_run: dict[str, list[_JournalEntry]] = {}
+    run_id = ""
     async for batch in _entries(unit, "--boot", lines=str(RUN_ENTRIES)):
         for entry in batch:
-            current = entry.about_run or entry.from_run or current  # journald cannot look up a process that has exited
-            runs.setdefault(current, []).append(entry)
-    newest = [_run(id, runs[id]) for id in list(runs)[:-3:-1]]
-    return next((each for each in newest if each.failed), newest[0] if newest else Run())
+            # An entry has no ID if its process exited before journald looked it up. It belongs to the current run.
+            run_id = entry.about_run or entry.from_run or run_id
+            entries_by_run.setdefault(run_id, []).append(entry)
+    if not entries_by_run:
+        return Run()
+    last_two = [_summarize_run(id, entries) for id, entries in list(entries_by_run.items())[-2:]]
+    failed = [candidate for candidate in last_two if candidate.failed]
+    return failed[-1] if failed else last_two[-1]
 
 
-def _run(id: str, entries: list[_JournalEntry]) -> Run:
-    own = [entry for entry in entries if entry.pid != "1"] or entries
-    return Run(id, any(entry.failure for entry in entries), tuple(line.text for entry in own for line in entry.lines))
+def _summarize_run(id: str, entries: list[_JournalEntry]) -> Run:
+    """Return a run with the lines of its processes, or with those of systemd (PID 1) if they logged nothing."""
+    process_entries = [entry for entry in entries if entry.pid != "1"]
+    lines: list[str] = []
+    for entry in process_entries or entries:
+        lines += [line.text for line in entry.lines]
+    return Run(id, failed=any(entry.failure for entry in entries), lines=tuple(lines))
 
 
-async def _tail(unit: str, count: int, until: list[str]) -> str:
+async def _tail_option(unit: str, count: int, until: list[str]) -> str:
     """Return the journalctl option that starts at the last `count` entries.
 
     It uses a cursor, because many entries may share a timestamp. --lines alone is not enough: with --since or --until,
     many journalctl versions do not show the last entries (systemd#26657).
     """
-    begin = f"--since=@{time.time():.6f}"
+    option = f"--since=@{time.time():.6f}"
     if count:
         async for batch in _entries(unit, "--reverse", *until, lines=str(count)):
-            begin = f"--cursor={batch[-1].cursor}"
-    return begin
+            option = f"--cursor={batch[-1].cursor}"
+    return option
 
 
 async def _entries(unit: str, *options: str, lines: str = "all") -> AsyncGenerator[list[_JournalEntry], None]:
     """Yield batches of entries as journalctl prints them."""
     source = "_TRANSPORT=kernel" if unit == KERNEL else f"--unit={unit}"
     arguments = ("--quiet", "--all", "--output=json", f"--output-fields={_FIELDS}", source, f"--lines={lines}")
-    rest = b""
+    unfinished_line = b""
     async with contextlib.aclosing(stream("journalctl", *arguments, *options)) as chunks:
         async for chunk in chunks:
-            *complete, rest = (rest + chunk).split(b"\n")
-            rest = rest if len(rest) <= MAX_ENTRY_BYTES else b" "
-            if entries := [entry for each in complete if (entry := _decoded(each)) is not None]:
+            *complete_lines, unfinished_line = (unfinished_line + chunk).split(b"\n")
+            if len(unfinished_line) > MAX_ENTRY_BYTES:
+                # Drop the start of an oversized entry. Its remainder is not valid JSON, so it is skipped.
+                unfinished_line = b" "
+            decoded = [_decoded(line) for line in complete_lines]
+            entries = [entry for entry in decoded if entry is not None]
+            if entries:
                 yield entries
 
 
@@ -122,8 +148,10 @@ def _decoded(entry: bytes) -> _JournalEntry | None:
         return None
 
 
-async def _started(unit: str) -> float:
+async def _start_time(unit: str) -> float:
     """Return the Unix time at which the unit's main process last started, or the current time if it never did."""
     output = await run("systemctl", "show", "--property=ExecMainStartTimestampMonotonic", "--value", unit, timeout=30)
-    since_boot = int(output.stdout.strip() or 0) / 1e6
-    return time.time() - (time.monotonic() - since_boot if since_boot else 0.0)
+    started_monotonic = int(output.stdout.strip() or 0) / 1e6
+    if started_monotonic == 0:
+        return time.time()
+    return time.time() - (time.monotonic() - started_monotonic)

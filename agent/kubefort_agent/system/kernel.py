@@ -28,20 +28,25 @@ def write_sysctl(name: str, value: str, root: Path) -> None:
 
 def has_module(name: str, root: Path) -> bool:
     """Return whether a module is loaded or built in, according to /proc, /sys and /lib/modules."""
-    builtin = root / "lib/modules" / platform.release() / "modules.builtin"
-    return (
-        (root / "sys/module" / name).is_dir()
-        or (name == "br_netfilter" and (root / "proc/sys/net/bridge").exists())
-        or name in text_or_empty(root / "proc/filesystems").split()
-        or any(line.startswith(f"{name} ") for line in text_or_empty(root / "proc/modules").splitlines())
-        or any(Path(line).stem == name for line in text_or_empty(builtin).splitlines())
-    )
+    if (root / "sys/module" / name).is_dir():
+        return True
+    # A built-in module may show only by what it provides.
+    if name == "br_netfilter" and (root / "proc/sys/net/bridge").exists():
+        return True
+    if name in text_or_empty(root / "proc/filesystems").split():
+        return True
+    loaded = text_or_empty(root / "proc/modules").splitlines()
+    if any(line.startswith(f"{name} ") for line in loaded):
+        return True
+    built_in = text_or_empty(root / "lib/modules" / platform.release() / "modules.builtin").splitlines()
+    return any(Path(path).stem == name for path in built_in)
 
 
-async def load_module(name: str, root: Path) -> str:
-    """Load a module. Return the modprobe error if that fails and the module is not built in, otherwise ""."""
+async def load_module(name: str, root: Path) -> str | None:
+    """Load a module. Return the modprobe error if that fails and the module is not built in, otherwise None."""
     try:
         await run("modprobe", "--", name, timeout=30)
     except CommandFailed as error:
-        return "" if has_module(name, root) else str(error)
-    return ""
+        if not has_module(name, root):
+            return str(error)
+    return None

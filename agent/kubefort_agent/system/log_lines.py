@@ -17,14 +17,18 @@ Log = AsyncGenerator[Lines, None]
 
 BATCH_SIZE = 1 << 16
 """The size of a full batch, in characters."""
+_LINE_OVERHEAD = 50
+"""What each line counts in addition to its text."""
+_DATE_AND_TIME_LENGTH = len("2006-01-02T15:04:05")
 
 
 def parse_timestamp(stamp: str) -> float | None:
     """Parse an RFC 3339 timestamp with any number of decimals. Return Unix time, or None if it is invalid."""
-    zone = "+00:00" if stamp.endswith("Z") else stamp[-6:]
+    zone = "+00:00" if stamp.endswith("Z") else stamp[-len("+00:00") :]
+    date_and_time = stamp[:_DATE_AND_TIME_LENGTH]
+    decimals = stamp[_DATE_AND_TIME_LENGTH:].removesuffix("Z").removesuffix(zone)  # such as ".123", or empty
     try:
-        whole = datetime.fromisoformat(stamp[:19] + zone).timestamp()
-        return whole + float(f"0{stamp[19:].removesuffix('Z').removesuffix(zone)}")
+        return datetime.fromisoformat(date_and_time + zone).timestamp() + float(f"0{decimals}")
     except ValueError:
         return None
 
@@ -35,7 +39,7 @@ def batches(lines: Iterable[LogLine]) -> Iterator[Lines]:
     size = 0
     for line in lines:
         batch.append(line)
-        size += len(line.text) + 50
+        size += len(line.text) + _LINE_OVERHEAD
         if size >= BATCH_SIZE:
             yield tuple(batch)
             batch = []

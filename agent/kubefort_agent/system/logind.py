@@ -15,16 +15,27 @@ _UNITS_S = {"ms": 1e-3, "us": 1e-6, "s": 1, "m": 60, "h": 3600, "d": 86400, "w":
 
 def inhibit_delay(root: Path, *, without: Path | None = None) -> float:
     """Return InhibitDelayMaxSec in seconds, as it would be if the drop-in `without` did not exist."""
-    main = [path for directory in _DIRECTORIES if (path := root / directory / "logind.conf").exists()][-1:]
-    drop_ins = {
-        path.name: path for directory in _DIRECTORIES for path in (root / directory / "logind.conf.d").glob("*.conf")
-    }
     delay = DEFAULT_DELAY_S
-    for path in (*main, *(drop_ins[name] for name in sorted(drop_ins))):
-        text = path.read_text(errors="replace") if path != without and path.is_file() else ""
+    for path in _config_files(root):
+        if path == without or not path.is_file():
+            continue
+        text = path.read_text(errors="replace")
         for value in re.findall(r"^[ \t]*InhibitDelayMaxSec[ \t]*=(.*)$", text, re.MULTILINE):
-            delay = _seconds(value.strip(), delay)
+            delay = _seconds(value.strip(), default=delay)
     return delay
+
+
+def _config_files(root: Path) -> list[Path]:
+    """Return logind's main file, if it has one, and its drop-ins, in the order in which it reads them."""
+    main_file = None
+    drop_ins = {}
+    for directory in _DIRECTORIES:
+        if (root / directory / "logind.conf").exists():
+            main_file = root / directory / "logind.conf"
+        for path in (root / directory / "logind.conf.d").glob("*.conf"):
+            drop_ins[path.name] = path
+    paths = [main_file] if main_file else []
+    return paths + [drop_ins[name] for name in sorted(drop_ins)]
 
 
 def _seconds(span: str, default: float) -> float:
@@ -32,7 +43,9 @@ def _seconds(span: str, default: float) -> float:
     if span == "infinity":
         return float("inf")
     terms = re.findall(r"(\d+(?:\.\d+)?)\s*(ms|us|[smhdw]?)", span)
-    return sum(float(number) * _UNITS_S[unit or "s"] for number, unit in terms) if terms else default
+    if not terms:
+        return default
+    return sum(float(number) * _UNITS_S[unit or "s"] for number, unit in terms)
 
 
 async def reload() -> None:

@@ -16,23 +16,29 @@ MAX_THREADS = 64
 
 async def on_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Await `work` on any event loop. A cancellation waits until the work has ended; a second one abandons it."""
-    started: list[asyncio.Task[T]] = []
+    task: asyncio.Task[T]
+    # Gets the task itself when that has ended. Unlike the task, it can be used from any thread.
     finished: Future[asyncio.Task[T]] = Future()
 
     def start() -> None:
-        started.append(loop.create_task(work))
-        started[0].add_done_callback(finished.set_result)
+        nonlocal task
+        task = loop.create_task(work)
+        task.add_done_callback(finished.set_result)
+
+    def cancel() -> None:
+        task.cancel()  # `loop` runs its callbacks in order, so `start` has run
 
     loop.call_soon_threadsafe(start)
-    ended = asyncio.wrap_future(finished)
+    finished_here = asyncio.wrap_future(finished)
     try:
-        await asyncio.wait({ended})
+        await asyncio.wait({finished_here})  # unlike a plain `await`, this does not pass a cancellation on
     except asyncio.CancelledError:
         if not finished.done():
-            loop.call_soon_threadsafe(lambda: started[0].cancel())
-            await asyncio.wait({ended})
+            loop.call_soon_threadsafe(cancel)
+            await asyncio.wait({finished_here})
         raise
-    return ended.result().result()
+    finished_task = finished_here.result()
+    return finished_task.result()
 
 
 class LoopThread:
@@ -68,11 +74,11 @@ class DaemonThreads(ThreadPoolExecutor):
 
     def __init__(self) -> None:
         super().__init__()
-        self._free = threading.Semaphore(MAX_THREADS)
+        self._free_slots = threading.Semaphore(MAX_THREADS)
 
     def submit(self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        """Raise OSError if MAX_THREADS calls are still running."""
-        if not self._free.acquire(blocking=False):
+        """Run a call in a new thread. Raises OSError if MAX_THREADS calls are still running."""
+        if not self._free_slots.acquire(blocking=False):
             raise OSError(errno.EAGAIN, f"{MAX_THREADS} earlier calls have not returned")
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
@@ -83,12 +89,12 @@ class DaemonThreads(ThreadPoolExecutor):
             except Exception as error:  # noqa: BLE001 - the caller gets it
                 future.set_exception(error)
             finally:
-                self._free.release()
+                self._free_slots.release()
 
         try:
             threading.Thread(target=work, daemon=True).start()
         except RuntimeError as error:  # the host has no free process ID
-            self._free.release()
+            self._free_slots.release()
             raise OSError(errno.EAGAIN, str(error)) from error
         return future
 
@@ -96,16 +102,16 @@ class DaemonThreads(ThreadPoolExecutor):
 class SharedEvent(asyncio.Event):
     """An event that any thread may set. Only one event loop waits for it."""
 
-    _waiting: asyncio.AbstractEventLoop | None = None
-    _thread = 0
+    _waiting_loop: asyncio.AbstractEventLoop | None = None
+    _waiting_thread: int | None = None
 
     async def wait(self) -> Any:
-        self._thread = threading.get_ident()
-        self._waiting = asyncio.get_running_loop()
+        self._waiting_thread = threading.get_ident()
+        self._waiting_loop = asyncio.get_running_loop()
         return await super().wait()
 
     def set(self) -> None:
-        if self._waiting is None or self._thread == threading.get_ident():
+        if self._waiting_loop is None or self._waiting_thread == threading.get_ident():
             super().set()
-        elif not self._waiting.is_closed():
-            self._waiting.call_soon_threadsafe(super().set)
+        elif not self._waiting_loop.is_closed():
+            self._waiting_loop.call_soon_threadsafe(super().set)

@@ -21,8 +21,10 @@ async def installed(family: str, names: Sequence[str]) -> dict[str, str]:
         query = ("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Package} ${Version}\\n")
     else:
         query = ("rpm", "--query", "--queryformat=installed %{NAME} %{VERSION}-%{RELEASE}\\n")
-    lines = (line.split() for line in (await run(*query, *names, check=False)).stdout.splitlines())
-    return {words[1]: words[2] for words in lines if words[:1] == ["installed"]}
+    output = await run(*query, *names, check=False)
+    # Both print STATUS NAME VERSION.
+    rows = [line.split() for line in output.stdout.splitlines()]
+    return {row[1]: row[2] for row in rows if row and row[0] == "installed"}
 
 
 async def install(family: str, name: str, version: str) -> None:
@@ -30,12 +32,12 @@ async def install(family: str, name: str, version: str) -> None:
     if family == "debian":
         # Ignore failures: an unreachable repository may not be the one that has the package.
         await run(*_UNIT, *_APT, "update", timeout=TIMEOUT_S, check=False)
-        words = [*_APT, "install", "--allow-downgrades", "--no-remove", f"{name}={version}"]
+        command = [*_APT, "install", "--allow-downgrades", "--no-remove", f"{name}={version}"]
     elif family == "suse":
-        words = ["zypper", "--non-interactive", "install", "--oldpackage", f"{name}={version}"]
+        command = ["zypper", "--non-interactive", "install", "--oldpackage", f"{name}={version}"]
     else:
-        words = ["dnf", "--assumeyes", "install", f"{name}-{version}"]
-    await run(*_UNIT, *words, timeout=TIMEOUT_S)
+        command = ["dnf", "--assumeyes", "install", f"{name}-{version}"]
+    await run(*_UNIT, *command, timeout=TIMEOUT_S)
 
 
 def install_command(host: Host, package: str, **by_family: str) -> str:

@@ -19,7 +19,9 @@ def renewal_share(certificate: Certificate, pem: bytes) -> float:
     """Return the remaining fraction of the lifetime at which to renew. kubelet renews its own first, at 10 to 30%."""
     if certificate.name == "kubelet":
         return 0.05
-    return 1 / 3 + SPREAD * int.from_bytes(hashlib.sha256(pem).digest()[:4], "big") / 2**32
+    # A number from 0 to 1 that looks random, but is always the same for one certificate.
+    jitter = int.from_bytes(hashlib.sha256(pem).digest()[:4], "big") / 2**32
+    return 1 / 3 + SPREAD * jitter
 
 
 class PkiClient:
@@ -36,16 +38,15 @@ class PkiClient:
         Args:
             share: The fraction of the lifetime that must remain. Defaults to `renewal_share`.
         """
-        return tuple(
-            await self._ask(
-                "faults",
-                wanted,
-                pem=pem.decode(errors="replace"),
-                key=key.decode(errors="replace"),
-                ca=ca.decode(errors="replace"),
-                share=renewal_share(wanted, pem) if share is None else share,
-            )
+        problems = await self._ask(
+            "faults",
+            wanted,
+            pem=pem.decode(errors="replace"),
+            key=key.decode(errors="replace"),
+            ca=ca.decode(errors="replace"),
+            share=renewal_share(wanted, pem) if share is None else share,
         )
+        return tuple(problems)
 
     async def key_and_request(self, wanted: Certificate, algorithm: str) -> tuple[bytes, str]:
         """Return a new key (PEM, traditional format) and a CSR (PEM) for it."""
@@ -58,15 +59,15 @@ class PkiClient:
 
     async def describe(self, pem: bytes) -> tuple[str, str, float, float]:
         """Return the issuer's common name and key ID prefix, and not_before and not_after as Unix times."""
-        signer, key, not_before, not_after = await self._child.ask(
+        issuer, key_id, not_before, not_after = await self._child.ask(
             {"do": "describe", "pem": pem.decode(errors="replace")}
         )
-        return signer, key, not_before, not_after
+        return issuer, key_id, not_before, not_after
 
     async def issued_names(self, pem: str, ca: str) -> list[str] | None:
         """Return a certificate's DNS names and IP addresses, or None unless `ca` has signed it."""
         names: list[str] | None = await self._child.ask({"do": "names", "pem": pem, "ca": ca})
         return names
 
-    async def _ask(self, do: str, wanted: Certificate, **fields: object) -> Any:
-        return await self._child.ask({"do": do, "wanted": msgspec.to_builtins(wanted, enc_hook=str), **fields})
+    async def _ask(self, action: str, wanted: Certificate, **fields: object) -> Any:
+        return await self._child.ask({"do": action, "wanted": msgspec.to_builtins(wanted, enc_hook=str), **fields})

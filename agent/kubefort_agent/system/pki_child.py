@@ -54,80 +54,92 @@ def sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
 
 def lifetime_remaining(pem: bytes) -> float:
     """Return the remaining fraction of a certificate's lifetime: 1 when new, negative after it expires."""
-    found = x509.load_pem_x509_certificate(pem)
-    not_before = found.not_valid_before_utc
-    not_after = found.not_valid_after_utc
-    return (not_after - datetime.datetime.now(datetime.timezone.utc)) / max(
-        not_after - not_before, datetime.timedelta(seconds=1)
-    )
+    certificate = x509.load_pem_x509_certificate(pem)
+    remaining = certificate.not_valid_after_utc - datetime.datetime.now(datetime.timezone.utc)
+    lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+    return remaining / max(lifetime, datetime.timedelta(seconds=1))
 
 
 def describe(pem: bytes) -> tuple[str, str, float, float]:
     """Return the issuer's common name and key ID prefix, not_before and not_after. All are empty for invalid PEM."""
     try:
-        found = x509.load_pem_x509_certificate(pem)
+        certificate = x509.load_pem_x509_certificate(pem)
     except ValueError:
         return "", "", 0.0, 0.0
-    names = found.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)
-    id = b""
-    for extension in found.extensions:
+    common_names = certificate.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)
+    issuer = str(common_names[0].value) if common_names else ""
+    key_id = _issuer_key_id(certificate).hex()[:8]
+    return issuer, key_id, certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
+
+
+def _issuer_key_id(certificate: x509.Certificate) -> bytes:
+    """Return the ID of the key that signed a certificate, or no bytes if the certificate does not tell."""
+    is_self_signed = certificate.issuer == certificate.subject
+    key_id = b""
+    for extension in certificate.extensions:
         if isinstance(extension.value, x509.AuthorityKeyIdentifier):  # glossary: allow
-            id = extension.value.key_identifier or b""
-        elif isinstance(extension.value, x509.SubjectKeyIdentifier) and found.issuer == found.subject:
-            id = extension.value.digest
-    times = found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp()
-    return str(names[0].value) if names else "", id.hex()[:8], *times
+            key_id = extension.value.key_identifier or b""
+        elif isinstance(extension.value, x509.SubjectKeyIdentifier) and is_self_signed:
+            key_id = extension.value.digest
+    return key_id
 
 
 def faults(pem: bytes, key: bytes, ca: bytes, wanted: Certificate, share: float) -> tuple[str, ...]:
-    """Return a certificate's problems: unreadable, key mismatch, wrong issuer, wrong names or due for renewal."""
+    """Return a certificate's problems: unreadable, key mismatch, wrong issuer, wrong names or due for renewal.
+
+    `share` is the fraction of its lifetime that must remain.
+    """
     try:
-        found = x509.load_pem_x509_certificate(pem)
-        private = serialization.load_pem_private_key(key, None)
+        certificate = x509.load_pem_x509_certificate(pem)
+        private_key = serialization.load_pem_private_key(key, None)
         signer = x509.load_pem_x509_certificate(ca)
     except (ValueError, TypeError):
         return ("certificate or key cannot be read",)
-    lines = []
-    if found.public_key() != private.public_key():
-        lines.append("certificate does not match its key")
+    problems = []
+    if certificate.public_key() != private_key.public_key():
+        problems.append("certificate does not match its key")
     try:
-        found.verify_directly_issued_by(signer)
+        certificate.verify_directly_issued_by(signer)
     except (ValueError, TypeError, InvalidSignature):
-        lines.append(f"is not signed by {signer.subject.rfc4514_string()}")
-    lines += _wrong_names(found, wanted)
+        problems.append(f"is not signed by {signer.subject.rfc4514_string()}")
+    problems += _wrong_names(certificate, wanted)
     if lifetime_remaining(pem) < share:
-        lines.append(f"expires at {found.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ} and is due for renewal")
+        problems.append(f"expires at {certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ} and is due for renewal")
     now = datetime.datetime.now(datetime.timezone.utc)
-    # No certificate that is valid now could satisfy a request from a clock that was ahead.
-    can_satisfy = wanted.issued_after <= (now + BACKDATED).timestamp()
-    if can_satisfy and issued_before(found.not_valid_before_utc.timestamp(), wanted.issued_after):
-        lines.append(f"was issued at {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}, before the requested renewal")
-    if found.not_valid_before_utc > now:
-        lines.append(f"is not valid before {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}")
-    return tuple(lines)
+    not_before = certificate.not_valid_before_utc
+    # A renewal that was requested with a clock that is ahead is ignored: no new certificate could satisfy it yet.
+    can_satisfy_renewal = wanted.issued_after <= (now + BACKDATED).timestamp()
+    if can_satisfy_renewal and issued_before(not_before.timestamp(), wanted.issued_after):
+        problems.append(f"was issued at {not_before:%Y-%m-%dT%H:%M:%SZ}, before the requested renewal")
+    if not_before > now:
+        problems.append(f"is not valid before {not_before:%Y-%m-%dT%H:%M:%SZ}")
+    return tuple(problems)
 
 
-def _wrong_names(found: x509.Certificate, wanted: Certificate) -> list[str]:
-    lines = []
+def _wrong_names(certificate: x509.Certificate, wanted: Certificate) -> list[str]:
+    problems = []
     subject = {
-        "CN": {str(a.value) for a in found.subject.get_attributes_for_oid(NameOID.COMMON_NAME)},
-        "O": {str(a.value) for a in found.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)},
+        "CN": {str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)},
+        "O": {
+            str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
+        },
     }
     expected = {"CN": {wanted.common_name}, "O": set(wanted.organizations)}
     for field, values in expected.items():
         if subject[field] != values:
-            lines.append(f"{field} is {sorted(subject[field])}, expected {sorted(values)}")
+            problems.append(f"{field} is {sorted(subject[field])}, expected {sorted(values)}")
     try:
-        names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        dns, addresses = set(names.get_values_for_type(x509.DNSName)), set(names.get_values_for_type(x509.IPAddress))
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        dns_names = set(names.get_values_for_type(x509.DNSName))
+        addresses = set(names.get_values_for_type(x509.IPAddress))
     except x509.ExtensionNotFound:
-        dns = set()
+        dns_names = set()
         addresses = set()
-    if dns != set(wanted.dns_names):
-        lines.append(f"DNS names are {sorted(dns)}, expected {sorted(wanted.dns_names)}")
+    if dns_names != set(wanted.dns_names):
+        problems.append(f"DNS names are {sorted(dns_names)}, expected {sorted(wanted.dns_names)}")
     if addresses != {ipaddress.ip_address(address) for address in wanted.ip_addresses}:
-        lines.append(f"IP addresses are {sorted(map(str, addresses))}, expected {sorted(wanted.ip_addresses)}")
-    return lines
+        problems.append(f"IP addresses are {sorted(map(str, addresses))}, expected {sorted(wanted.ip_addresses)}")
+    return problems
 
 
 def answer(request: dict[str, Any]) -> object:
@@ -138,8 +150,9 @@ def answer(request: dict[str, Any]) -> object:
         return issued_names(request["pem"].encode(), request["ca"].encode())
     wanted = Certificate(**request["wanted"])
     if request["do"] == "faults":
-        pem, key, ca = (request[field].encode() for field in ("pem", "key", "ca"))
-        return faults(pem, key, ca, wanted, request["share"])
+        return faults(
+            request["pem"].encode(), request["key"].encode(), request["ca"].encode(), wanted, request["share"]
+        )
     if request["do"] == "sign":
         return sign(request["request"], request["ca"], request["key"], wanted)
     return key_and_request(wanted, request["algorithm"])

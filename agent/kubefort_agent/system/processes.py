@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Iterator, Set
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 from kubefort.errors import KubefortError
@@ -23,8 +24,9 @@ from kubefort_agent.system.log_lines import PODS
 
 POLL_INTERVAL_S = 0.1
 
-_other_root = threading.Lock()
+_procfs_lock = threading.Lock()
 _LISTENING = re.compile(r":([0-9A-F]{4}) 0+:0000 0A ")
+"""A socket in /proc/net/tcp that has no remote address and the state LISTEN. The group is its port, in hexadecimal."""
 _WORKLOAD = re.compile(r"pod[0-9a-f]{8}(?:[-_][0-9a-f]{4}){3}[-_][0-9a-f]{12}")
 """The cgroup of a pod that the API server created. Its UID is a UUID, whereas that of a static pod is a plain hash."""
 
@@ -35,7 +37,7 @@ def procfs(root: Path) -> Iterator[None]:
 
     psutil has one such path for all threads, so callers with a root other than / take turns.
     """
-    with contextlib.nullcontext() if root == Path("/") else _other_root:
+    with contextlib.nullcontext() if root == Path("/") else _procfs_lock:
         psutil.PROCFS_PATH = str(root / "proc")
         try:
             yield
@@ -57,39 +59,57 @@ async def listening(root: Path) -> set[int]:
 
 def named(name: str, root: Path = Path("/")) -> list[int]:
     """Return the PIDs that run the binary `name`, outside all workloads except kube-proxy's DaemonSet."""
-    found = _processes(name, root, _proxy_pods(root) if name == PROXY else set())
-    return [process.pid for process, words in found if os.path.basename(words[0]) == name]
+    allowed_pods = _proxy_pods(root) if name == PROXY else set()
+    candidates = _find_candidates(name, root, allowed_pods)
+    return [process.pid for process, words in candidates if os.path.basename(words[0]) == name]
 
 
 def masters(name: str, argument: str, root: Path = Path("/")) -> list[int]:
-    """Return the PIDs that run the binary `name` with this argument, if any, excluding their worker processes."""
-    parents = {}
-    for process, words in _processes(name, root):
-        title = " ".join(words).split()  # nginx sets a single title: "nginx: master process nginx -c ..."
-        if (not argument or argument in title) and os.path.basename(title[0]).rstrip(":") == name:
+    """Return the PIDs that run the binary `name` with this argument ("" for any), excluding their worker processes."""
+    parent_by_pid = {}
+    for process, words in _find_candidates(name, root):
+        # nginx replaces its arguments with a single title: "nginx: master process nginx -c ...".
+        title = " ".join(words).split()
+        if argument and argument not in title:
+            continue
+        if os.path.basename(title[0]).rstrip(":") == name:
             with contextlib.suppress(OSError), procfs(root):
-                parents[process.pid] = process.ppid()
-    return [pid for pid, parent in parents.items() if parent not in parents]
+                parent_by_pid[process.pid] = process.ppid()
+    # A worker's parent is one of these processes too.
+    return [pid for pid, parent in parent_by_pid.items() if parent not in parent_by_pid]
 
 
-def outside_workloads(root: Path, but: Set[str] = frozenset()) -> list[int]:
-    """Return the PIDs of the host and of its static pods, and those of the pods `but` (see `_pods_in`)."""
-    allowed = _pods_in(text_or_empty(root / "proc/self/cgroup")) | but  # the host itself may run in a pod
-    cgroups = root / "sys/fs/cgroup"
-    top = next((each for each in (cgroups, cgroups / "pids") if (each / "cgroup.procs").exists()), None)
-    if top is None:
-        return [pid for pid in _pids(root) if _pods_in(text_or_empty(root / f"proc/{pid}/cgroup")) <= allowed]
-    found: set[int] = set()
-    for directory, below, _ in os.walk(top):
-        below[:] = [name for name in below if _pods_in(name) <= allowed]
-        found.update(map(int, text_or_empty(Path(directory, "cgroup.procs")).split()))
-    return sorted(found)
+def outside_workloads(root: Path, allowed_pods: Set[str] = frozenset()) -> list[int]:
+    """Return the PIDs of the host, of its static pods, and of the `allowed_pods`, each given as "podUID"."""
+    allowed = _pods_of(root, "self") | allowed_pods  # the host itself may run in a pod
+    hierarchy = _cgroup_hierarchy(root)
+    if hierarchy is None:
+        return [pid for pid in _pids(root) if _pods_of(root, pid) <= allowed]
+    pids: set[int] = set()
+    for directory, subdirectories, _ in os.walk(hierarchy):
+        # Keep os.walk out of the cgroups of all other pods.
+        subdirectories[:] = [name for name in subdirectories if _pods_in(name) <= allowed]
+        pids.update(int(pid) for pid in text_or_empty(Path(directory, "cgroup.procs")).split())
+    return sorted(pids)
+
+
+def _cgroup_hierarchy(root: Path) -> Path | None:
+    """Return the top directory of cgroup v2, or of v1's pids controller, or None if neither is mounted."""
+    for directory in (root / "sys/fs/cgroup", root / "sys/fs/cgroup/pids"):
+        if (directory / "cgroup.procs").exists():
+            return directory
+    return None
+
+
+def _pods_of(root: Path, pid: int | str) -> set[str]:
+    """Return "podUID" for each workload that a process runs in."""
+    return _pods_in(text_or_empty(root / f"proc/{pid}/cgroup"))
 
 
 def on_host_network(root: Path) -> list[int]:
     """Return the PIDs in the host's network namespace, including those of pods with `hostNetwork`."""
-    own = _network(f"{root}/proc/self")
-    return [pid for pid in _pids(root) if _network(f"{root}/proc/{pid}") == own]
+    host_namespace = _network_namespace(f"{root}/proc/self")
+    return [pid for pid in _pids(root) if _network_namespace(f"{root}/proc/{pid}") == host_namespace]
 
 
 def _pids(root: Path) -> list[int]:
@@ -98,12 +118,13 @@ def _pids(root: Path) -> list[int]:
 
 def _pods_in(cgroups: str) -> set[str]:
     """Return "podUID" for each workload in the paths of cgroups."""
-    return {each.replace("_", "-") for each in _WORKLOAD.findall(cgroups)}
+    return {pod.replace("_", "-") for pod in _WORKLOAD.findall(cgroups)}
 
 
 def _proxy_pods(root: Path) -> set[str]:
-    """The kubelet names a pod's log directory NAMESPACE_NAME_UID."""
-    return {f"pod{each.name.rpartition('_')[2]}" for each in (root / PODS).glob(f"kube-system_{PROXY}-*")}
+    """Return "podUID" for each pod of kube-proxy. The kubelet names a pod's log directory NAMESPACE_NAME_UID."""
+    directories = (root / PODS).glob(f"kube-system_{PROXY}-*")
+    return {f"pod{directory.name.rpartition('_')[2]}" for directory in directories}
 
 
 def age(pid: int, root: Path = Path("/")) -> float:
@@ -132,28 +153,36 @@ def environment(pid: int, root: Path) -> dict[str, str]:
         return psutil.Process(pid).environ()
 
 
-def _processes(name: str, root: Path, pods: Set[str] = frozenset()) -> list[tuple[psutil.Process, list[str]]]:
-    """Return the processes whose command line contains `name`. Those in other network namespaces are not Kubefort's.
+class _CandidateProcess(NamedTuple):
+    process: psutil.Process
+    command_line: list[str]
 
-    Only these go to psutil, which needs 0.1 ms for each process: five times as long as it takes to skip one.
-    """
-    found = []
+
+def _find_candidates(name: str, root: Path, allowed_pods: Set[str] = frozenset()) -> list[_CandidateProcess]:
+    """Return the processes outside workloads whose command line contains `name`."""
+    candidates = []
     proc = root / "proc"
-    own = _network(f"{proc}/self")
+    host_namespace = _network_namespace(f"{proc}/self")
     with procfs(root):
-        for pid in outside_workloads(root, pods):
+        for pid in outside_workloads(root, allowed_pods):
             with contextlib.suppress(psutil.Error, OSError), open(f"{proc}/{pid}/cmdline", "rb", buffering=0) as file:
-                is_candidate = _network(f"{proc}/{pid}") == own and name.encode() in file.read(4096)
-                if is_candidate and (words := (process := psutil.Process(pid)).cmdline()):
-                    found.append((process, words))
-    return found
+                if _network_namespace(f"{proc}/{pid}") != host_namespace:  # it cannot be Kubefort's
+                    continue
+                # Filter before asking psutil, which needs 0.1 ms for each process: five times as long as this.
+                if name.encode() not in file.read(4096):
+                    continue
+                process = psutil.Process(pid)
+                if words := process.cmdline():
+                    candidates.append(_CandidateProcess(process, words))
+    return candidates
 
 
-def _network(directory: str) -> str:
+def _network_namespace(directory: str) -> str | None:
+    """Return the ID of the network namespace of /proc/PID, or None if it cannot be read."""
     try:
         return os.readlink(f"{directory}/ns/net")
     except OSError:
-        return ""
+        return None
 
 
 async def wait_until_gone(name: str, ports: tuple[int, ...], argument: str, root: Path, timeout: float = 90.0) -> None:
@@ -163,12 +192,12 @@ async def wait_until_gone(name: str, ports: tuple[int, ...], argument: str, root
     """
     deadline = time.monotonic() + timeout
     while True:
-        taken = await listening(root) if ports else ()
-        busy = [f"port {port} is still in use" for port in ports if port in taken]
+        open_ports = await listening(root) if ports else ()
+        blockers = [f"port {port} is still in use" for port in ports if port in open_ports]
         if argument:
-            busy += [f"process {pid} is still running" for pid in masters(name, argument, root)]
-        if not busy:
+            blockers += [f"process {pid} is still running" for pid in masters(name, argument, root)]
+        if not blockers:
             return
         if time.monotonic() >= deadline:
-            raise KubefortError(f"{name} did not stop: {', '.join(busy)}", f"run `crictl ps --name {name}`")
+            raise KubefortError(f"{name} did not stop: {', '.join(blockers)}", f"run `crictl ps --name {name}`")
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -20,9 +20,10 @@ MARK = "# kubefort: swap is off # "
 def areas(root: Path) -> list[str]:
     """Return the active swap devices and files. psutil knows only their total size."""
     try:
-        paths = [line.split()[0] for line in (root / "proc/swaps").read_text().splitlines()[1:] if line.split()]
+        lines = (root / "proc/swaps").read_text().splitlines()
     except OSError:
         return []
+    paths = [line.split()[0] for line in lines[1:] if line.strip()]
     # The kernel writes white space and backslashes in a path as octal escapes.
     return [re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path) for path in paths]
 
@@ -30,10 +31,15 @@ def areas(root: Path) -> list[str]:
 def fstab_lines(fstab: Path) -> list[str]:
     """Return the fstab lines that enable swap at boot."""
     try:
-        lines = _text(fstab).splitlines()
+        lines = _read_fstab(fstab).splitlines()
     except OSError:
         return []
-    return [line for line in lines if not line.lstrip().startswith("#") and line.split()[2:3] == ["swap"]]
+    return [line for line in lines if _is_swap_entry(line)]
+
+
+def _is_swap_entry(line: str) -> bool:
+    fields = line.split()  # the device, the mount point, the type, and more
+    return len(fields) >= 3 and not fields[0].startswith("#") and fields[2] == "swap"
 
 
 async def units(root: Path, systemd: Systemd) -> tuple[str, ...]:
@@ -44,11 +50,12 @@ async def units(root: Path, systemd: Systemd) -> tuple[str, ...]:
 
 
 async def off(root: Path, systemd: Systemd) -> None:
+    """Turn all swap off, also for later boots: comment out its lines in fstab, and mask its units."""
     fstab = root / "etc/fstab"
-    unwanted = fstab_lines(fstab)
-    if unwanted:
-        text = "\n".join(MARK + line if line in unwanted else line for line in _text(fstab).splitlines())
-        _write(fstab, text + "\n")
+    swap_lines = fstab_lines(fstab)
+    if swap_lines:
+        text = "\n".join(MARK + line if line in swap_lines else line for line in _read_fstab(fstab).splitlines())
+        _write_fstab(fstab, text + "\n")
         await systemd.reload()
     for unit in await units(root, systemd):
         await systemd.stop(unit)
@@ -69,9 +76,9 @@ async def restore(
     """
     fstab = root / "etc/fstab"
     if fstab.exists():
-        text = _text(fstab)
+        text = _read_fstab(fstab)
         if MARK in text:
-            _write(fstab, text.replace(MARK, ""))
+            _write_fstab(fstab, text.replace(MARK, ""))
     if active:
         await systemd.reload()
     for unit in enabled:
@@ -84,10 +91,10 @@ async def restore(
         await run("swapon", area, check=False)
 
 
-def _text(fstab: Path) -> str:
+def _read_fstab(fstab: Path) -> str:
     """Read fstab so that comments in any encoding are written back unchanged."""
     return fstab.read_text(errors="surrogateescape")
 
 
-def _write(fstab: Path, text: str) -> None:
+def _write_fstab(fstab: Path, text: str) -> None:
     files.rewrite(fstab, text.encode(errors="surrogateescape"))

@@ -43,7 +43,8 @@ class UnitState:
         return self.active in ("active", "activating", "reloading")
 
 
-_ABSENT = UnitState("not-found", "inactive", "", False)
+_ABSENT = UnitState(load="not-found", active="inactive", file="", needs_reload=False)
+_EXIT_NO_SUCH_UNIT = 5
 
 
 class Systemd:
@@ -62,7 +63,7 @@ class Systemd:
             names = sorted(self._names)
             output = await run("systemctl", "show", f"--property={','.join(_PROPERTIES)}", "--", *names, timeout=30)
             blocks = output.stdout.strip().split("\n\n")
-            self._states = {n: _parse(block) for n, block in zip(names, blocks, strict=False)}
+            self._states = {unit: _parse(block) for unit, block in zip(names, blocks, strict=False)}
         return self._states.get(name, _ABSENT)
 
     async def reload(self) -> None:
@@ -92,7 +93,7 @@ class Systemd:
         try:
             await self._change("stop", name)
         except CommandFailed as error:
-            if error.code != 5:
+            if error.code != _EXIT_NO_SUCH_UNIT:
                 raise
 
     async def mask(self, name: str) -> None:
@@ -119,18 +120,19 @@ def watched_paths(name: str) -> tuple[Path, ...]:
     return RUNNING / f"invocation:{name}", UNITS / "multi-user.target.wants" / name, UNITS / name
 
 
-def invocation(name: str, root: Path) -> str:
-    """Return the ID of the unit's current run, or "" if it is stopped."""
+def invocation(name: str, root: Path) -> str | None:
+    """Return the ID of the unit's current run, or None if it is stopped."""
     try:
         return os.readlink(root / str(RUNNING).lstrip("/") / f"invocation:{name}")
     except OSError:
-        return ""
+        return None
 
 
 def change_token(name: str, root: Path) -> object:
     """Return a value that changes when a unit is restarted, enabled, disabled or edited, or None if it is stopped."""
     units = root / str(UNITS).lstrip("/")
-    if not (run_id := invocation(name, root)):
+    run_id = invocation(name, root)
+    if run_id is None:
         return None
     wants = tuple(sorted(str(link) for link in units.glob(f"*.wants/{name}")))
     return run_id, wants, fingerprint(units / name), fingerprint(units / f"{name}.d")

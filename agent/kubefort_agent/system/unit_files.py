@@ -16,6 +16,7 @@ _DIRECTORIES = ("/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib")
 _ASSIGNMENT = re.compile(
     r"""^[ \t]*(\w+)[ \t]*=[ \t]*(?:"((?:\\.|[^"\\])*)"|'([^']*)'|((?:\\.|[^\n])*))""", re.M | re.S
 )
+"""A variable in an environment file. The groups are its name, and its value in double, single or no quotes."""
 
 
 class Line(NamedTuple):
@@ -39,29 +40,37 @@ def read(root: Path, path: Path | str) -> str:
 
 def texts(unit: str, root: Path) -> dict[str, str]:
     """Return the paths and texts of the unit file and its drop-ins, in the order in which systemd reads them."""
-    units = [f"{directory}/systemd/system/{unit}" for directory in _DIRECTORIES]
-    drop_ins = {
-        path.name: f"{each}.d/{path.name}" for each in reversed(units) for path in root.glob(f"{each[1:]}.d/*.conf")
-    }
-    paths = [*[each for each in units if local(root, each).is_file()][:1], *map(drop_ins.__getitem__, sorted(drop_ins))]
+    unit_paths = [f"{directory}/systemd/system/{unit}" for directory in _DIRECTORIES]
+    # A file in an earlier directory hides those of the same name in later ones.
+    existing = [path for path in unit_paths if local(root, path).is_file()]
+    drop_ins: dict[str, str] = {}
+    for unit_path in unit_paths:
+        for file in root.glob(f"{unit_path.lstrip('/')}.d/*.conf"):
+            drop_ins.setdefault(file.name, f"{unit_path}.d/{file.name}")
+    paths = existing[:1] + [drop_ins[name] for name in sorted(drop_ins)]
     return {path: read(root, path) for path in paths if local(root, path).is_file()}
 
 
 def lines(files: Mapping[str, str]) -> Iterator[Line]:
     """Yield the settings of these files in order."""
     for path, text in files.items():
-        joined = re.sub(r"(?m)^[ \t]*[#;].*\n?", "", text).replace("\\\n", " ")
+        without_comments = re.sub(r"(?m)^[ \t]*[#;].*\n?", "", text)
+        joined = without_comments.replace("\\\n", " ")  # a backslash continues a line
         for key, value in re.findall(r"(?m)^[ \t]*([\w-]+)[ \t]*=(.*)", joined):
             yield Line(path, key, value.strip())
 
 
 def values(settings: Sequence[Line], key: str) -> list[Line]:
     """Return the lines of a list setting that count. An empty value resets the list."""
-    found: list[Line] = []
-    for each in settings:
-        if each.key == key:
-            found = [*found, each] if each.value else []
-    return found
+    effective: list[Line] = []
+    for line in settings:
+        if line.key != key:
+            continue
+        if line.value:
+            effective.append(line)
+        else:
+            effective.clear()
+    return effective
 
 
 def matching(line: Line, root: Path) -> list[str]:
@@ -71,26 +80,48 @@ def matching(line: Line, root: Path) -> list[str]:
 
 def environment(settings: Sequence[Line], root: Path, instead: Mapping[str, str] | None = None) -> dict[str, str]:
     """Return the variables that the settings give a service. `instead` has other texts for some environment files."""
-    pairs = (word.partition("=") for each in values(settings, "Environment") for word in split(each.value))
-    found = {name: value for name, _, value in pairs}
-    for each in values(settings, "EnvironmentFile"):
-        pattern = each.value.removeprefix("-")
-        given = instead or {}
-        for text in [given[pattern]] if pattern in given else [read(root, path) for path in matching(each, root)]:
-            for name, double, single, bare in _ASSIGNMENT.findall(text):
-                escaped = (double or bare.strip()).replace("\\\n", "")
-                found[name] = single or re.sub(r'\\(["\\`$])' if double else r"\\(.)", r"\1", escaped)
-    return found
+    variables = {}
+    for line in values(settings, "Environment"):
+        for word in split(line.value):
+            name, _, value = word.partition("=")
+            variables[name] = value
+    for line in values(settings, "EnvironmentFile"):
+        pattern = line.value.removeprefix("-")  # the dash marks a file that may be missing
+        if instead and pattern in instead:
+            variables.update(_parse_environment_file(instead[pattern]))
+            continue
+        for path in matching(line, root):
+            variables.update(_parse_environment_file(read(root, path)))
+    return variables
+
+
+def _parse_environment_file(text: str) -> dict[str, str]:
+    """Return the variables in an environment file. Quotes and backslashes work as in a shell."""
+    variables = {}
+    for name, double_quoted, single_quoted, unquoted in _ASSIGNMENT.findall(text):
+        if single_quoted:
+            variables[name] = single_quoted
+        elif double_quoted:
+            joined = double_quoted.replace("\\\n", "")
+            variables[name] = re.sub(r'\\(["\\`$])', r"\1", joined)
+        else:
+            joined = unquoted.strip().replace("\\\n", "")
+            variables[name] = re.sub(r"\\(.)", r"\1", joined)
+    return variables
 
 
 def command(settings: Sequence[Line], variables: Mapping[str, str]) -> list[str]:
     """Return the words of ExecStart with its variables expanded. Specifiers such as %H stay."""
+    commands = values(settings, "ExecStart")
+    if not commands:
+        return []
+    command_line = commands[-1].value.lstrip("-:+!")  # these prefixes tell systemd how to run the command
     words = []
-    for word in (word for each in values(settings, "ExecStart")[-1:] for word in split(each.value.lstrip("-:+!"))):
-        if re.fullmatch(r"\$\w+", word):
+    for word in split(command_line):
+        if re.fullmatch(r"\$\w+", word):  # $NAME expands to any number of words
             words += split(variables.get(word[1:], ""))
-        else:
-            words.append(re.sub(r"\$\{(\w+)\}", lambda found: variables.get(found[1], ""), word))
+        else:  # ${NAME} expands inside its word
+            words.append(re.sub(r"\$\{(\w+)\}", lambda match: variables.get(match[1], ""), word))
     return words
 
 

@@ -20,35 +20,49 @@ _MALFORMED = (yaml.YAMLError, StopIteration, *MALFORMED)
 
 def own_pods(spec: NodeSpec) -> tuple[str, ...]:
     """Return the components that Kubefort runs on the host. In any run mode, a pod of that name would compete."""
-    names = CONTROL_PLANE_COMPONENTS if spec.is_control_plane else ()
-    local = (name for name in names if name != "etcd" or not spec.cluster.external_etcd)
-    return (*local, *((spec.balancer.kind,) if spec.balancer else ()))
+    names: list[str] = []
+    if spec.is_control_plane:
+        names += [name for name in CONTROL_PLANE_COMPONENTS if name != "etcd" or not spec.cluster.external_etcd]
+    if spec.balancer:
+        names.append(spec.balancer.kind)
+    return tuple(names)
 
 
 def duplicates(root: Path, spec: NodeSpec) -> Iterator[str]:
     """Describe each other file that defines the pod of one of `own_pods`. The kubelet runs either definition."""
     names = own_pods(spec)
-    usual = {f"{name}.yaml" for name in names}
-    for file in sorted((root / MANIFESTS.relative_to("/")).glob("[!.]*")) if names else ():
-        text = "" if file.name in usual else read(root, MANIFESTS / file.name)
+    if not names:
+        return
+    expected_files = {f"{name}.yaml" for name in names}
+    for file in sorted((root / MANIFESTS.relative_to("/")).glob("[!.]*")):
+        if file.name in expected_files:
+            continue
+        path = MANIFESTS / file.name
+        text = read(root, path)
         for name in names:
-            if name in text and _pod(text, name):
-                yield f"{MANIFESTS / file.name} also defines the static pod {name}, and the kubelet may run that copy"
+            if name in text and _parse_pod(text, name):
+                yield f"{path} also defines the static pod {name}, and the kubelet may run that copy"
 
 
 def arguments(root: Path, name: str) -> list[str] | None:
     """Return the component's arguments in its manifest, without the binary, or None if there is no valid manifest."""
     with contextlib.suppress(*_MALFORMED):
-        containers = _pod(read(root, MANIFESTS / f"{name}.yaml"), name)["spec"]["containers"]
-        own = next((container for container in containers if container["name"] == name), containers[0])
-        return list(map(str, (*(own.get("command") or [name]), *(own.get("args") or ()))))[1:]
+        pod = _parse_pod(read(root, MANIFESTS / f"{name}.yaml"), name)
+        if pod is None:
+            return None
+        containers = pod["spec"]["containers"]
+        container = next((container for container in containers if container["name"] == name), containers[0])
+        command = container.get("command") or [name]  # `name` stands for the image's entrypoint
+        words = [*command, *(container.get("args") or ())]
+        return [str(word) for word in words[1:]]
     return None
 
 
-def _pod(text: str, name: str) -> Any:
+def _parse_pod(text: str, name: str) -> Any:
     """Return the first document if it is the pod `name` in kube-system, and otherwise None."""
     with contextlib.suppress(*_MALFORMED):
         pod = next(yaml.safe_load_all(text))
-        if (pod["kind"], pod["metadata"]["name"], pod["metadata"].get("namespace")) == ("Pod", name, "kube-system"):
+        metadata = pod["metadata"]
+        if pod["kind"] == "Pod" and metadata["name"] == name and metadata.get("namespace") == "kube-system":
             return pod
     return None

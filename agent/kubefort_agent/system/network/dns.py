@@ -17,8 +17,12 @@ _AAAA = 28
 _INTERNET = 1
 _RESPONSE = 0x8000
 _RECURSION_DESIRED = 0x0100
-_HEADER = struct.Struct("!6H")
-_RECORD = struct.Struct("!HHIH")
+_ERROR_CODE_MASK = 0x000F
+_POINTER = 0xC0
+"""From this value on, a byte in a name starts a two-byte compression pointer. Below it, it is a label's length."""
+_HEADER = struct.Struct("!6H")  # ID, flags, and the numbers of questions and of three kinds of records
+_QUESTION = struct.Struct("!HH")  # type and class
+_RECORD = struct.Struct("!HHIH")  # type, class, TTL and the length of the data
 _ERRORS = {1: "FORMERR", 2: "SERVFAIL", 3: "NXDOMAIN", 4: "NOTIMP", 5: "REFUSED"}
 
 Open = Callable[[int, int], socket.socket]
@@ -27,47 +31,49 @@ Open = Callable[[int, int], socket.socket]
 
 def query(id: int, name: str, *, ipv6: bool) -> bytes:
     """Build the query for the A or AAAA records of `name`. `id` is a 16-bit number."""
-    labels = b"".join(bytes([len(label)]) + label for label in name.encode().rstrip(b".").split(b"."))
-    question = labels + struct.pack("!BHH", 0, _AAAA if ipv6 else _A, _INTERNET)
+    labels = name.encode().rstrip(b".").split(b".")
+    encoded_name = b"".join(bytes([len(label)]) + label for label in labels) + b"\0"
+    question = encoded_name + _QUESTION.pack(_AAAA if ipv6 else _A, _INTERNET)
     return _HEADER.pack(id, _RECURSION_DESIRED, 1, 0, 0, 0) + question
 
 
 def addresses(id: int, response: bytes) -> tuple[str, ...]:
     """Return the addresses in a response. Raises InvalidInput if it is malformed or has an error code."""
-    found = []
+    result = []
     try:
-        answered, flags, questions, answers, _, _ = _HEADER.unpack_from(response)
-        if answered != id or not flags & _RESPONSE:
+        response_id, flags, question_count, answer_count, _, _ = _HEADER.unpack_from(response)
+        if response_id != id or not flags & _RESPONSE:
             raise InvalidInput("the response does not match the query")
-        if code := flags & 0xF:
+        if code := flags & _ERROR_CODE_MASK:
             raise InvalidInput(f"the server returned {_ERRORS.get(code, f'error code {code}')}")
         offset = _HEADER.size
-        for _ in range(questions):
-            offset = _skip_name(response, offset) + 4
-        for _ in range(answers):
+        for _ in range(question_count):
+            offset = _skip_name(response, offset) + _QUESTION.size
+        for _ in range(answer_count):
             offset = _skip_name(response, offset)
             kind, _, _, length = _RECORD.unpack_from(response, offset)
             offset += _RECORD.size
             if kind in (_A, _AAAA):
-                found.append(str(ipaddress.ip_address(response[offset : offset + length])))
+                result.append(str(ipaddress.ip_address(response[offset : offset + length])))
             offset += length
     except (struct.error, IndexError, ValueError) as error:
         raise InvalidInput("the response is malformed") from error
-    return tuple(found)
+    return tuple(result)
 
 
 def _skip_name(message: bytes, offset: int) -> int:
-    """Compression pointers end a name and are not followed, so no message can cause a loop."""
-    while 0 < message[offset] < 0xC0:
+    """Return the offset after the name that starts at `offset`."""
+    while 0 < message[offset] < _POINTER:
         offset += 1 + message[offset]
-    return offset + (2 if message[offset] else 1)
+    # A name ends with a zero byte or a pointer. The pointer is not followed, so no message can cause a loop.
+    return offset + (1 if message[offset] == 0 else 2)
 
 
 def connect(server: str, port: int = PORT, create: Open = socket.socket) -> socket.socket:
     """Return a non-blocking UDP socket for `server`. Sends nothing. Raises OSError if there is no route."""
     udp = create(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM)
     try:
-        udp.setblocking(False)
+        udp.setblocking(False)  # noqa: FBT003 - it takes no keyword
         udp.connect((server, port))
     except OSError:
         udp.close()

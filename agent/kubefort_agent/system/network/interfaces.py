@@ -16,25 +16,25 @@ import psutil
 from kubefort.errors import Unavailable
 from kubefort.system.files import text_or_empty
 
-_RTF_OWN = 0x80000000 | 0x00100000
+_RTF_TO_THIS_HOST = 0x80000000 | 0x00100000
 """A route to the host itself: to an address of its own (RTF_LOCAL), or to an anycast one (linux/ipv6_route.h)."""
 
 _RTF_ADVERTISED = 0x00010000 | 0x00040000
 """RTF_DEFAULT and RTF_ADDRCONF."""
 
 _IFA_UNUSABLE = 0x01 | 0x08
+"""IFA_F_TEMPORARY and IFA_F_DADFAILED (linux/if_addr.h)."""
 _IFA_DEPRECATED = 0x20
-"""IFA_F_TEMPORARY and IFA_F_DADFAILED, and IFA_F_DEPRECATED (linux/if_addr.h)."""
 
 _SINGLE_ADDRESS = ("255.255.255.255", ":".join(["ffff"] * 8))
 
 
 class RouteEntry(NamedTuple):
-    """A kernel route. `gateway` is empty for a directly connected network."""
+    """A kernel route. `gateway` is None for a directly connected network."""
 
     device: str
     network: ipaddress.IPv4Network | ipaddress.IPv6Network
-    gateway: str
+    gateway: str | None
     flags: int
 
     @property
@@ -49,69 +49,113 @@ def table(root: Path = Path("/"), *, skip_next_hops: bool = False) -> Iterator[R
     `skip_next_hops` leaves out the routes with a gateway, of which a large cluster has thousands.
     """
     for line in _lines(root / "proc/net/route")[1:]:
-        device, network, gateway, flags, _, _, _, mask, *_ = line.split()
-        if not (skip_next_hops and int(gateway, 16)):
-            found = ipaddress.IPv4Network((_ipv4(network), str(_ipv4(mask))), strict=False)
-            yield RouteEntry(device, found, str(_ipv4(gateway)) if int(gateway, 16) else "", int(flags, 16))
+        device, destination, gateway, flags, _, _, _, mask, *_ = line.split()
+        has_gateway = int(gateway, 16) != 0
+        if has_gateway and skip_next_hops:
+            continue
+        yield RouteEntry(
+            device=device,
+            network=ipaddress.IPv4Network((_ipv4(destination), str(_ipv4(mask))), strict=False),
+            gateway=str(_ipv4(gateway)) if has_gateway else None,
+            flags=int(flags, 16),
+        )
     for line in _lines(root / "proc/net/ipv6_route"):
-        network, length, _, _, gateway, _, _, _, flags, device = line.split()
-        if not (skip_next_hops and int(gateway, 16)):
-            via = str(ipaddress.IPv6Address(int(gateway, 16))) if int(gateway, 16) else ""
-            yield RouteEntry(device, ipaddress.IPv6Network((int(network, 16), int(length, 16))), via, int(flags, 16))
+        destination, prefix_length, _, _, gateway, _, _, _, flags, device = line.split()
+        has_gateway = int(gateway, 16) != 0
+        if has_gateway and skip_next_hops:
+            continue
+        yield RouteEntry(
+            device=device,
+            network=ipaddress.IPv6Network((int(destination, 16), int(prefix_length, 16))),
+            gateway=str(ipaddress.IPv6Address(int(gateway, 16))) if has_gateway else None,
+            flags=int(flags, 16),
+        )
 
 
 def host_networks(root: Path) -> dict[str, bool]:
     """Return destination → whether it is directly connected. Omits default, local, link-local and multicast routes."""
-    found: dict[str, bool] = {}
-    for each in table(root):
-        if not (each.is_default or each.flags & _RTF_OWN or each.network.is_link_local or each.network.is_multicast):
-            found[str(each.network)] = found.get(str(each.network)) or not each.gateway
-    return found
+    is_connected: dict[str, bool] = {}
+    for route in table(root):
+        is_local = route.flags & _RTF_TO_THIS_HOST
+        if route.is_default or is_local or route.network.is_link_local or route.network.is_multicast:
+            continue
+        # A destination can have several routes. One without a gateway is enough.
+        destination = str(route.network)
+        is_connected[destination] = is_connected.get(destination, False) or route.gateway is None
+    return is_connected
 
 
 def advertised_defaults(root: Path) -> set[str]:
     """Return the devices whose IPv6 default route comes from a router advertisement."""
-    defaults = (route for route in table(root) if not route.network.prefixlen)
+    defaults = (route for route in table(root) if route.network.prefixlen == 0)
     return {route.device for route in defaults if route.flags & _RTF_ADVERTISED == _RTF_ADVERTISED}
 
 
-def lasting_first(addresses: Iterable[str], own: str, root: Path) -> tuple[str, ...]:
-    """Return the addresses with `own` first, without temporary and duplicate ones, and deprecated ones last."""
-    rows = (line.split() for line in _lines(root / "proc/net/if_inet6"))
-    flags = {str(ipaddress.IPv6Address(int(row[0], 16))): int(row[4], 16) for row in rows}
-    kept = (address for address in addresses if address == own or not flags.get(address, 0) & _IFA_UNUSABLE)
-    return tuple(sorted(kept, key=lambda each: (each != own, bool(flags.get(each, 0) & _IFA_DEPRECATED))))
+class _Ipv6Assignment(NamedTuple):
+    """A line of /proc/net/if_inet6."""
+
+    address: ipaddress.IPv6Address
+    flags: int
+    device: str
+
+
+def _ipv6_assignments(root: Path) -> Iterator[_Ipv6Assignment]:
+    for line in _lines(root / "proc/net/if_inet6"):
+        columns = line.split()
+        address = ipaddress.IPv6Address(int(columns[0], 16))
+        yield _Ipv6Assignment(address, flags=int(columns[4], 16), device=columns[-1])
+
+
+def lasting_first(addresses: Iterable[str], advertised: str, root: Path) -> tuple[str, ...]:
+    """Sort the host's addresses: `advertised` first, and deprecated ones last. Omit temporary and duplicate ones."""
+    flags_by_address = {str(assignment.address): assignment.flags for assignment in _ipv6_assignments(root)}
+    ordered: list[str] = []
+    deprecated = []
+    for address in addresses:
+        flags = flags_by_address.get(address, 0)
+        if address == advertised:
+            ordered.insert(0, address)
+        elif flags & _IFA_UNUSABLE:
+            continue
+        elif flags & _IFA_DEPRECATED:
+            deprecated.append(address)
+        else:
+            ordered.append(address)
+    return (*ordered, *deprecated)
 
 
 def interface_of(address: str, root: Path) -> str:
     """Return the interface whose subnet contains the address. Raises Unavailable if there is none yet."""
     wanted = ipaddress.ip_address(address)
     if wanted.version == 6:
-        rows = (line.split() for line in _lines(root / "proc/net/if_inet6"))
-        found = [row[-1] for row in rows if int(row[0], 16) == int(wanted) and row[-1] != "lo"]
+        matches = [assignment for assignment in _ipv6_assignments(root) if int(assignment.address) == int(wanted)]
+        devices = [assignment.device for assignment in matches if assignment.device != "lo"]
     else:
-        direct = (route for route in table(root, skip_next_hops=True) if wanted in route.network)
-        found = [route.device for route in sorted(direct, key=lambda route: -route.network.prefixlen)]
-    if not found:
+        routes = [route for route in table(root, skip_next_hops=True) if wanted in route.network]
+        devices = [route.device for route in _smallest_subnet_first(routes)]
+    if not devices:
         raise Unavailable(
             f"no interface on this host has a subnet that contains {address}", "set vip.interface in cluster.yaml"
         )
-    return found[0]
+    return devices[0]
 
 
-def device_with(address: str) -> str:
-    """Return the interface to which the address is assigned, which can be lo, or "" if there is none."""
-    return assigned().get(ipaddress.ip_address(address).packed, "")
+def device_with(address: str) -> str | None:
+    """Return the interface to which the address is assigned, which can be lo, or None if there is none."""
+    return assigned().get(ipaddress.ip_address(address).packed)
 
 
 def _is_direct(route: RouteEntry) -> bool:
     return not route.gateway and route.device not in ("lo", "*")
 
 
-def _direct(address: str, routes: Iterable[RouteEntry]) -> list[RouteEntry]:
+def _direct_routes_to(address: str, routes: Iterable[RouteEntry]) -> list[RouteEntry]:
     wanted = ipaddress.ip_address(address)
-    found = filter(_is_direct, routes)
-    return sorted((route for route in found if wanted in route.network), key=lambda route: -route.network.prefixlen)
+    return _smallest_subnet_first(route for route in routes if _is_direct(route) and wanted in route.network)
+
+
+def _smallest_subnet_first(routes: Iterable[RouteEntry]) -> list[RouteEntry]:
+    return sorted(routes, key=lambda route: route.network.prefixlen, reverse=True)
 
 
 def on_subnet_of(address: str, root: Path) -> list[str]:
@@ -122,7 +166,7 @@ def on_subnet_of(address: str, root: Path) -> list[str]:
 def on_subnets_of(addresses: Iterable[str], root: Path) -> list[list[str]]:
     """Return `on_subnet_of` for each address, and read the routing table only once."""
     routes = subnets(root)
-    return [[route.device for route in _direct(address, routes)] for address in addresses]
+    return [[route.device for route in _direct_routes_to(address, routes)] for address in addresses]
 
 
 def subnets(root: Path) -> list[RouteEntry]:
@@ -136,13 +180,17 @@ def assigned(*, with_subnet: bool = False) -> dict[bytes, str]:
 
     `with_subnet` also omits a /32 or /128, such as a virtual IP or the address of a Service.
     """
-    return {
-        socket.inet_pton(address.family, address.address): label.partition(":")[0]
-        for label, addresses in psutil.net_if_addrs().items()  # lo:1 is a label
-        for address in addresses
-        if address.family in (socket.AF_INET, socket.AF_INET6) and "%" not in address.address
-        if not (with_subnet and address.netmask in _SINGLE_ADDRESS)
-    }
+    interfaces = {}
+    for label, addresses in psutil.net_if_addrs().items():
+        interface = label.partition(":")[0]  # lo:1 is a label of lo
+        for address in addresses:
+            if address.family not in (socket.AF_INET, socket.AF_INET6):
+                continue
+            is_link_local = "%" in address.address
+            if is_link_local or (with_subnet and address.netmask in _SINGLE_ADDRESS):
+                continue
+            interfaces[socket.inet_pton(address.family, address.address)] = interface
+    return interfaces
 
 
 def _lines(path: Path) -> list[str]:

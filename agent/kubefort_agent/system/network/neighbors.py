@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import hashlib
 import heapq
-import math
 import socket
 import time
 from collections.abc import Collection, Mapping
@@ -33,32 +32,58 @@ WAIT_S = 0.3
 FIRST_WAIT_S = 2.0
 """For a new host. Linux delays an answer by proxy ARP for up to 0.8 s, and each direction needs one."""
 
-_ONE_HOP, _ANY_HOPS = 64, 72  # the sizes that tell the two requests apart
-_LOWERED = frozenset(initial - hops for initial in (64, 128, 255) for hops in (1, 2, 3))
+# The sizes that tell the two echo requests apart: one with a TTL of 1, and one with the default TTL.
+_ONE_HOP_SIZE = 64
+_ANY_HOPS_SIZE = 72
+_LOWERED_TTLS = frozenset(initial - routers for initial in (64, 128, 255) for routers in (1, 2, 3))
+"""The usual initial TTLs, after up to three routers."""
 
 
-def probe(own: bytes, others: Collection[bytes], seconds: float) -> dict[bytes, bool]:
-    """Return whether a router is between `own` and each address, for those that show it. Blocks for up to `seconds`."""
-    found: dict[bytes, bool] = {}
-    with contextlib.suppress(OSError), Pinger(ipv6=len(own) == 16, source=_text(own)) as prober:
-        names = {_text(each): each for each in others}
-        for name in names:
-            prober.echo(name, _ONE_HOP, ttl=1)
-            prober.echo(name, _ANY_HOPS)
-        prober.wait(seconds)
-        if silent := [name for name in prober.expired if not prober.has_answered(name)]:  # it may ignore ICMP
-            for name in silent:
-                prober.connect(name, kubelet.PORT)
-            prober.wait(WAIT_S)
-        lowered = {name for name in names if prober.ttls.get(name) in _LOWERED}
-        # A neighbor may start with an unusual TTL. If its route back had a gateway, it would have opened the tunnel.
-        lowered -= prober.refusing((name for name in lowered if prober.replies[name, _ONE_HOP]), tunnel.PORT, WAIT_S)
-        for name, address in names.items():
-            if name in lowered or (name in prober.expired and prober.has_answered(name)):
-                found[address] = True
-            elif prober.replies[name, _ONE_HOP]:
-                found[address] = False
-    return found
+def probe(source: bytes, addresses: Collection[bytes], seconds: float) -> dict[bytes, bool]:
+    """Return whether a router is between this host's `source` and each address. Blocks for up to `seconds`.
+
+    An address whose answers do not tell is left out.
+    """
+    is_routed: dict[bytes, bool] = {}
+    is_ipv6 = family_of(source) == socket.AF_INET6
+    with contextlib.suppress(OSError), Pinger(ipv6=is_ipv6, source=_text(source)) as pinger:
+        targets = {_text(address): address for address in addresses}
+        _send_probes(pinger, targets, seconds)
+        routed_back = _with_router_on_way_back(pinger, targets)
+        for target, address in targets.items():
+            if target in routed_back or _has_router_on_way_there(pinger, target):
+                is_routed[address] = True
+            elif pinger.replies[target, _ONE_HOP_SIZE]:
+                is_routed[address] = False
+    return is_routed
+
+
+def _send_probes(pinger: Pinger, targets: Collection[str], seconds: float) -> None:
+    """Send each target both echo requests, and wait for the answers."""
+    for target in targets:
+        pinger.echo(target, _ONE_HOP_SIZE, ttl=1)
+        pinger.echo(target, _ANY_HOPS_SIZE)
+    pinger.wait(seconds)
+    # A host behind a router may ignore ICMP, so try TCP to learn whether it is up.
+    silent = [target for target in pinger.expired if not pinger.has_answered(target)]
+    if silent:
+        for target in silent:
+            pinger.connect(target, kubelet.PORT)
+        pinger.wait(WAIT_S)
+
+
+def _has_router_on_way_there(pinger: Pinger, target: str) -> bool:
+    """Return whether a router dropped the request with a TTL of 1, and the target itself is up."""
+    return target in pinger.expired and pinger.has_answered(target)
+
+
+def _with_router_on_way_back(pinger: Pinger, targets: Collection[str]) -> set[str]:
+    """Return the targets whose replies have passed a router, as their TTL shows."""
+    lowered = {target for target in targets if pinger.ttls.get(target) in _LOWERED_TTLS}
+    # A neighbor may just start with an unusual TTL. If its route back had a gateway, it would have opened the tunnel.
+    reached_in_one_hop = [target for target in lowered if pinger.replies[target, _ONE_HOP_SIZE]]
+    without_tunnel = pinger.refusing(reached_in_one_hop, tunnel.PORT, WAIT_S)
+    return lowered - without_tunnel
 
 
 class Neighbors:
@@ -66,32 +91,50 @@ class Neighbors:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._probed: dict[bytes, float] = {}
+        self._probed_at: dict[bytes, float] = {}
         self._routed: set[bytes] = set()
         with contextlib.suppress(OSError, ValueError):  # the probes replace a file that is damaged
             words = path.read_text().split()
-            self._routed = {socket.inet_pton(socket.AF_INET6 if ":" in w else socket.AF_INET, w) for w in words}
+            self._routed = {_packed(word) for word in words}
         self._saved = set(self._routed)
 
     async def behind_router(self, direct: Mapping[bytes, bytes], *, only_new: bool = False) -> set[bytes]:
-        """Return those of `Reach.direct` that are behind a router. Hosts outside the sample follow its majority.
+        """Return the addresses in `direct` that are behind a router, although their route has no gateway.
 
-        With `only_new`, probe only the hosts that have never been probed, and give them more time.
+        `direct` maps each address to this host's address of the same IP family. Only a sample is probed, and the
+        other hosts follow its majority. With `only_new`, probe only the hosts that have never been probed, and
+        give them more time.
         """
-        found: set[bytes] = set()
-        for own in set(direct.values()):
-            others = {each for each, source in direct.items() if source == own}
-            sample = _sample(own, others)
-            now = time.monotonic()
-            # A host that leaves the sample, because others have joined, must not lose its tunnel.
-            probed = sample if self._is_mostly_routed(sample) else sample | (others & self._routed)
-            due = {each for each in probed if now - self._probed.get(each, -math.inf) >= INTERVAL_S}
-            if due := due - self._probed.keys() if only_new else due:
-                answers = await asyncio.to_thread(probe, own, due, FIRST_WAIT_S if only_new else WAIT_S)
-                self._routed = (self._routed - answers.keys()) | {answer for answer in answers if answers[answer]}
-                self._probed |= dict.fromkeys(due, now)
-            found |= (others & self._routed) | (others - sample if self._is_mostly_routed(sample) else set())
-        return found
+        routed: set[bytes] = set()
+        for source in set(direct.values()):
+            hosts = {address for address in direct if direct[address] == source}
+            sample = _sample(source, hosts)
+            to_probe = set(sample)
+            if not self._is_mostly_routed(sample):
+                # A host that leaves the sample, because others have joined, must not lose its tunnel.
+                to_probe |= hosts & self._routed
+            await self._probe_if_due(source, to_probe, only_new=only_new)
+            routed |= hosts & self._routed
+            if self._is_mostly_routed(sample):
+                routed |= hosts - sample
+        return routed
+
+    async def _probe_if_due(self, source: bytes, hosts: set[bytes], *, only_new: bool) -> None:
+        """Probe the hosts that are new or, unless `only_new`, were last probed INTERVAL_S ago. Record the answers."""
+        now = time.monotonic()
+        due = hosts - self._probed_at.keys()
+        if not only_new:
+            due |= {host for host in hosts - due if now - self._probed_at[host] >= INTERVAL_S}
+        if not due:
+            return
+        answers = await asyncio.to_thread(probe, source, due, FIRST_WAIT_S if only_new else WAIT_S)
+        for host, is_routed in answers.items():
+            if is_routed:
+                self._routed.add(host)
+            else:
+                self._routed.discard(host)
+        for host in due:
+            self._probed_at[host] = now
 
     def _is_mostly_routed(self, sample: set[bytes]) -> bool:
         return 2 * len(sample & self._routed) > len(sample)
@@ -99,18 +142,23 @@ class Neighbors:
     def keep(self, hosts: Collection[bytes]) -> None:
         """Forget all other addresses."""
         self._routed.intersection_update(hosts)
-        self._probed = {each: when for each, when in self._probed.items() if each in hosts}
+        self._probed_at = {host: when for host, when in self._probed_at.items() if host in hosts}
 
     def save(self) -> None:
         """Write the file if it has changed. Raises OSError."""
         if self._routed != self._saved:
-            files.write(self._path, "".join(f"{_text(each)}\n" for each in sorted(self._routed)).encode(), 0o600)
+            text = "".join(f"{_text(address)}\n" for address in sorted(self._routed))
+            files.write(self._path, text.encode(), 0o600)
             self._saved = set(self._routed)
 
 
-def _sample(own: bytes, others: Collection[bytes]) -> set[bytes]:
-    """Each host makes another choice, and the same one each time."""
-    return set(heapq.nsmallest(SAMPLE, others, key=lambda each: hashlib.sha256(own + each).digest()))
+def _sample(source: bytes, hosts: Collection[bytes]) -> set[bytes]:
+    """Choose up to SAMPLE hosts. The hash gives each `source` another choice, and the same one each time."""
+    return set(heapq.nsmallest(SAMPLE, hosts, key=lambda host: hashlib.sha256(source + host).digest()))
+
+
+def _packed(address: str) -> bytes:
+    return socket.inet_pton(socket.AF_INET6 if ":" in address else socket.AF_INET, address)
 
 
 def _text(address: bytes) -> str:

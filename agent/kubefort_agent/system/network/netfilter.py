@@ -26,7 +26,8 @@ def generation() -> int | None:
         (reply,) = raw_netlink.query(raw_netlink.NETFILTER, _REQUEST)
     except OSError:
         return None
-    return int.from_bytes(raw_netlink.attributes(reply[4:])[_GENERATION], "big")
+    attributes = raw_netlink.attributes(reply[4:])  # after struct nfgenmsg
+    return int.from_bytes(attributes[_GENERATION], "big")
 
 
 def has_legacy(root: Path = Path("/")) -> bool:

@@ -22,6 +22,11 @@ _CHAINS = {
 }
 """Mode → its chains, as TABLE/CHAIN. The kubelet and network plugins have other chains that start with KUBE-."""
 
+# The parts of iptables-save's output: (table, its lines), a chain's name, and (chain, the rest of a rule, its target).
+_TABLE = re.compile(r"^\*(\w+)\n(.*?)^COMMIT", re.MULTILINE | re.DOTALL)
+_CHAIN = re.compile(r"^:(\S+)", re.MULTILINE)
+_JUMP = re.compile(r"^-A (\S+)(.* -[jg] (\S+))$", re.MULTILINE)
+
 _IPSETS = re.compile(r"KUBE-(6-)?(CLUSTER-IP|EXTERNAL-IP|LOAD-BALANCER|NODE-PORT|LOOP-BACK|HEALTH-CHECK|IPVS-IPS)\S*")
 
 
@@ -30,27 +35,32 @@ def removal(saved: str, mode: str) -> str:
 
     `saved` is the output of iptables-save.
     """
-
-    def is_stale(table: str, chain: str) -> bool:
-        users = {name for name, pattern in _CHAINS.items() if pattern.fullmatch(f"{table}/{chain}")}
-        return bool(users) and mode not in users
-
     script = []
-    for table, body in re.findall(r"^\*(\w+)\n(.*?)^COMMIT", saved, re.MULTILINE | re.DOTALL):
-        stale = dict.fromkeys(each for each in re.findall(r"^:(\S+)", body, re.MULTILINE) if is_stale(table, each))
-        rules = re.findall(r"^-A (\S+)(.* -[jg] (\S+))$", body, re.MULTILINE)
-        jumps = [f"-D {chain}{rule}" for chain, rule, target in rules if target in stale and chain not in stale]
-        if stale:
-            flushed = (f":{each} - [0:0]" for each in stale)
-            deleted = (f"-X {each}" for each in stale)
-            script += [f"*{table}", *flushed, *jumps, *deleted, "COMMIT", ""]
+    for table, body in _TABLE.findall(saved):
+        stale = dict.fromkeys(chain for chain in _CHAIN.findall(body) if _is_stale(table, chain, mode))
+        if not stale:
+            continue
+        # A chain can be deleted only when it is empty and nothing jumps to it. Declaring it empties it.
+        script.append(f"*{table}")
+        script += [f":{chain} - [0:0]" for chain in stale]
+        for chain, rule, target in _JUMP.findall(body):
+            if target in stale and chain not in stale:
+                script.append(f"-D {chain}{rule}")
+        script += [f"-X {chain}" for chain in stale]
+        script.append("COMMIT\n")
     return "\n".join(script)
+
+
+def _is_stale(table: str, chain: str, mode: str) -> bool:
+    """Return whether a chain is kube-proxy's, but not used in `mode`."""
+    using_modes = {name for name, pattern in _CHAINS.items() if pattern.fullmatch(f"{table}/{chain}")}
+    return bool(using_modes) and mode not in using_modes
 
 
 async def remove_except(mode: str, root: Path) -> None:
     """Remove the rules of all modes but `mode`. Safe while kube-proxy runs in `mode`. Raises KubefortError."""
     for binary in ("iptables", "ip6tables"):
-        if script := removal(await _output(f"{binary}-save"), mode):
+        if script := removal(await _try_run(f"{binary}-save"), mode):
             await run(f"{binary}-restore", "-w", "--noflush", stdin=script.encode(), timeout=60)
     await remove_tables_and_ipvs(mode, root)
 
@@ -58,17 +68,20 @@ async def remove_except(mode: str, root: Path) -> None:
 async def remove_tables_and_ipvs(mode: str, root: Path) -> None:
     """Do the part of `remove_except` that does not use iptables."""
     if mode != "nftables":
-        for family in re.findall(r"^table\s(ip6?)\skube-proxy$", await _output("nft", "list", "tables"), re.MULTILINE):
+        tables = await _try_run("nft", "list", "tables")
+        for family in re.findall(r"^table\s(ip6?)\skube-proxy$", tables, re.MULTILINE):
             await run("nft", "delete", "table", family, "kube-proxy", timeout=60)
     if mode != "ipvs" and (root / "sys/class/net" / IPVS_DEVICE).exists():
-        await _output("ipvsadm", "--clear")
-        for name in filter(_IPSETS.fullmatch, (await _output("ipset", "list", "-name")).split()):
-            await _output("ipset", "destroy", name)
+        await _try_run("ipvsadm", "--clear")
+        ipsets = await _try_run("ipset", "list", "-name")
+        for name in ipsets.split():
+            if _IPSETS.fullmatch(name):
+                await _try_run("ipset", "destroy", name)
         await Routes().remove_link(IPVS_DEVICE)
 
 
-async def _output(*command: str) -> str:
-    """Return "" if the tool is not installed, or the kernel lacks its subsystem."""
+async def _try_run(*command: str) -> str:
+    """Return a command's output, or "" if it fails: the tool is not installed, or the kernel lacks its subsystem."""
     with contextlib.suppress(CommandFailed):
         return (await run(*command, timeout=30)).stdout
     return ""

@@ -31,15 +31,16 @@ async def apply(source: str, moves: Moves, port: int, interface: str) -> None:
     other traffic changes its way.
     """
     for old, _ in moves:
-        if (await run("ip", "route", "get", old, check=False)).code:
+        lookup = await run("ip", "route", "get", old, check=False)
+        if lookup.code != 0:
             await run("ip", "route", "replace", old, "dev", interface, "proto", _PROTOCOL)
     family = "ip6" if ":" in source else "ip"
-    output = "".join(f"{family} daddr {old} tcp dport {port} dnat {family} to {new}\n" for old, new in moves)
+    dnat_rules = "".join(f"{family} daddr {old} tcp dport {port} dnat {family} to {new}\n" for old, new in moves)
     targets = ", ".join(dict.fromkeys(new for _, new in moves))
     ruleset = f"""{_DELETE_TABLE}table {_TABLE} {{
     chain output {{
         type nat hook output priority -110;
-        {output}
+        {dnat_rules}
     }}
     chain postrouting {{
         type nat hook postrouting priority 90;

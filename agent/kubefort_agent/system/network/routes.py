@@ -41,15 +41,17 @@ _VIA = 18
 _METRIC_MTU = 2
 _MAIN_TABLE = 254
 _UNICAST = 1
+_GLOBAL_SCOPE = 0
 _ANY_SCOPE = 255
 _ON_LINK = 0x4
 _CLONED = 0x200  # not a route, but the path MTU or redirect that the kernel has learned for one address
 _FIB_MATCH = 0x2000  # answer with the configured route and all its next hops, not with what one packet would use
+# struct rtmsg: family, the prefix lengths of destination and source, TOS, table, protocol, scope, type and flags
 _ROUTE = struct.Struct("=8BI")
-_NEXT_HOP = struct.Struct("=HBBi")
+_NEXT_HOP = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, weight and device index
 _RULE_GROUPS = 1 << 7 | 1 << 18  # RTNLGRP_IPV4_RULE and RTNLGRP_IPV6_RULE
 # linux/if_link.h, linux/if.h and linux/if_arp.h
-_LINK = struct.Struct("=BxHiII")
+_LINK = struct.Struct("=BxHiII")  # struct ifinfomsg: family, hardware type, index, flags and change mask
 _NAME = 3
 _MTU = 4
 _LOOPBACK = 0x8
@@ -59,10 +61,17 @@ _NO_ARP = 0x80
 _ETHERNET = 1
 _INFINIBAND = 32
 _FAMILIES = (socket.AF_INET, socket.AF_INET6)
+_IPV4_BYTES = 4
 
 
 class KernelRoute(NamedTuple):
-    """A route of the main table. `is_own` is set if Kubefort added it. A direct route has no gateway."""
+    """A route of the main table.
+
+    Attributes:
+        gateway: A packed address, or empty for a direct route.
+        is_own: Whether Kubefort added the route.
+        device: The index of its device.
+    """
 
     destination: bytes
     gateway: bytes
@@ -112,66 +121,82 @@ class Routes:
 
     def read(self) -> list[KernelRoute]:
         """Return the routes that have one gateway or none, with one request for each IP family. Raises Unavailable."""
-        found: list[KernelRoute] = []
+        routes: list[KernelRoute] = []
         for family in _FAMILIES:
             try:
-                found += _dump(family)
+                routes += _dump(family)
             except OSError as error:
                 if error.errno not in (errno.EOPNOTSUPP, errno.EAFNOSUPPORT):  # IPv6 is disabled
                     raise Unavailable(f"cannot read the routing table: {error.strerror}") from error
-        return found
+        return routes
 
-    def device(self, which: str | int) -> Device | None:
+    def device(self, name_or_index: str | int) -> Device | None:
         """Return the device with this name or index, or None if there is none."""
-        with contextlib.suppress(OSError):
-            request = _LINK.pack(0, 0, socket.if_nametoindex(which) if isinstance(which, str) else which, 0, 0)
-            (body,) = raw_netlink.query(raw_netlink.ROUTE, raw_netlink.message(rtnl.RTM_GETLINK, 0, request))
-            (_, kind, _, flags, _), values = _LINK.unpack_from(body), raw_netlink.attributes(body[_LINK.size :])
-            has_neighbors = kind in (_ETHERNET, _INFINIBAND) and not flags & (_POINT_TO_POINT | _NO_ARP)
-            name, mtu = os.fsdecode(values[_NAME].rstrip(b"\0")), _number(values[_MTU])
-            return Device(name, mtu, bool(flags & _RUNNING), has_neighbors, bool(flags & _LOOPBACK))
-        return None
+        try:
+            index = socket.if_nametoindex(name_or_index) if isinstance(name_or_index, str) else name_or_index
+            request = raw_netlink.message(rtnl.RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0))
+            (reply,) = raw_netlink.query(raw_netlink.ROUTE, request)
+        except OSError:
+            return None
+        _, hardware_type, _, flags, _ = _LINK.unpack_from(reply)
+        attributes = raw_netlink.attributes(reply[_LINK.size :])
+        return Device(
+            name=os.fsdecode(attributes[_NAME].rstrip(b"\0")),
+            mtu=_number(attributes[_MTU]),
+            is_up=bool(flags & _RUNNING),
+            has_neighbors=hardware_type in (_ETHERNET, _INFINIBAND) and not flags & (_POINT_TO_POINT | _NO_ARP),
+            is_loopback=bool(flags & _LOOPBACK),
+        )
 
     def lookup(self, source: bytes, addresses: Iterable[bytes]) -> dict[bytes, Match]:
         """Ask the kernel for its route from `source` to each address, as `ip route get` does. Raises Unavailable.
 
         A `source` of zeros stands for any. An address without a route, or one of the host's own, is left out.
         """
-        found = {}
-        device = functools.cache(self.device)
-        decode = functools.cache(lambda body: _match(body, device))  # most hosts share a route
+        # Most hosts share a route, so each device is read and each reply is parsed only once.
+        find_device = functools.cache(self.device)
+        parse = functools.cache(lambda reply: _parse_match(reply, find_device))
+        matches = {}
         try:
             with raw_netlink.connect(raw_netlink.ROUTE) as netlink:
                 for address in addresses:
-                    # With nexthop_compat_mode=0, a configured route has only the ID of its next hops.
-                    for flags in (_FIB_MATCH, 0):
-                        if match := decode(raw_netlink.get(netlink, _question(source, address, flags))):
-                            found[address] = match
-                            break
+                    match = parse(raw_netlink.get(netlink, _lookup_request(source, address, _FIB_MATCH)))
+                    if match is None:
+                        # With nexthop_compat_mode=0, a configured route has only the ID of its next hops. Ask for the
+                        # route that one packet would take instead.
+                        match = parse(raw_netlink.get(netlink, _lookup_request(source, address, flags=0)))
+                    if match is not None:
+                        matches[address] = match
         except OSError as error:
             raise Unavailable(f"cannot look up a route: {error.strerror}") from error
-        return found
+        return matches
 
     def change(self, routes: Mapping[bytes, bytes], device: int = 0) -> dict[bytes, int]:
         """Set the gateway of each destination, or remove Kubefort's route to it if the gateway is empty.
 
-        With `device`, the gateways need not be on one of its subnets.
+        With the index of a `device` (0 lets the kernel choose), the gateways need not be on one of its subnets.
         Return destination → errno for each change that failed, so that one unreachable host does not block the others.
         """
         failed = {}
         with raw_netlink.connect(raw_netlink.ROUTE) as netlink:
             for destination, gateway in routes.items():
-                code = raw_netlink.change(netlink, _request(destination, gateway, device))
-                if code and (gateway or code != errno.ESRCH):
+                request = _replace_request(destination, gateway, device) if gateway else _delete_request(destination)
+                code = raw_netlink.change(netlink, request)
+                was_already_removed = not gateway and code == errno.ESRCH
+                if code and not was_already_removed:
                     failed[destination] = code
         return failed
 
     def remove(self, subnet: str) -> None:
         """Remove Kubefort's routes to a subnet and to its parts. Other routes are kept."""
         subnets = (pack_network(subnet),)
-        own = {each.destination: b"" for each in self.read() if each.is_own and is_within(each.destination, subnets)}
-        for code in self.change(own).values():
-            raise KubefortError(f"cannot remove the routes to {subnet}: {os.strerror(code)}")
+        destinations = [
+            route.destination for route in self.read() if route.is_own and is_within(route.destination, subnets)
+        ]
+        failed = self.change(dict.fromkeys(destinations, b""))
+        if failed:
+            first_errno = next(iter(failed.values()))
+            raise KubefortError(f"cannot remove the routes to {subnet}: {os.strerror(first_errno)}")
 
     async def remove_link(self, name: str) -> None:
         """Remove a network device if it exists."""
@@ -197,7 +222,7 @@ class RouteWatch:
         self._netlink = IPRSocket()
         self._descriptor: int | None = None
         with contextlib.suppress(OSError, KeyError):  # pyroute2 reports a failed bind as KeyError
-            self._netlink.socket.setblocking(False)
+            self._netlink.socket.setblocking(False)  # noqa: FBT003 - it takes no keyword
             self._netlink.bind(self.groups)
             self._descriptor = self._netlink.fileno()
             asyncio.get_running_loop().add_reader(self._netlink.fileno(), self._read)
@@ -238,65 +263,113 @@ class AddressWatch(RouteWatch):
             address = (message["index"], message.get("IFA_LOCAL"), message.get("IFA_ADDRESS"), message["prefixlen"])
             if message["header"]["type"] == rtnl.RTM_DELADDR:
                 self._announced.discard(address)
-            elif address in self._announced:
-                continue
-            else:
+                self._changed()
+            elif address not in self._announced:
                 self._announced.add(address)
-            self._changed()
+                self._changed()
 
 
 def is_within(destination: bytes, subnets: Iterable[bytes]) -> bool:
     """Return whether a destination is a part of one of the subnets."""
+    # The last byte of a destination or a subnet is its prefix length.
     for subnet in subnets:
-        if len(subnet) == len(destination) and destination[-1] >= subnet[-1]:
-            differing = int.from_bytes(destination, "big") ^ int.from_bytes(subnet, "big")
-            if not differing >> 8 * len(subnet) - subnet[-1]:
-                return True
+        prefix_length = subnet[-1]
+        is_same_family = len(subnet) == len(destination)
+        if not is_same_family or destination[-1] < prefix_length:
+            continue
+        bits_after_prefix = 8 * len(subnet) - prefix_length
+        destination_prefix = int.from_bytes(destination, "big") >> bits_after_prefix
+        if destination_prefix == int.from_bytes(subnet, "big") >> bits_after_prefix:
+            return True
     return False
 
 
 def family_of(packed: bytes) -> socket.AddressFamily:
     """Return the family of a packed address or a destination."""
-    return _FAMILIES[len(packed) > 5]
+    return socket.AF_INET if len(packed) <= _IPV4_BYTES + 1 else socket.AF_INET6
 
 
-def _request(destination: bytes, gateway: bytes, device: int) -> bytes:
-    scope = 0 if gateway else _ANY_SCOPE
-    flags = _ON_LINK if device and len(gateway) == 4 else 0
-    body = _ROUTE.pack(family_of(destination), destination[-1], 0, 0, _MAIN_TABLE, PROTOCOL, scope, _UNICAST, flags)
-    body += raw_netlink.attribute(_DESTINATION, destination[:-1])
-    if not gateway:
-        return raw_netlink.message(rtnl.RTM_DELROUTE, raw_netlink.ACK, body)
+def _replace_request(destination: bytes, gateway: bytes, device: int) -> bytes:
+    """Build the request that adds or replaces Kubefort's route. See `Routes.change`."""
+    flags = _ON_LINK if device and len(gateway) == _IPV4_BYTES else 0
+    body = _route_body(destination, scope=_GLOBAL_SCOPE, flags=flags)
     body += raw_netlink.attribute(_GATEWAY, gateway)
     if device:
         body += raw_netlink.attribute(_DEVICE, device.to_bytes(4, sys.byteorder))
     return raw_netlink.message(rtnl.RTM_NEWROUTE, raw_netlink.ACK | raw_netlink.CREATE_OR_REPLACE, body)
 
 
-def _question(source: bytes, address: bytes, flags: int) -> bytes:
-    body = _ROUTE.pack(family_of(address), 8 * len(address), 8 * len(source), *bytes(5), flags)
-    ends = raw_netlink.attribute(_DESTINATION, address) + raw_netlink.attribute(_SOURCE, source)
-    return raw_netlink.message(rtnl.RTM_GETROUTE, 0, body + ends)
+def _delete_request(destination: bytes) -> bytes:
+    return raw_netlink.message(rtnl.RTM_DELROUTE, raw_netlink.ACK, _route_body(destination, scope=_ANY_SCOPE, flags=0))
 
 
-def _match(body: bytes, device: Callable[[int], Device | None]) -> Match | None:
-    if not body:
+def _route_body(destination: bytes, *, scope: int, flags: int) -> bytes:
+    """Build the start of a request about Kubefort's route to a destination."""
+    address = destination[:-1]
+    prefix_length = destination[-1]
+    header = _ROUTE.pack(family_of(destination), prefix_length, 0, 0, _MAIN_TABLE, PROTOCOL, scope, _UNICAST, flags)
+    return header + raw_netlink.attribute(_DESTINATION, address)
+
+
+def _lookup_request(source: bytes, address: bytes, flags: int) -> bytes:
+    body = _ROUTE.pack(family_of(address), 8 * len(address), 8 * len(source), 0, 0, 0, 0, 0, flags)
+    body += raw_netlink.attribute(_DESTINATION, address)
+    body += raw_netlink.attribute(_SOURCE, source)
+    return raw_netlink.message(rtnl.RTM_GETROUTE, 0, body)
+
+
+class _RouteHop(NamedTuple):
+    device_index: int
+    has_gateway: bool
+
+
+def _parse_match(reply: bytes, find_device: Callable[[int], Device | None]) -> Match | None:
+    """Parse the reply to a lookup. Return None if it is empty, or is no route to another host through a device."""
+    if not reply:
         return None
-    family, prefix, *_, kind, _ = _ROUTE.unpack_from(body)
-    values = raw_netlink.attributes(body[_ROUTE.size :])
-    hops = [(_number(values[_DEVICE]), values)] if _DEVICE in values else []
-    rest = values.get(_MULTIPATH, b"")
-    while len(rest) >= _NEXT_HOP.size:
-        size, _, _, index = _NEXT_HOP.unpack_from(rest)
-        hops.append((index, raw_netlink.attributes(rest[_NEXT_HOP.size : size])))
-        rest = rest[max(size, _NEXT_HOP.size) :]
-    devices = tuple(filter(None, (device(index) for index, _ in hops)))
-    if kind != _UNICAST or not devices:
+    family, prefix_length, *_, route_type, _ = _ROUTE.unpack_from(reply)
+    attributes = raw_netlink.attributes(reply[_ROUTE.size :])
+    hops = _next_hops(attributes)
+    devices = []
+    for hop in hops:
+        if device := find_device(hop.device_index):
+            devices.append(device)
+    if route_type != _UNICAST or not devices:
         return None
-    subnet = values.get(_DESTINATION, bytes(4 if family == socket.AF_INET else 16)) + bytes((prefix,))
-    limit = _number(raw_netlink.attributes(values.get(_METRICS, b"")).get(_METRIC_MTU, b""))
-    mtu = min(filter(None, (limit, *(each.mtu for each in devices))), default=0)
-    return Match(subnet, any(_GATEWAY in each or _VIA in each for _, each in hops), devices, mtu)
+    metrics = raw_netlink.attributes(attributes.get(_METRICS, b""))
+    mtus = [device.mtu for device in devices]
+    if _METRIC_MTU in metrics:
+        mtus.append(_number(metrics[_METRIC_MTU]))
+    return Match(
+        subnet=_destination_of(attributes, family, prefix_length),
+        has_gateway=any(hop.has_gateway for hop in hops),
+        devices=tuple(devices),
+        mtu=min((mtu for mtu in mtus if mtu > 0), default=0),  # 0 means that none is set
+    )
+
+
+def _next_hops(attributes: dict[int, bytes]) -> list[_RouteHop]:
+    """Return the one next hop in a route's attributes, or all those of a multipath route."""
+    hops = []
+    if _DEVICE in attributes:
+        hops.append(_RouteHop(_number(attributes[_DEVICE]), _has_gateway(attributes)))
+    remaining = attributes.get(_MULTIPATH, b"")
+    while len(remaining) >= _NEXT_HOP.size:
+        length, _, _, device_index = _NEXT_HOP.unpack_from(remaining)
+        hop_attributes = raw_netlink.attributes(remaining[_NEXT_HOP.size : length])
+        hops.append(_RouteHop(device_index, _has_gateway(hop_attributes)))
+        remaining = remaining[max(length, _NEXT_HOP.size) :]
+    return hops
+
+
+def _has_gateway(attributes: dict[int, bytes]) -> bool:
+    return _GATEWAY in attributes or _VIA in attributes  # _VIA is a gateway of the other IP family
+
+
+def _destination_of(attributes: dict[int, bytes], family: int, prefix_length: int) -> bytes:
+    """Return a route's destination. A default route has no attribute for it."""
+    zeros = bytes(_IPV4_BYTES if family == socket.AF_INET else 16)
+    return attributes.get(_DESTINATION, zeros) + bytes([prefix_length])
 
 
 def _number(value: bytes) -> int:
@@ -304,12 +377,18 @@ def _number(value: bytes) -> int:
 
 
 def _dump(family: int) -> Iterator[KernelRoute]:
-    request = raw_netlink.message(rtnl.RTM_GETROUTE, raw_netlink.DUMP, _ROUTE.pack(family, *bytes(8)))
-    for body in raw_netlink.query(raw_netlink.ROUTE, request):
-        found, prefix, _, _, table, protocol, _, kind, flags = _ROUTE.unpack_from(body)
-        if found == family and table == _MAIN_TABLE and kind == _UNICAST and not flags & _CLONED:
-            values = raw_netlink.attributes(body[_ROUTE.size :])
-            if _DEVICE in values and _VIA not in values:
-                destination = values.get(_DESTINATION, bytes(4 if family == socket.AF_INET else 16)) + bytes((prefix,))
-                device = _number(values[_DEVICE])
-                yield KernelRoute(destination, values.get(_GATEWAY, b""), protocol == PROTOCOL, device)
+    """Yield the main table's unicast routes that have one next hop, unless its gateway is of the other IP family."""
+    request = raw_netlink.message(rtnl.RTM_GETROUTE, raw_netlink.DUMP, _ROUTE.pack(family, 0, 0, 0, 0, 0, 0, 0, 0))
+    for reply in raw_netlink.query(raw_netlink.ROUTE, request):
+        route_family, prefix_length, _, _, table, protocol, _, route_type, flags = _ROUTE.unpack_from(reply)
+        if route_family != family or table != _MAIN_TABLE or route_type != _UNICAST or flags & _CLONED:
+            continue
+        attributes = raw_netlink.attributes(reply[_ROUTE.size :])
+        if _DEVICE not in attributes or _VIA in attributes:
+            continue
+        yield KernelRoute(
+            destination=_destination_of(attributes, family, prefix_length),
+            gateway=attributes.get(_GATEWAY, b""),
+            is_own=protocol == PROTOCOL,
+            device=_number(attributes[_DEVICE]),
+        )

@@ -31,7 +31,7 @@ from kubefort_agent.system.network import tunnel_filter
 from kubefort_agent.system.network.routes import family_of
 
 # linux/neighbour.h, linux/if_addr.h and linux/if.h
-_NEIGHBOR = struct.Struct("=BxxxiHBB")
+_NEIGHBOR = struct.Struct("=BxxxiHBB")  # struct ndmsg: family, device index, state, flags and type
 _ADDRESS = 1
 _MAC = 2
 _PERMANENT = 0x80
@@ -72,72 +72,98 @@ class Tunnel:
 
     async def difference(self) -> list[str]:
         """Return lines that describe how the host differs. Raises KubefortError if the name is another device's."""
-        is_filtered = await tunnel_filter.is_applied(self.local, self.hosts, self.subnets, snat=self.is_on_loopback)
-        lines = [] if is_filtered else ["tunnel filter: differs"]
+        lines = []
+        if not await tunnel_filter.is_applied(self.local, self.hosts, self.subnets, snat=self.is_on_loopback):
+            lines.append("tunnel filter: differs")
         async with _netlink("read") as netlink:
-            link = await _link(netlink)
+            link = await _get_link(netlink)
             if link is None or not self._has_source(link):
-                return [*lines, f"{DEVICE}: is missing, expected it at {ipaddress.ip_address(self.local)}"]
-            wrong = [name for name, value in self._settings().items() if link.get(name) != value]
-            lines += [f"{DEVICE}: {name} is {link.get(name)}, expected {self._settings()[name]}" for name in wrong]
-            lines += [f"{DEVICE}: address {each} is missing" for each in await self._missing(netlink, link["index"])]
-        if differing := len(self._entries() ^ set(_dump(link["index"]))):
-            lines.append(f"{DEVICE}: {differing} neighbor and FDB entries differ")
+                lines.append(f"{DEVICE}: is missing, expected it at {ipaddress.ip_address(self.local)}")
+                return lines
+            for name, expected in self._link_settings().items():
+                if link.get(name) != expected:
+                    lines.append(f"{DEVICE}: {name} is {link.get(name)}, expected {expected}")
+            for address in await self._missing_addresses(netlink, link["index"]):
+                lines.append(f"{DEVICE}: address {address} is missing")
+        differing = self._entries().symmetric_difference(_read_entries(link["index"]))
+        if differing:
+            lines.append(f"{DEVICE}: {len(differing)} neighbor and FDB entries differ")
         return lines
 
     async def apply(self) -> int:
         """Create or repair the tunnel, and return the device's index. Raises KubefortError."""
         async with _netlink("set up") as netlink:
-            link = await _link(netlink)
-            local = ipaddress.ip_address(self.local)
-            # Before the port is open.
+            link = await _get_link(netlink)
+            # The filter must be in place before the device opens the port.
             await tunnel_filter.apply(self.local, self.hosts, self.subnets, snat=self.is_on_loopback)
-            if link is not None and not self._has_source(link):
+            if link is None:
+                await self._create_device(netlink)
+            elif not self._has_source(link):
                 await netlink.link("del", index=link["index"])
-            if link is None or not self._has_source(link):
-                source = {"vxlan_local" if local.version == 4 else "vxlan_local6": str(local)}
-                vxlan = {"vxlan_id": VNI, "vxlan_port": PORT, "vxlan_learning": 0, **source}
-                await netlink.link("add", ifname=DEVICE, kind="vxlan", address=mac(self.local).hex(":"), **vxlan)
-            if link is None or any(link.get(name) != value for name, value in self._settings().items()):
-                await netlink.link("set", index=index(), **self._settings())
-            for each in await self._missing(netlink, index()):
-                flags = {"flags": _NO_DAD} if each.version == 6 else {}
-                await netlink.addr("replace", index=index(), address=str(each), prefixlen=each.max_prefixlen, **flags)
-        _change(index(), self._entries())
+                await self._create_device(netlink)
+            settings = self._link_settings()
+            if link is None or any(link.get(name) != value for name, value in settings.items()):
+                await netlink.link("set", index=index(), **settings)
+            for address in await self._missing_addresses(netlink, index()):
+                options = {"flags": _NO_DAD} if address.version == 6 else {}
+                await netlink.addr(
+                    "replace", index=index(), address=str(address), prefixlen=address.max_prefixlen, **options
+                )
+        _sync_entries(index(), self._entries())
         return index()
 
+    async def _create_device(self, netlink: Any) -> None:
+        local = ipaddress.ip_address(self.local)
+        source_option = "vxlan_local" if local.version == 4 else "vxlan_local6"
+        options = {"vxlan_id": VNI, "vxlan_port": PORT, "vxlan_learning": 0, source_option: str(local)}
+        await netlink.link("add", ifname=DEVICE, kind="vxlan", address=mac(self.local).hex(":"), **options)
+
     def _has_source(self, link: Any) -> bool:
+        """Return whether the device sends from this host's current advertise address."""
         data = link.get(("linkinfo", "data"))
         return str(ipaddress.ip_address(self.local)) in (data.get("vxlan_local"), data.get("vxlan_local6"))
 
     @property
     def mtu(self) -> int:
         """The MTU that the device needs, or 0 while that is unknown."""
-        inner = self.path_mtu - OVERHEAD[ipaddress.ip_address(self.local).version]
-        return min(max(inner, MIN_MTU), MAX_MTU) if self.path_mtu else 0
+        if not self.path_mtu:
+            return 0
+        inner_mtu = self.path_mtu - OVERHEAD[ipaddress.ip_address(self.local).version]
+        return min(max(inner_mtu, MIN_MTU), MAX_MTU)
 
-    def _settings(self) -> dict[str, object]:
-        return {"state": "up", "address": mac(self.local).hex(":")} | ({"mtu": self.mtu} if self.mtu else {})
+    def _link_settings(self) -> dict[str, object]:
+        settings: dict[str, object] = {"state": "up", "address": mac(self.local).hex(":")}
+        if self.mtu:
+            settings["mtu"] = self.mtu
+        return settings
 
-    async def _missing(self, netlink: Any, device: int) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    async def _missing_addresses(
+        self, netlink: Any, device: int
+    ) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
         """Return the addresses that the device lacks. The host sends from them, so that replies use the tunnel too."""
-        found = {each.get("address") async for each in await netlink.addr("dump", index=device)}
-        wanted = (ipaddress.ip_network(cidr).network_address + 1 for cidr in self.cidrs)
-        return [each for each in wanted if str(each) not in found]
+        present = {message.get("address") async for message in await netlink.addr("dump", index=device)}
+        wanted = [ipaddress.ip_network(cidr).network_address + 1 for cidr in self.cidrs]
+        return [address for address in wanted if str(address) not in present]
 
     def _entries(self) -> set[NeighborEntry]:
-        entries = {NeighborEntry(_BRIDGE, host, mac(host)) for host in self.hops.values()}
-        return entries | {NeighborEntry(family_of(hop), hop, mac(host)) for hop, host in self.hops.items()}
+        forwarding = {NeighborEntry(_BRIDGE, host, mac(host)) for host in self.hops.values()}
+        neighbors = {NeighborEntry(family_of(hop), hop, mac(host)) for hop, host in self.hops.items()}
+        return forwarding | neighbors
 
 
 def mac(host: bytes) -> bytes:
     """Return the MAC address of a host's device. Hosts of different versions must agree on it."""
-    return b"\x02\x4b" + host if len(host) == 4 else b"\x06" + hashlib.sha256(host).digest()[:5]
+    if family_of(host) == socket.AF_INET:
+        return b"\x02\x4b" + host
+    return b"\x06" + hashlib.sha256(host).digest()[:5]
 
 
 def next_hop(host: bytes, gateway: bytes) -> bytes:
-    """Return what replaces a pod route's gateway in the tunnel. Older kernels refuse `onlink` for a routed IPv6 one."""
-    return gateway if len(gateway) == 4 else b"\xfe\x80" + bytes(8) + mac(host)
+    """Return the gateway that a pod route to `host` gets in the tunnel, in place of its usual `gateway`."""
+    if family_of(gateway) == socket.AF_INET:
+        return gateway
+    # Older kernels refuse `onlink` for a routed IPv6 gateway, so use a link-local address.
+    return b"\xfe\x80" + bytes(8) + mac(host)
 
 
 def index() -> int:
@@ -151,7 +177,7 @@ def index() -> int:
 async def mtu() -> int:
     """Return the device's MTU, or 0 if there is no device. Raises KubefortError."""
     async with _netlink("read") as netlink:
-        link = await _link(netlink)
+        link = await _get_link(netlink)
     return int(link.get("mtu")) if link is not None else 0
 
 
@@ -160,7 +186,7 @@ async def exists() -> bool:
     if not index():
         return False
     async with _netlink("read") as netlink:
-        return _is_own((await netlink.link("get", ifname=DEVICE))[0])
+        return _is_kubefort_device((await netlink.link("get", ifname=DEVICE))[0])
 
 
 async def remove() -> None:
@@ -173,6 +199,7 @@ async def remove() -> None:
 
 @contextlib.asynccontextmanager
 async def _netlink(verb: str) -> AsyncIterator[Any]:
+    """Yield a netlink client. Its errors become a KubefortError that starts with "cannot VERB the device"."""
     try:
         async with AsyncIPRoute() as netlink:
             yield netlink
@@ -185,14 +212,19 @@ async def _netlink(verb: str) -> AsyncIterator[Any]:
         raise KubefortError(f"cannot {verb} the device {DEVICE}: {os.strerror(error.code)}", hint) from error
 
 
-def _is_own(link: Any) -> bool:
-    data = link.get(("linkinfo", "data")) if link.get(("linkinfo", "kind")) == "vxlan" else None
-    return data is not None and (data.get("vxlan_id"), data.get("vxlan_port")) == (VNI, PORT)
+def _is_kubefort_device(link: Any) -> bool:
+    if link.get(("linkinfo", "kind")) != "vxlan":
+        return False
+    data = link.get(("linkinfo", "data"))
+    return data is not None and data.get("vxlan_id") == VNI and data.get("vxlan_port") == PORT
 
 
-async def _link(netlink: Any) -> Any:
-    link = (await netlink.link("get", ifname=DEVICE))[0] if index() else None
-    if link is not None and not _is_own(link):
+async def _get_link(netlink: Any) -> Any:
+    """Return the tunnel's device, or None if there is none. Raises KubefortError if another device has its name."""
+    if not index():
+        return None
+    link = (await netlink.link("get", ifname=DEVICE))[0]
+    if not _is_kubefort_device(link):
         raise KubefortError(
             f"cannot create the device {DEVICE}: a device that Kubefort did not create has this name",
             f"rename it with `ip link set {DEVICE} name NAME`; the agent retries automatically",
@@ -200,24 +232,31 @@ async def _link(netlink: Any) -> Any:
     return link
 
 
-def _dump(device: int) -> Iterator[NeighborEntry]:
+def _read_entries(device: int) -> Iterator[NeighborEntry]:
+    """Yield the permanent neighbors and FDB entries of the device with this index."""
     for family in (socket.AF_UNSPEC, _BRIDGE):
         request = raw_netlink.message(rtnl.RTM_GETNEIGH, raw_netlink.DUMP, _NEIGHBOR.pack(family, 0, 0, 0, 0))
         for body in raw_netlink.query(raw_netlink.ROUTE, request):
-            found, owner, state, _, _ = _NEIGHBOR.unpack_from(body)
-            if owner == device and state & _PERMANENT:
-                values = raw_netlink.attributes(body[_NEIGHBOR.size :])
-                yield NeighborEntry(found, values.get(_ADDRESS, b""), values.get(_MAC, b""))
+            entry_family, entry_device, state, _, _ = _NEIGHBOR.unpack_from(body)
+            if entry_device == device and state & _PERMANENT:
+                attributes = raw_netlink.attributes(body[_NEIGHBOR.size :])
+                yield NeighborEntry(entry_family, attributes.get(_ADDRESS, b""), attributes.get(_MAC, b""))
 
 
-def _change(device: int, wanted: set[NeighborEntry]) -> None:
-    found = set(_dump(device))
-    steps = ((rtnl.RTM_DELNEIGH, 0, found - wanted), (rtnl.RTM_NEWNEIGH, raw_netlink.CREATE_OR_REPLACE, wanted - found))
+def _sync_entries(device: int, wanted: set[NeighborEntry]) -> None:
+    """Remove and add entries, so that the device has exactly the wanted ones. Raises KubefortError."""
+    present = set(_read_entries(device))
     with raw_netlink.connect(raw_netlink.ROUTE) as netlink:
-        for kind, flags, entries in steps:
-            for each in entries:
-                body = _NEIGHBOR.pack(each.family, device, _PERMANENT, _SELF if each.family == _BRIDGE else 0, 0)
-                body += raw_netlink.attribute(_ADDRESS, each.address) + raw_netlink.attribute(_MAC, each.mac)
-                if code := raw_netlink.change(netlink, raw_netlink.message(kind, raw_netlink.ACK | flags, body)):
-                    address = ipaddress.ip_address(each.address)
-                    raise KubefortError(f"cannot change the entry for {address} on {DEVICE}: {os.strerror(code)}")
+
+        def send(entry: NeighborEntry, message_type: int, flags: int) -> None:
+            entry_flags = _SELF if entry.family == _BRIDGE else 0
+            body = _NEIGHBOR.pack(entry.family, device, _PERMANENT, entry_flags, 0)
+            body += raw_netlink.attribute(_ADDRESS, entry.address) + raw_netlink.attribute(_MAC, entry.mac)
+            if code := raw_netlink.change(netlink, raw_netlink.message(message_type, flags, body)):
+                address = ipaddress.ip_address(entry.address)
+                raise KubefortError(f"cannot change the entry for {address} on {DEVICE}: {os.strerror(code)}")
+
+        for entry in present - wanted:
+            send(entry, rtnl.RTM_DELNEIGH, raw_netlink.ACK)
+        for entry in wanted - present:
+            send(entry, rtnl.RTM_NEWNEIGH, raw_netlink.ACK | raw_netlink.CREATE_OR_REPLACE)

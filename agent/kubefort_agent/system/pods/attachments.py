@@ -50,45 +50,53 @@ class Attachment:
     @property
     def host_devices(self) -> list[dict[str, str]]:
         """The name and MAC address of each device outside the pod. A bridge comes first."""
-        return [each for each in self.result.get("interfaces") or () if not each.get("sandbox")]
+        return [device for device in self.result.get("interfaces") or () if not device.get("sandbox")]
 
 
 def running(host: Host) -> list[Attachment]:
     """Return the attachments of the running sandboxes. Starts no process, and reads each file only once."""
     names = [name for name in files.visible(host.path(RESULTS)) if name.endswith(f"-{INTERFACE}")]
-    tasks = host.containerd.tasks() if names else set()
-    found = []
-    for name in (name for name in names if name.rsplit("-", 2)[-2] in tasks):
-        with contextlib.suppress(OSError, *MALFORMED):  # torn, or just deleted
-            found.append(_read(host.path(RESULTS) / name))
-    return found
+    if not names:
+        return []
+    running_sandboxes = host.containerd.tasks()
+    attachments = []
+    for name in names:
+        sandbox = name.rsplit("-", 2)[-2]  # the name is NETWORK-SANDBOX-INTERFACE
+        if sandbox in running_sandboxes:
+            with contextlib.suppress(OSError, *MALFORMED):  # torn, or just deleted
+                attachments.append(_read(host.path(RESULTS) / name))
+    return attachments
 
 
 @functools.lru_cache(256)
 def _read(path: Path) -> Attachment:
     cached = json.loads(path.read_bytes())
-    pod = dict(cached["cniArgs"])
-    given = cached.get("capabilityArgs") or {}
-    dns = {key.lower(): tuple(value or ()) for key, value in (given.get("dns") or {}).items()}
+    cni_args = dict(cached["cniArgs"])
+    capabilities = cached.get("capabilityArgs") or {}
+    dns_settings = capabilities.get("dns") or {}
+    dns = {key.lower(): tuple(values or ()) for key, values in dns_settings.items()}
     return Attachment(
-        cached["networkName"],
-        cached["containerId"],
-        pod["K8S_POD_NAMESPACE"],
-        pod["K8S_POD_NAME"],
-        tuple(ipaddress.ip_interface(each["address"]) for each in cached["result"]["ips"]),
-        cached["result"],
-        tuple(given.get("portMappings") or ()),
-        dns.get("servers", ()),
-        dns.get("searches", ()),
+        network=cached["networkName"],
+        sandbox=cached["containerId"],
+        namespace=cni_args["K8S_POD_NAMESPACE"],
+        name=cni_args["K8S_POD_NAME"],
+        addresses=tuple(ipaddress.ip_interface(ip["address"]) for ip in cached["result"]["ips"]),
+        result=cached["result"],
+        port_mappings=tuple(capabilities.get("portMappings") or ()),
+        nameservers=dns.get("servers", ()),
+        searches=dns.get("searches", ()),
     )
 
 
 def namespace_of(host: Host, pod: Attachment) -> Path:
-    """Return the file of the pod's network namespace. Not every plugin reports it. Raises OSError."""
-    if named := next((each["sandbox"] for each in pod.result.get("interfaces") or () if each.get("sandbox")), ""):
-        return host.path(named)
+    """Return the file of the pod's network namespace. Raises OSError."""
+    for device in pod.result.get("interfaces") or ():
+        if namespace := device.get("sandbox"):
+            return host.path(namespace)
+    # Not every plugin reports the namespace, but the sandbox's process is in it.
     task = host.path(locations(host.root).state) / TASKS / NAMESPACE / pod.sandbox
-    return host.path("/proc") / (task / "init.pid").read_text().strip() / "ns/net"
+    pid = (task / "init.pid").read_text().strip()
+    return host.path("/proc") / pid / "ns/net"
 
 
 def open_socket(namespace: Path, family: int, kind: int) -> socket.socket:

@@ -29,19 +29,25 @@ LOOPBACK = "cni-loopback"
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-_TABLES = ("net/fib_trie", "net/if_inet6")
+# The files in /proc/PID that list the addresses of a network namespace, and the patterns of those addresses.
+_IPV4_TABLE = "net/fib_trie"
+_IPV6_TABLE = "net/if_inet6"
 _IPV4 = re.compile(r"\|-- ([\d.]+)\n(?: +/\d+ .*\n)*? +/32 host LOCAL")
 _IPV6 = re.compile(r"^[0-9a-f]{32}(?= )", re.MULTILINE)
 
 
-def network(host: Host) -> str:
-    """Return the name of the pods' network, or "". containerd uses the first configuration; others are not for pods."""
+def network(host: Host) -> str | None:
+    """Return the name of the pods' network, or None if it has no valid configuration."""
     paths = host.path(CNI_CONFIGURATIONS).glob("*")
-    first = min((path for path in paths if path.suffix in (".conf", ".conflist", ".json")), default=None)
+    configurations = sorted(path for path in paths if path.suffix in (".conf", ".conflist", ".json"))
+    if not configurations:
+        return None
     with contextlib.suppress(*MALFORMED):
-        name = json.loads(first.read_bytes())["name"] if first else ""
-        return name if re.fullmatch(r"[A-Za-z0-9][\w.-]*", name) else ""
-    return ""
+        # containerd uses the first configuration. The others are not for pods.
+        name: str = json.loads(configurations[0].read_bytes())["name"]
+        if re.fullmatch(r"[A-Za-z0-9][\w.-]*", name):
+            return name
+    return None
 
 
 def address_of(text: str) -> Address | None:
@@ -80,38 +86,43 @@ async def assigned(host: Host) -> set[Address]:
 
     Raises KubefortError or OSError if a namespace cannot be read.
     """
-    tables = await asyncio.to_thread(_of_processes, host)
-    for point in mounts.network_namespaces(host.root):
-        if (namespace := host.path(point).stat().st_ino) not in tables:
-            paths = (f"/proc/self/{name}" for name in _tables(host))
-            tables[namespace] = (await run("nsenter", f"--net={host.path(point)}", "cat", *paths, timeout=10)).stdout
+    tables = await asyncio.to_thread(_tables_of_processes, host)
+    # A namespace without a process can be read only by entering it.
+    for mount_point in mounts.network_namespaces(host.root):
+        namespace = host.path(mount_point)
+        inode = namespace.stat().st_ino
+        if inode not in tables:
+            paths = [f"/proc/self/{name}" for name in _table_names(host)]
+            output = await run("nsenter", f"--net={namespace}", "cat", *paths, timeout=10)
+            tables[inode] = output.stdout
     text = "".join(tables.values())
-    return {
-        *map(ipaddress.IPv4Address, _IPV4.findall(text)),
-        *(ipaddress.IPv6Address(int(each, 16)) for each in _IPV6.findall(text)),
-    }
+    addresses: set[Address] = {ipaddress.IPv4Address(dotted) for dotted in _IPV4.findall(text)}
+    addresses.update(ipaddress.IPv6Address(int(hexadecimal, 16)) for hexadecimal in _IPV6.findall(text))
+    return addresses
 
 
-def _of_processes(host: Host) -> dict[int, str]:
-    """Map the inode of each network namespace that has a process to its address tables.
-
-    A pod can create a namespace with any addresses, but only inside a user namespace of its own.
-    """
+def _tables_of_processes(host: Host) -> dict[int, str]:
+    """Map the inode of each network namespace that has a process to the text of its address tables."""
     tables: dict[int, str] = {}
     for process in host.path("/proc").glob("[0-9]*"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-            is_privileged = (process / "ns/user").samefile("/proc/self/ns/user")
-            if is_privileged and (namespace := (process / "ns/net").stat().st_ino) not in tables:
-                tables[namespace] = "".join((process / name).read_text() for name in _tables(host))
+            # A pod can create a network namespace with any addresses, but only inside a user namespace of its own.
+            if not (process / "ns/user").samefile("/proc/self/ns/user"):
+                continue
+            inode = (process / "ns/net").stat().st_ino
+            if inode not in tables:
+                tables[inode] = "".join((process / name).read_text() for name in _table_names(host))
     return tables
 
 
-def _tables(host: Host) -> tuple[str, ...]:
-    return _TABLES if host.path("/proc/net/if_inet6").exists() else _TABLES[:1]
+def _table_names(host: Host) -> tuple[str, ...]:
+    has_ipv6 = host.path("/proc/net/if_inet6").exists()
+    return (_IPV4_TABLE, _IPV6_TABLE) if has_ipv6 else (_IPV4_TABLE,)
 
 
 def cached_addresses(result: Path) -> set[Address]:
     """Return the addresses in a cached result. A sandbox with a network stack of its own (gVisor) has no others."""
     with contextlib.suppress(FileNotFoundError, *MALFORMED):
-        return {ipaddress.ip_interface(each["address"]).ip for each in json.loads(result.read_bytes())["result"]["ips"]}
+        entries = json.loads(result.read_bytes())["result"]["ips"]
+        return {ipaddress.ip_interface(entry["address"]).ip for entry in entries}
     return set()

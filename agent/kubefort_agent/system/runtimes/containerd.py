@@ -11,6 +11,7 @@ import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
+from typing import NamedTuple
 
 from kubefort.errors import KubefortError
 from kubefort.system import files
@@ -44,15 +45,32 @@ def full_reference(ref: str) -> str:
 
     A digest replaces the tag, as in the CRI plugin's lookup.
     """
-    name, at, digest = ref.partition("@")
-    if at and ":" in name.rsplit("/", 1)[-1]:
-        ref = f"{name.rpartition(':')[0]}@{digest}"
-    first, slash, _ = ref.partition("/")
-    if not slash:
+    name, _, digest = ref.partition("@")
+    if "@" in ref and _has_tag(name):
+        repository = name.rpartition(":")[0]
+        ref = f"{repository}@{digest}"
+    first_part = ref.partition("/")[0]
+    has_registry = "." in first_part or ":" in first_part or first_part == "localhost"
+    if "/" not in ref:
         ref = f"docker.io/library/{ref}"
-    elif "." not in first and ":" not in first and first != "localhost":
+    elif not has_registry:
         ref = f"docker.io/{ref}"
-    return ref if ":" in ref.rsplit("/", 1)[-1] or "@" in ref else f"{ref}:latest"
+    if _has_tag(ref) or "@" in ref:
+        return ref
+    return f"{ref}:latest"
+
+
+def _has_tag(name: str) -> bool:
+    """Return whether the last part of a name has a colon. An earlier colon belongs to the registry's port."""
+    return ":" in name.rpartition("/")[2]
+
+
+class _ImageRow(NamedTuple):
+    """A row of `ctr images ls`. Each label is KEY=VALUE."""
+
+    name: str
+    digest: str
+    labels: set[str]
 
 
 class Containerd:
@@ -61,7 +79,7 @@ class Containerd:
     def __init__(self, root: Path = Path("/")) -> None:
         self.root = root
         self._images: dict[str, bool] | None = None
-        self._digests: dict[str, str] = {}
+        self._pinned_digests: dict[str, str] = {}
         self._list_lock = asyncio.Lock()
         self._interrupted: set[str] = set()
         self._cleanup_lock = asyncio.Lock()
@@ -89,28 +107,38 @@ class Containerd:
         async with self._list_lock:
             while self._images is None:
                 epoch = self._cache_epoch
-                names, ours = await asyncio.gather(self._names(), self._rows(f'labels."{DURABLE.partition("=")[0]}"'))
-                if epoch == self._cache_epoch:
-                    self._digests = {row[0]: row[2] for row in ours if {PINNED, DURABLE} <= set(row[-1].split(","))}
-                    self._images = {name: name in self._digests for name in names}
+                durable_key = DURABLE.partition("=")[0]
+                names, labeled = await asyncio.gather(self._names(), self._rows(f'labels."{durable_key}"'))
+                if epoch != self._cache_epoch:  # `clear_cache` was called meanwhile, so list them again
+                    continue
+                self._pinned_digests = {
+                    row.name: row.digest for row in labeled if PINNED in row.labels and DURABLE in row.labels
+                }
+                self._images = {name: name in self._pinned_digests for name in names}
             return self._images
 
     async def _names(self, *filters: str) -> list[str]:
         return (await self._ctr("images", "ls", "--quiet", *filters)).split()
 
-    async def _rows(self, filter: str) -> list[list[str]]:
-        return [line.split() for line in (await self._ctr("images", "ls", filter)).splitlines()[1:] if line.strip()]
+    async def _rows(self, filter: str) -> list[_ImageRow]:
+        table = await self._ctr("images", "ls", filter)
+        rows = []
+        for line in table.splitlines()[1:]:
+            # The columns are REF, TYPE, DIGEST, SIZE, PLATFORMS and LABELS.
+            if columns := line.split():
+                rows.append(_ImageRow(name=columns[0], digest=columns[2], labels=set(columns[-1].split(","))))
+        return rows
 
     async def _all_names(self, name: str) -> list[str]:
         """Return all names of an image, or none if it does not exist."""
         rows = await self._rows(f'name=="{name}"')
-        return await self._names(f'target.digest=="{rows[0][2]}"') if rows else []
+        return await self._names(f'target.digest=="{rows[0].digest}"') if rows else []
 
     async def damaged(self, ref: str, root: Path = Path("/")) -> bool:
         """Return whether the manifest or configuration of a pinned image is missing or corrupt on disk."""
         await self.images()
         blobs = root / locations(root).root.lstrip("/") / BLOBS
-        return blobs.is_dir() and not _is_intact(blobs, self._digests.get(full_reference(ref), ""))
+        return blobs.is_dir() and not _is_intact(blobs, self._pinned_digests.get(full_reference(ref), ""))
 
     def mark_interrupted(self, ref: str) -> None:
         """Record that the import of an image was interrupted. The image is removed before the next import."""
@@ -133,16 +161,17 @@ class Containerd:
     async def load(self, file: Path, ref: str) -> None:
         """Import an archive, verify that it contains `ref`, sync it to disk and pin it against garbage collection."""
         name = full_reference(ref)
-        before = set(await self.images())
-        if name in before:
+        images_before = set(await self.images())
+        if name in images_before:  # its layers are not known to be on disk, so remove it first
             self._interrupted.add(name)
         await self._remove_interrupted()
         async with self._synced_in_steps():
-            await self._ctr("images", "import", "--digests=false", *await self._unpack_flags(), str(file), timeout=600)
+            unpack_flags = await self._unpack_flags()
+            await self._ctr("images", "import", "--digests=false", *unpack_flags, str(file), timeout=600)
         self.clear_cache()  # a concurrent import may have refilled the cache
-        now = await self.images()
-        if name not in now:
-            imported = ", ".join(sorted(set(now) - before)) or "no new images"
+        images_after = await self.images()
+        if name not in images_after:
+            imported = ", ".join(sorted(set(images_after) - images_before)) or "no new images"
             raise KubefortError(
                 f"archive {file} does not contain image {name} (found {imported})",
                 "run `kfctl verify`; the bundle's manifest.json names the wrong image",
@@ -159,8 +188,9 @@ class Containerd:
         async def keep_syncing() -> None:
             directory = locations(self.root).root
             with contextlib.suppress(OSError, CommandFailed):  # a host without etcd; the last sync reports errors
-                devices = {(self.root / str(each).lstrip("/")).stat().st_dev for each in (directory, ETCD_DATA)}
-                while len(devices) == 1:
+                if self._device_of(directory) != self._device_of(ETCD_DATA):
+                    return
+                while True:
                     await asyncio.sleep(SYNC_INTERVAL_S)
                     await run("sync", "-f", directory, timeout=300)
 
@@ -171,15 +201,21 @@ class Containerd:
             syncing.cancel()
             await asyncio.wait({syncing})
 
+    def _device_of(self, path: Path | str) -> int:
+        return (self.root / str(path).lstrip("/")).stat().st_dev
+
     async def _unpack_flags(self) -> tuple[str, ...]:
         """Return the flags that unpack an image for the snapshotter that pods use."""
         config = current(self.root, await self.version())
         if config.snapshotter == SNAPSHOTTER:
             return ()
+        flags = [f"--snapshotter={config.snapshotter}"]
         # Since 2.0, ctr imports through the transfer service, which unpacks only for snapshotters configured there.
-        return (f"--snapshotter={config.snapshotter}", *(("--local",) if config.release >= (2, 0) else ()))
+        if config.release >= (2, 0):
+            flags.append("--local")
+        return tuple(flags)
 
-    async def read_databases(self, snapshot: str = "") -> None:
+    async def read_databases(self, snapshot: str | None = None) -> None:
         """Have containerd read its records, also that of the snapshot with this key. Raises CommandFailed."""
         for listing in (("images", "ls", "--quiet"), ("containers", "ls", "--quiet"), ("snapshots", "ls")):
             await self._ctr("--connect-timeout=5s", *listing)
@@ -199,7 +235,7 @@ class Containerd:
         await self._from_registry("fetch", ref, timeout=1800)
 
     async def _from_registry(self, action: str, ref: str, timeout: float) -> None:
-        """ctr downloads by itself, so it needs containerd's mirrors and proxy."""
+        """Run `ctr content ACTION`. ctr downloads by itself, so it needs containerd's mirrors and proxy."""
         env: dict[str, str] = {}
         for pid in processes.named("containerd", self.root):
             env |= {name: value for name, value in processes.environment(pid, self.root).items() if _PROXY.match(name)}
@@ -237,10 +273,12 @@ class Containerd:
         """Remove an image. Also remove the CRI plugin's reference by ID if the image has no other name."""
         name = full_reference(ref)
         if name in await self.images():
-            same = set(await self._all_names(name)) - {name}
-            ids = {other for other in same if other.startswith("sha256:")}
-            for victim in (name, *(sorted(ids) if same == ids else ())):
-                await self._ctr("images", "rm", "--sync", victim, timeout=120)
+            other_names = set(await self._all_names(name)) - {name}
+            to_remove = [name]
+            if all(other_name.startswith("sha256:") for other_name in other_names):
+                to_remove += sorted(other_names)
+            for image_name in to_remove:
+                await self._ctr("images", "rm", "--sync", image_name, timeout=120)
         self.clear_cache()
 
     async def run_once(self, name: str, ref: str, command: tuple[str, ...], timeout: float) -> str:
@@ -250,12 +288,8 @@ class Containerd:
         """
         image = full_reference(ref)
         if not command[0]:
-            await self.remove_container(name)
-            await self._ctr("containers", "create", image, name, timeout=timeout)
-            command = (
-                json.loads(await self._ctr("containers", "info", "--spec", name))["process"]["args"][0],
-                *command[1:],
-            )
+            entrypoint = await self._find_entrypoint(name, image, timeout)
+            command = (entrypoint, *command[1:])
         await self.remove_container(name)
         try:
             output = await self._run("run", "--rm", image, name, *command, timeout=timeout)
@@ -263,6 +297,13 @@ class Containerd:
             await self.remove_container(name)
             raise
         return output.stdout + output.stderr
+
+    async def _find_entrypoint(self, name: str, image: str, timeout: float) -> str:
+        """Create the container `name` without starting it, and return the binary that it would run."""
+        await self.remove_container(name)
+        await self._ctr("containers", "create", image, name, timeout=timeout)
+        spec = json.loads(await self._ctr("containers", "info", "--spec", name))
+        return str(spec["process"]["args"][0])
 
     @contextlib.asynccontextmanager
     async def running(
@@ -301,10 +342,13 @@ class Containerd:
 
     async def _delete_stale_leases(self) -> None:
         """Delete leases that predate the containerd process. They would retain content and layers for a day."""
-        running = max((processes.age(pid) for pid in processes.named("containerd")), default=0.0)
-        for row in (await self._ctr("leases", "ls")).splitlines()[1:]:
+        uptime_s = max((processes.age(pid) for pid in processes.named("containerd")), default=0.0)
+        table = await self._ctr("leases", "ls")
+        for row in table.splitlines()[1:]:
             id, created = row.split()[:2]
-            if datetime.fromisoformat(created.replace("Z", "+00:00")).timestamp() < time.time() - running - 1:
+            created_at = datetime.fromisoformat(created.replace("Z", "+00:00")).timestamp()
+            started_at = time.time() - uptime_s
+            if created_at < started_at - 1:  # ctr prints whole seconds
                 await self._ctr("leases", "rm", "--sync", id, timeout=120)
 
     async def _ctr(self, *arguments: str, timeout: float = 60, check: bool = True) -> str:
@@ -323,14 +367,16 @@ def _is_intact(blobs: Path, digest: str) -> bool:
 
     Layers are not checked, because they are already unpacked.
     """
-    algorithm, _, name = digest.partition(":")
+    algorithm, _, expected_hash = digest.partition(":")
     try:
-        content = (blobs / algorithm / name).read_bytes()
+        content = (blobs / algorithm / expected_hash).read_bytes()
     except OSError:
         return False
-    if hashlib.sha256(content).hexdigest() != name:
+    if hashlib.sha256(content).hexdigest() != expected_hash:
         return False
     document = json.loads(content)
     if "manifests" in document:
-        return any(_is_intact(blobs, each["digest"]) for each in document["manifests"])
-    return "layers" not in document or _is_intact(blobs, document["config"]["digest"])
+        return any(_is_intact(blobs, manifest["digest"]) for manifest in document["manifests"])
+    if "layers" in document:
+        return _is_intact(blobs, document["config"]["digest"])
+    return True  # this is the configuration

@@ -11,7 +11,7 @@ import shutil
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.system.process import CommandFailed, run
@@ -39,14 +39,20 @@ SYNC_PULLS: Key = ("image_pull_with_sync_fs",)
 LOCAL_PULLS: Key = ("use_local_image_pull",)
 STATS_PERIOD: Key = ("stats_collect_period",)
 
-_OWN_UNIT = f"/etc/systemd/system/{UNIT}"
+_BUNDLED_UNIT_PATH = f"/etc/systemd/system/{UNIT}"
 _EXEC_START = re.compile(r"^[ \t]*ExecStart[ \t]*=[ \t]*[-@:+!]*(.*)$", re.MULTILINE)
-_FLAGS = {"c": "config", "a": "address"}
+_ENVIRONMENT = re.compile(r"^[ \t]*Environment(File)?[ \t]*=", re.MULTILINE)
+_LOCATION_FLAG = re.compile(r"--?(?P<name>c|config|a|address|root|state)(?:=(?P<value>.*))?")
+_COMMAND_NOT_FOUND = 127
+_LONG_FLAG_NAMES = {"c": "config", "a": "address"}
 _MOVED_IN_VERSION_3: dict[Key, Key] = {
     ("sandbox_image",): ("pinned_images", "sandbox"),
     ("containerd", "snapshotter"): ("snapshotter",),
-    **{each: each for each in (SYNC_PULLS, LOCAL_PULLS, STATS_PERIOD)},
+    SYNC_PULLS: SYNC_PULLS,
+    LOCAL_PULLS: LOCAL_PULLS,
+    STATS_PERIOD: STATS_PERIOD,
 }
+"""The settings that version 3 of the format has in the IMAGES plugin: their key in version 2 → their key there."""
 
 Release = tuple[int, int]
 """containerd's major and minor version."""
@@ -79,7 +85,10 @@ class LoadedContainerdConfig:
     @property
     def version(self) -> int:
         """The version of the combined configuration: that of the last file that names one."""
-        return next((document.version for document in reversed(self.documents) if document.version), 1)
+        for document in reversed(self.documents):
+            if document.version:
+                return document.version
+        return 1
 
     @property
     def is_mixed(self) -> bool:
@@ -88,15 +97,20 @@ class LoadedContainerdConfig:
 
     def key(self, document: ContainerdConfigFile, setting: Key) -> Key:
         """Return the key under which containerd reads a CRI setting from this file."""
+        # Version 1 of the format calls the plugin "cri", version 2 uses its full name, and version 3 splits it in two.
         if self.release < (2, 0):
-            return ("plugins", CRI if self.version >= 2 else "cri", *setting)
-        version = document.version if document.version >= 2 else self.documents[0].version
-        if version >= 3 and (setting in _MOVED_IN_VERSION_3 or setting[:1] == ("registry",)):
-            return ("plugins", IMAGES, *_MOVED_IN_VERSION_3.get(setting, setting))
+            plugin = CRI if self.version >= 2 else "cri"
+            return ("plugins", plugin, *setting)
+        main_file = self.documents[0]
+        version = document.version if document.version >= 2 else main_file.version
         if version >= 3:
+            is_about_images = setting in _MOVED_IN_VERSION_3 or setting[:1] == ("registry",)
+            if is_about_images:
+                return ("plugins", IMAGES, *_MOVED_IN_VERSION_3.get(setting, setting))
             return ("plugins", RUNTIME, *setting)
-        short = document.version < 2 and get(document.data, ("plugins", "cri")) is not None
-        return ("plugins", "cri" if short else CRI, *setting)
+        uses_short_name = document.version < 2 and get(document.data, ("plugins", "cri")) is not None
+        plugin = "cri" if uses_short_name else CRI
+        return ("plugins", plugin, *setting)
 
     @property
     def with_section(self) -> list[ContainerdConfigFile]:
@@ -107,21 +121,32 @@ class LoadedContainerdConfig:
     def effective(self) -> Sequence[ContainerdConfigFile]:
         """The files whose CRI settings count. Before 2.0, a section replaces the whole section of earlier files."""
         if self.release < (2, 0):
-            return self.with_section[-1:] or self.documents[:1]
-        return [document for document in self.documents if document.version != 2 or self.version < 3]
+            with_section = self.with_section
+            return with_section[-1:] if with_section else self.documents[:1]
+        if self.version >= 3:  # see `is_mixed`
+            return [document for document in self.documents if document.version != 2]
+        return list(self.documents)
 
     def sources(self, setting: Key) -> list[ContainerdConfigFile]:
         """Return the effective files that have a CRI setting."""
-        return [each for each in self.effective if get(each.data, self.key(each, setting)) is not None]
+        return [document for document in self.effective if self._value_in(document, setting) is not None]
 
     def value(self, setting: Key) -> Any:
         """Return the effective value of a CRI setting, or None."""
-        return next((get(source.data, self.key(source, setting)) for source in reversed(self.sources(setting))), None)
+        sources = self.sources(setting)
+        return self._value_in(sources[-1], setting) if sources else None
 
     def names(self, setting: Key) -> list[str]:
         """Return the keys of a table of CRI settings."""
-        tables = (get(each.data, self.key(each, setting)) for each in self.effective)
-        return list(dict.fromkeys(name for table in tables if isinstance(table, dict) for name in table))
+        names: list[str] = []
+        for document in self.effective:
+            table = self._value_in(document, setting)
+            if isinstance(table, dict):
+                names.extend(table)
+        return list(dict.fromkeys(names))
+
+    def _value_in(self, document: ContainerdConfigFile, setting: Key) -> Any:
+        return get(document.data, self.key(document, setting))
 
     @property
     def snapshotter(self) -> str:
@@ -130,8 +155,11 @@ class LoadedContainerdConfig:
     @property
     def certs_directory(self) -> str:
         """The directory in `config_path` for Kubefort's hosts.toml files."""
-        listed = [each for each in str(self.value(CONFIG_PATH) or "").split(":") if each]
-        return CERTS if CERTS in listed or not listed else listed[0]
+        config_path = str(self.value(CONFIG_PATH) or "")
+        directories = [directory for directory in config_path.split(":") if directory]
+        if not directories or CERTS in directories:
+            return CERTS
+        return directories[0]
 
 
 @dataclass(frozen=True)
@@ -158,15 +186,25 @@ class Locations:
 def command(root: Path) -> Command:
     """Return the command of containerd.service. If the unit uses variables or a wrapper, ask the running process."""
     words = _exec_start(root)
-    direct = bool(words) and os.path.basename(words[0]) == "containerd"
-    binary = words[0] if direct else "containerd"
-    if words and (not direct or any("$" in word for word in words)):
-        words = _running(root) or [word for word in words if "$" not in word]
+    if not words:
+        return Command("containerd", {})
+    has_wrapper = os.path.basename(words[0]) != "containerd"
+    has_variables = any("$" in word for word in words)
+    binary = "containerd" if has_wrapper else words[0]
+    if has_wrapper or has_variables:
+        literal_words = [word for word in words if "$" not in word]
+        words = _running_command(root) or literal_words
+    return Command(binary, _location_flags(words))
+
+
+def _location_flags(words: Sequence[str]) -> dict[str, str]:
+    """Return long name → value for the flags that say where containerd's files are: --NAME=VALUE or --NAME VALUE."""
     flags = {}
-    for word, following in zip(words, [*words[1:], ""], strict=False):
-        if found := re.fullmatch(r"--?(c|config|a|address|root|state)(?:=(.*))?", word):
-            flags[_FLAGS.get(found[1], found[1])] = found[2] or following
-    return Command(binary, {name: value for name, value in flags.items() if value and not value.startswith("-")})
+    for word, next_word in zip(words, [*words[1:], ""], strict=False):
+        if match := _LOCATION_FLAG.fullmatch(word):
+            name = _LONG_FLAG_NAMES.get(match["name"], match["name"])
+            flags[name] = match["value"] or next_word
+    return {name: value for name, value in flags.items() if value and not value.startswith("-")}
 
 
 def has_bundled_unit(root: Path) -> bool:
@@ -174,19 +212,23 @@ def has_bundled_unit(root: Path) -> bool:
     return any(text.startswith(BUNDLED_UNIT) for text in _unit_files(root).values())
 
 
-def bundle_blocker(root: Path) -> str:
-    """Return why the bundle's unit cannot take the place of the host's containerd.service, or "" if it can."""
+def bundle_blocker(root: Path) -> str | None:
+    """Return why the bundle's unit cannot take the place of the host's containerd.service, or None if it can."""
     texts = _unit_files(root)
-    source = next((path for path in reversed(texts) if _EXEC_START.search(texts[path])), "")
-    binary, *arguments = _exec_start(root) or ["containerd"]
-    if source.endswith(".conf"):
-        if binary not in ("containerd", "/usr/local/bin/containerd"):
+    files_with_command = [path for path, text in texts.items() if _EXEC_START.search(text)]
+    if files_with_command:
+        source = files_with_command[-1]
+        binary, *arguments = _exec_start(root) or ["containerd"]
+        # A drop-in stays in force with the bundle's unit, but the host's unit file does not.
+        is_drop_in = source.endswith(".conf")
+        if is_drop_in and binary not in ("containerd", "/usr/local/bin/containerd"):
             return f"{source} starts {binary} instead of the bundle's containerd"
-    elif " ".join(arguments) not in ("", f"--config {CONFIG}", f"--config={CONFIG}", f"-c {CONFIG}"):
-        return f"{source} starts containerd with arguments, which the bundle's unit would drop"
-    if re.search(r"^[ \t]*Environment(File)?[ \t]*=", texts.get(_OWN_UNIT, ""), re.M) and not has_bundled_unit(root):
-        return f"{_OWN_UNIT} sets environment variables, which the bundle's unit would drop"
-    return ""
+        has_default_arguments = " ".join(arguments) in ("", f"--config {CONFIG}", f"--config={CONFIG}", f"-c {CONFIG}")
+        if not is_drop_in and not has_default_arguments:
+            return f"{source} starts containerd with arguments, which the bundle's unit would drop"
+    if _ENVIRONMENT.search(texts.get(_BUNDLED_UNIT_PATH, "")) and not has_bundled_unit(root):
+        return f"{_BUNDLED_UNIT_PATH} sets environment variables, which the bundle's unit would drop"
+    return None
 
 
 def _unit_files(root: Path) -> dict[str, str]:
@@ -194,13 +236,19 @@ def _unit_files(root: Path) -> dict[str, str]:
 
 
 def _exec_start(root: Path) -> list[str]:
-    lines = _EXEC_START.findall("\n".join(_unit_files(root).values()).replace("\\\n", " "))
-    with contextlib.suppress(ValueError):
-        return shlex.split(lines[-1]) if lines else []
-    return []
+    """Return the words of the unit's last ExecStart, or none if it has none that can be parsed."""
+    text = "\n".join(_unit_files(root).values())
+    commands = _EXEC_START.findall(text.replace("\\\n", " "))
+    if not commands:
+        return []
+    try:
+        return shlex.split(commands[-1])
+    except ValueError:
+        return []
 
 
-def _running(root: Path) -> list[str]:
+def _running_command(root: Path) -> list[str]:
+    """Return the command line of the containerd process that belongs to the unit, or no words if none runs."""
     for pid in processes.named("containerd", root):
         with contextlib.suppress(OSError):
             if re.search(rf":/system\.slice/{UNIT}$", (root / f"proc/{pid}/cgroup").read_text(), re.MULTILINE):
@@ -208,7 +256,12 @@ def _running(root: Path) -> list[str]:
     return []
 
 
-_versions: dict[str, tuple[object, str]] = {}
+class _CachedVersion(NamedTuple):
+    fingerprint: object
+    version: str
+
+
+_version_cache: dict[str, _CachedVersion] = {}
 """Binary → its fingerprint and version. Starting containerd is the largest part of a health check's CPU time."""
 
 
@@ -220,16 +273,21 @@ async def installed_version(binary: str) -> str:
     path = shutil.which(binary)
     if path is None:
         return ""
-    if (token := fingerprint(Path(path))) != _versions.get(path, (None, ""))[0]:
-        _versions[path] = token, await _ask_version(path)
-    return _versions[path][1] if token else ""
+    binary_fingerprint = fingerprint(Path(path))
+    if binary_fingerprint is None:  # it has just been removed
+        return ""
+    cached = _version_cache.get(path)
+    if cached is None or cached.fingerprint != binary_fingerprint:
+        cached = _CachedVersion(binary_fingerprint, await _ask_version(path))
+        _version_cache[path] = cached
+    return cached.version
 
 
 async def _ask_version(binary: str) -> str:
     try:
         output = await run(binary, "--version", timeout=60)
     except CommandFailed as error:
-        if error.code == 127:
+        if error.code == _COMMAND_NOT_FOUND:
             return ""
         raise  # containerd is installed; guessing its version could produce the wrong configuration
     match = re.search(r"\bv?(\d+\.\d+\.\d+)", output.stdout)
@@ -238,8 +296,8 @@ async def _ask_version(binary: str) -> str:
 
 def release_of(version: str) -> Release:
     """Return the release of a version. If containerd is not installed, assume the one that Kubefort would install."""
-    found = re.match(r"(\d+)\.(\d+)", version)
-    return (int(found[1]), int(found[2])) if found else (2, 0)
+    match = re.match(r"(\d+)\.(\d+)", version)
+    return (int(match[1]), int(match[2])) if match else (2, 0)
 
 
 def load(root: Path, main: str, text_of: Callable[[str], bytes | None]) -> list[ContainerdConfigFile]:
@@ -258,11 +316,15 @@ def load(root: Path, main: str, text_of: Callable[[str], bytes | None]) -> list[
 
 
 def _imports(root: Path, document: ContainerdConfigFile) -> Iterator[str]:
+    """Yield the absolute paths of the files in a document's `imports`."""
     patterns = document.data.get("imports")
-    for pattern in patterns if isinstance(patterns, list) else ():
+    if not isinstance(patterns, list):
+        return
+    for pattern in patterns:
         path = os.path.normpath(os.path.join(os.path.dirname(document.path), str(pattern)))
         if "*" in path:
-            yield from sorted(f"/{each}" for each in glob.glob(path.lstrip("/"), root_dir=root, include_hidden=True))
+            matches = glob.glob(path.lstrip("/"), root_dir=root, include_hidden=True)
+            yield from sorted(f"/{match}" for match in matches)
         else:
             yield path
 
@@ -276,7 +338,7 @@ def last_valid(root: Path, main: str) -> list[ContainerdConfigFile]:
     def text_of(path: str) -> bytes | None:
         with contextlib.suppress(InvalidInput, OSError):
             if (text := read(root, path)) is not None:
-                TOML.parse(text, path)
+                TOML.parse(text, path)  # raises InvalidInput
                 return text
         record = Edits(root, "containerd", TOML).records.get(path)
         return record.written if record else None
@@ -289,25 +351,35 @@ def last_valid(root: Path, main: str) -> list[ContainerdConfigFile]:
 
 def locations(root: Path) -> Locations:
     """Return where containerd keeps its data and listens. Flags override the files."""
-    started = command(root)
-    documents = last_valid(root, started.config)
+    unit_command = command(root)
+    documents = last_valid(root, unit_command.config)
 
-    def setting(flag: str, default: str, *keys: Key) -> str:
-        values = (get(document.data, key) for document in reversed(documents) for key in keys)
-        return started.flags.get(flag) or next((each for each in values if each and isinstance(each, str)), default)
+    def setting(flag: str, *keys: Key, default: str) -> str:
+        if flag in unit_command.flags:
+            return unit_command.flags[flag]
+        for document in reversed(documents):  # a later file overrides an earlier one
+            for key in keys:
+                value = get(document.data, key)
+                if value and isinstance(value, str):
+                    return value
+        return default
 
-    socket = setting("address", SOCKET, ("grpc", "address"), ("plugins", "io.containerd.server.v1.grpc", "address"))
+    address_keys = (("grpc", "address"), ("plugins", "io.containerd.server.v1.grpc", "address"))
     return Locations(
-        setting("root", "/var/lib/containerd", ("root",)),
-        setting("state", "/run/containerd", ("state",)),
-        socket.removeprefix("unix://"),
+        root=setting("root", ("root",), default="/var/lib/containerd"),
+        state=setting("state", ("state",), default="/run/containerd"),
+        socket=setting("address", *address_keys, default=SOCKET).removeprefix("unix://"),
     )
 
 
 async def certs_directory(root: Path) -> str:
     """Return the directory for hosts.toml files. containerd runs only if the answer depends on its version."""
-    older, newer = (current(root, version).certs_directory for version in ("1.7", "2.0"))
-    return older if older == newer or release_of(await installed_version(command(root).binary)) < (2, 0) else newer
+    before_2_0 = current(root, "1.7").certs_directory
+    since_2_0 = current(root, "2.0").certs_directory
+    if before_2_0 == since_2_0:
+        return before_2_0
+    release = release_of(await installed_version(command(root).binary))
+    return before_2_0 if release < (2, 0) else since_2_0
 
 
 def current(root: Path, version: str) -> LoadedContainerdConfig:

@@ -32,6 +32,7 @@ TASKS = "io.containerd.runtime.v2.task"
 SNAPSHOTTERS = {"overlayfs": "fs", "native": ""}
 """The snapshotters that keep plain directories → where a snapshot's directory has its files."""
 
+_TOKEN_LIFETIME_S = 600
 _COMMITTED = b"\x03"
 _IN_A_POD = re.compile(r"^.*?kubepods.*?([0-9a-f]{64})", re.MULTILINE)
 """Only the outermost container is containerd's: a pod can run a cluster of its own, as with kind."""
@@ -49,12 +50,20 @@ class LayerSnapshot:
 
 @dataclass(frozen=True)
 class StoredContainer:
-    """`kind` is "sandbox", "container", or "" if it is not the kubelet's. Values of `created` sort by time."""
+    """containerd's record of a container.
+
+    Attributes:
+        image: The name of its image.
+        snapshot: The key of its snapshot.
+        kind: "sandbox", "container", or None if it is not the kubelet's.
+        pod: The UID of its pod.
+        created: Not decoded, but the values sort by time.
+    """
 
     id: str
     image: str
     snapshot: str
-    kind: str
+    kind: str | None
     pod: str
     created: bytes
 
@@ -68,8 +77,8 @@ class Token:
 
     def is_current(self) -> bool:
         """Return whether nothing has changed. A token expires, because the owner may configure other directories."""
-        is_recent = time.monotonic() < self.taken + 600
-        return is_recent and all(fingerprint(path) == known for path, known in self.files.items())
+        is_recent = time.monotonic() < self.taken + _TOKEN_LIFETIME_S
+        return is_recent and all(fingerprint(path) == recorded for path, recorded in self.files.items())
 
 
 class ContainerdStore:
@@ -88,15 +97,15 @@ class ContainerdStore:
         self._state = Path(places.state)
         config = current(host.root, version)
         self.snapshotter = config.snapshotter
-        elsewhere = ("plugins", self.snapshotter_directory(self.snapshotter).name, "root_path")
-        self.is_plain = self.snapshotter in SNAPSHOTTERS and not any(
-            get(document.data, elsewhere) for document in config.documents
-        )
+        plugin = self.snapshotter_directory(self.snapshotter).name
+        has_custom_path = any(get(document.data, ("plugins", plugin, "root_path")) for document in config.documents)
+        self.is_plain = self.snapshotter in SNAPSHOTTERS and not has_custom_path
         self.id_file = self.home / "io.containerd.grpc.v1.introspection/uuid"
         self.records_file = self.home / CONTAINERD_RECORDS
         self.snapshots_file = self.snapshotter_directory(self.snapshotter) / "metadata.db"
         watched = (self.id_file, self.records_file, self.snapshots_file, self._state / TASKS / NAMESPACE)
-        self.token = Token({host.path(each): fingerprint(host.path(each)) for each in watched}, time.monotonic())
+        fingerprints: dict[Path, object] = {host.path(path): fingerprint(host.path(path)) for path in watched}
+        self.token = Token(fingerprints, taken=time.monotonic())
 
     def snapshotter_directory(self, name: str) -> Path:
         return self.home / f"io.containerd.snapshotter.v1.{name}"
@@ -120,38 +129,46 @@ class ContainerdStore:
     @cached_property
     def snapshots(self) -> dict[str, LayerSnapshot | None]:
         """Kubernetes' snapshots by key. The value is None if the snapshotter does not know the snapshot."""
-        found: dict[str, LayerSnapshot | None] = {}
-        for key, record in bolt.at(self.records, NAMESPACE, "snapshots", self.snapshotter).items():
-            found[key] = None
-            if own := self.numbered.get(bolt.text(record, "name")):
-                number = str(bolt.number(own, "id"))
-                inner = SNAPSHOTTERS.get(self.snapshotter, "")
-                directory = self._host.path(self.snapshots_file.with_name("snapshots") / number / inner)
-                size = bolt.number(own, "size") // 2  # a signed varint
-                found[key] = LayerSnapshot(bolt.text(record, "parent"), directory, own.get("kind") == _COMMITTED, size)
-        return found
+        records = bolt.at(self.records, NAMESPACE, "snapshots", self.snapshotter)
+        return {key: self._read_snapshot(record) for key, record in records.items()}
+
+    def _read_snapshot(self, record: bolt.Bucket) -> LayerSnapshot | None:
+        """Combine containerd's record of a snapshot with the snapshotter's. Return None if the latter is missing."""
+        snapshotter_record = self.numbered.get(bolt.text(record, "name"))
+        if not snapshotter_record:
+            return None
+        number = bolt.number(snapshotter_record, "id")
+        subdirectory = SNAPSHOTTERS.get(self.snapshotter, "")
+        return LayerSnapshot(
+            parent=bolt.text(record, "parent"),
+            directory=self._host.path(self.snapshots_file.with_name("snapshots") / str(number) / subdirectory),
+            committed=snapshotter_record.get("kind") == _COMMITTED,
+            # The size is a signed varint, whose lowest bit is the sign.
+            size=bolt.number(snapshotter_record, "size") // 2,
+        )
 
     @cached_property
     def images(self) -> dict[str, str]:
         """The names of Kubernetes' images → the digest of the index or manifest."""
         records = bolt.at(self.records, NAMESPACE, "images")
-        return {name: bolt.text(bolt.at(each, "target"), "digest") for name, each in records.items()}
+        return {name: bolt.text(bolt.at(record, "target"), "digest") for name, record in records.items()}
 
     @cached_property
     def containers(self) -> list[StoredContainer]:
         """The containers in Kubernetes' namespace, oldest first."""
-        found = (
-            StoredContainer(
-                id,
-                bolt.text(each, "image"),
-                bolt.text(each, "snapshotKey"),
-                bolt.text(bolt.at(each, "labels"), "io.cri-containerd.kind"),
-                bolt.text(bolt.at(each, "labels"), "io.kubernetes.pod.uid"),
-                each.get("createdat", b""),
+        containers = []
+        for id, record in bolt.at(self.records, NAMESPACE, "containers").items():
+            labels = bolt.at(record, "labels")
+            container = StoredContainer(
+                id=id,
+                image=bolt.text(record, "image"),
+                snapshot=bolt.text(record, "snapshotKey"),
+                kind=bolt.text(labels, "io.cri-containerd.kind") or None,
+                pod=bolt.text(labels, "io.kubernetes.pod.uid"),
+                created=record.get("createdat", b""),
             )
-            for id, each in bolt.at(self.records, NAMESPACE, "containers").items()
-        )
-        return sorted(found, key=lambda each: each.created)
+            containers.append(container)
+        return sorted(containers, key=lambda container: container.created)
 
     def is_running(self, id: str, namespace: str = NAMESPACE) -> bool:
         """Return whether a container's process exists. It outlives containerd."""
@@ -163,18 +180,19 @@ class ContainerdStore:
 
     def has_pod_tasks(self) -> bool:
         """Return whether a container in Kubernetes' namespace has a process, without reading a database."""
-        return any(self.is_running(each.name) for each in self._host.path(self._state / TASKS / NAMESPACE).glob("*/"))
+        tasks = self._host.path(self._state / TASKS / NAMESPACE).glob("*/")
+        return any(self.is_running(task.name) for task in tasks)
 
     def running(self) -> dict[str, str]:
         """Return ID → namespace for the containers that have a process, without reading a database."""
         tasks = self._host.path(self._state / TASKS).glob("*/*/")
-        found = {task.name: task.parent.name for task in tasks if self.is_running(task.name, task.parent.name)}
-        return found | dict.fromkeys(self.in_pods(), NAMESPACE)
+        with_shim = {task.name: task.parent.name for task in tasks if self.is_running(task.name, task.parent.name)}
+        return with_shim | dict.fromkeys(self.in_pods(), NAMESPACE)
 
     def in_pods(self) -> set[str]:
         """Return the IDs of the containers that have a process in a pod's cgroup, even if their shim has died."""
-        found = set()
+        ids = set()
         for file in self._host.path("/proc").glob("[0-9]*/cgroup"):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                found.update(_IN_A_POD.findall(file.read_text(errors="replace")))
-        return found
+                ids.update(_IN_A_POD.findall(file.read_text(errors="replace")))
+        return ids

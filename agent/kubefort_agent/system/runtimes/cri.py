@@ -35,8 +35,10 @@ def has_failed(root: Path, container: str) -> bool:
     from kubefort.cri.api_pb2_grpc import RuntimeServiceStub
 
     with contextlib.suppress(grpc.RpcError), grpc.insecure_channel(_target(root), _OPTIONS) as channel:
-        found = RuntimeServiceStub(channel).ContainerStatus(ContainerStatusRequest(container_id=container), timeout=2)
-        return bool(found.status.exit_code) and found.status.reason != "Unknown"
+        request = ContainerStatusRequest(container_id=container)
+        status = RuntimeServiceStub(channel).ContainerStatus(request, timeout=2).status
+        ended_by_reboot = status.reason == "Unknown"
+        return status.exit_code != 0 and not ended_by_reboot
     return False
 
 
@@ -49,17 +51,24 @@ def running_containers(root: Path, tasks: Iterable[str]) -> list[Container]:
     from kubefort.cri import api_pb2, api_pb2_grpc
 
     with grpc.insecure_channel(_target(root), _OPTIONS) as channel:
+        service = api_pb2_grpc.RuntimeServiceStub(channel)
 
-        def listed(id: str = "") -> Sequence[Container]:
-            request = api_pb2.ListContainersRequest(filter=api_pb2.ContainerFilter(id=id))
+        def list_containers(container_filter: api_pb2.ContainerFilter) -> Sequence[Container]:
+            request = api_pb2.ListContainersRequest(filter=container_filter)
+            return service.ListContainers(request, timeout=LIST_S).containers
+
+        containers: list[Container] = []
+        try:
             try:
-                return api_pb2_grpc.RuntimeServiceStub(channel).ListContainers(request, timeout=LIST_S).containers
+                containers += list_containers(api_pb2.ContainerFilter())
             except grpc.RpcError as error:
-                if id or error.code() != grpc.StatusCode.RESOURCE_EXHAUSTED:
-                    raise _unavailable(error.details()) from error
-            return [each for task in tasks for each in listed(task)]
-
-        return [each for each in listed() if each.state == api_pb2.CONTAINER_RUNNING]
+                if error.code() != grpc.StatusCode.RESOURCE_EXHAUSTED:
+                    raise
+                for task in tasks:
+                    containers += list_containers(api_pb2.ContainerFilter(id=task))
+        except grpc.RpcError as error:
+            raise _unavailable(error.details()) from error
+    return [container for container in containers if container.state == api_pb2.CONTAINER_RUNNING]
 
 
 @contextlib.asynccontextmanager

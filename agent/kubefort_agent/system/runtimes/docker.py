@@ -118,8 +118,8 @@ async def _durably(work: Callable[[DockerClient], None]) -> None:
 
 def change_token(root: Path) -> object:
     """Return a value that changes whenever a Docker container starts or exits, or None if that cannot be detected."""
-    found = tuple(fingerprint(root / str(directory).lstrip("/")) for directory in TASKS)
-    return found if any(found) else None
+    fingerprints = tuple(fingerprint(root / str(directory).lstrip("/")) for directory in TASKS)
+    return fingerprints if any(fingerprints) else None
 
 
 async def is_up() -> bool:
@@ -148,7 +148,9 @@ async def difference(name: str, digest: str) -> tuple[str, ...]:
             return (f"container {name}: is missing",)
         if container.labels.get(LABEL) != digest:
             return (f"container {name}: was created with an older configuration",)
-        return () if container.status in ("running", "restarting") else (f"container {name}: is {container.status}",)
+        if container.status not in ("running", "restarting"):
+            return (f"container {name}: is {container.status}",)
+        return ()
 
     return await _with_client(check)
 
@@ -161,12 +163,12 @@ async def run(name: str, digest: str, image: str, command: tuple[str, ...], **op
     from docker.errors import APIError
 
     def work(client: DockerClient) -> None:
-        found = _container(client, name)
-        if found is not None and found.labels.get(LABEL) == digest and found.status == "exited":
+        existing = _container(client, name)
+        if existing is not None and existing.labels.get(LABEL) == digest and existing.status == "exited":
             with contextlib.suppress(APIError):  # a power failure may have emptied the files of its layer
-                found.start()
+                existing.start()
                 return
-        _remove(found)
+        _remove(existing)
         client.containers.run(
             image,
             list(command[1:]),
@@ -247,40 +249,47 @@ def _remove(container: Container | None) -> None:
 
 async def log(name: str, query: LogQuery) -> Log:
     """Yield the log of the named container, oldest first. With `query.follow`, continue with its replacements."""
-    last = query.since
-    follow = False
+    last_time = query.since
+    # The first pass reads the existing lines. Each later pass follows one container until it exits.
+    is_following = False
     while True:
         with contextlib.ExitStack() as stack:
             client = await asyncio.to_thread(stack.enter_context, _client())
             container = await asyncio.to_thread(_container, client, name)
             if container is not None:
-                async with contextlib.aclosing(_read_log(container, query, last, follow)) as stream:
+                stream = _read_log(container, query, since=last_time, follow=is_following)
+                async with contextlib.aclosing(stream):
                     async for batch in stream:
                         yield batch
-                        last = batch[-1].time
+                        last_time = batch[-1].time
         if not query.follow:
             return
-        await asyncio.sleep(RETRY_INTERVAL_S if follow else 0)
-        follow = True
+        await asyncio.sleep(RETRY_INTERVAL_S if is_following else 0)
+        is_following = True
 
 
-async def _read_log(container: Container, query: LogQuery, since: float, follow: bool) -> Log:
+async def _read_log(container: Container, query: LogQuery, *, since: float, follow: bool) -> Log:
     """Yield the log lines after the Unix time `since`. With `follow`, stream them until the container exits."""
-    options: dict[str, Any] = {"since": since} if since else {}
-    if not follow:
-        options |= {"tail": query.tail} if query.tail >= 0 else {}
-        options |= {"until": parse_timestamp(container.attrs["State"]["StartedAt"])} if query.previous else {}
+    options: dict[str, Any] = {}
+    if since:
+        options["since"] = since
+    if not follow and query.tail >= 0:  # a negative tail asks for all lines
+        options["tail"] = query.tail
+    if not follow and query.previous:
+        options["until"] = parse_timestamp(container.attrs["State"]["StartedAt"])
     stream = await asyncio.to_thread(partial(container.logs, stream=True, timestamps=True, follow=follow, **options))
-    lines = (line for line in _lines(stream) if line.time > since)
+    lines = (line for line in _parse_lines(stream) if line.time > since)
+    # A followed line is a batch of its own, so that it does not wait for the next ones.
+    line_batches = ((line,) for line in lines) if follow else batches(lines)
     try:
-        async for batch in in_thread(((line,) for line in lines) if follow else batches(lines)):
+        async for batch in in_thread(line_batches):
             yield batch
     except (asyncio.CancelledError, GeneratorExit):
         stream.close()  # unblock the thread that is waiting for the next line
         raise
 
 
-def _lines(stream: Iterable[bytes]) -> Iterator[LogLine]:
+def _parse_lines(stream: Iterable[bytes]) -> Iterator[LogLine]:
     """Parse log lines that Docker has prefixed with timestamps."""
     time = 0.0
     for frame in stream:
@@ -291,7 +300,9 @@ def _lines(stream: Iterable[bytes]) -> Iterator[LogLine]:
 
 def images_change_token(root: Path) -> object:
     """Return a value that changes whenever the image list may have changed, or None if that cannot be detected."""
-    return tuple(fingerprint(file) for file in (root / "var/lib/docker/image").glob("*/repositories.json")) or None
+    image_lists = (root / "var/lib/docker/image").glob("*/repositories.json")
+    fingerprints = tuple(fingerprint(file) for file in image_lists)
+    return fingerprints or None
 
 
 async def has_image(ref: str) -> bool:

@@ -27,26 +27,27 @@ _UNIT_DIRECTORIES = ("etc", "usr/local/lib", "usr/lib", "lib")
 class InstalledParts:
     """The parts that the host has of its own, and those that the agent installed. A part can be in both sets.
 
-    `blocker` says why the bundle's containerd cannot run with the host's unit files; it is empty if it can.
+    `blocker` says why the bundle's containerd cannot run with the host's unit files; it is None if it can.
     """
 
     own: frozenset[Part] = frozenset(PARTS)
     bundled: frozenset[Part] = frozenset()
-    blocker: str = ""
+    blocker: str | None = None
 
 
 def installed(root: Path) -> InstalledParts:
-    own: set[Part] = {part for part in BINARIES if own_binary(part)}
+    """Return which parts of the container runtime the host has, and where they came from."""
+    from_host: set[Part] = {part for part in BINARIES if own_binary(part)}
     bundled: set[Part] = {part for part in BINARIES if any(_below(root, BUNDLED).glob(f"v*/{part}"))}
     if has_bundled_unit(root):  # a deleted binary is installed again
         bundled.add("containerd")
     if "containerd" not in bundled and has_unit_file("containerd.service", root):  # its binary may be anywhere
-        own.add("containerd")
+        from_host.add("containerd")
     if own_cni_directory(root):
-        own.add("cni")
-    if any(_below(root, CNI_RECORDS).glob("[!.]*")):
+        from_host.add("cni")
+    if any(_below(root, CNI_RECORDS).glob("[!.]*")):  # any file that is not hidden
         bundled.add("cni")
-    return InstalledParts(frozenset(own), frozenset(bundled), bundle_blocker(root))
+    return InstalledParts(frozenset(from_host), frozenset(bundled), bundle_blocker(root))
 
 
 def own_binary(name: str) -> Path | None:
@@ -54,7 +55,7 @@ def own_binary(name: str) -> Path | None:
     for directory in os.get_exec_path():
         path = Path(directory, name)
         if path.resolve().is_relative_to(BUNDLED.resolve()):
-            path = path.with_name(name + ASIDE)
+            path = path.with_name(name + ASIDE)  # the link may have replaced the host's binary
         if path.is_file() and os.access(path, os.X_OK):
             return path
     return None
@@ -62,19 +63,28 @@ def own_binary(name: str) -> Path | None:
 
 def own_cni_directory(root: Path) -> str:
     """Return the first directory in which the host has all required plugins of its own, or "". Links come last."""
-    found = []
+    candidates = []
     for directory in _CNI_DIRECTORIES:
-        local = _below(root, directory)
-        written = directory == str(CNI_DIRECTORY) and any(_below(root, CNI_RECORDS / n).exists() for n in CNI_PLUGINS)
-        if not written and all((local / name).exists() for name in CNI_PLUGINS):
-            found.append(directory)
-    return min(found, key=lambda each: _below(root, each).is_symlink(), default="")
+        if directory == str(CNI_DIRECTORY) and _has_installed_cni_plugins(root):
+            continue
+        if all((_below(root, directory) / name).exists() for name in CNI_PLUGINS):
+            candidates.append(directory)
+    links_last = sorted(candidates, key=lambda directory: _below(root, directory).is_symlink())
+    return links_last[0] if links_last else ""
+
+
+def _has_installed_cni_plugins(root: Path) -> bool:
+    """Return whether the agent has written any of the required plugins to CNI_DIRECTORY."""
+    return any(_below(root, CNI_RECORDS / name).exists() for name in CNI_PLUGINS)
 
 
 def has_unit_file(name: str, root: Path) -> bool:
     """Return whether a unit is installed and not masked, without asking systemd."""
-    paths = (root / directory / "systemd/system" / name for directory in _UNIT_DIRECTORIES)
-    return next((path.is_file() for path in paths if path.exists()), False)
+    for directory in _UNIT_DIRECTORIES:
+        path = root / directory / "systemd/system" / name
+        if path.exists():
+            return path.is_file()  # a masked unit is a link to /dev/null
+    return False
 
 
 async def own_containerd_version() -> str:
