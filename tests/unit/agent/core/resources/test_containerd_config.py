@@ -121,10 +121,10 @@ async def test_crash_loses_neither_the_restart_nor_the_original(
         [*range(writes)],
     )
 
-    def write_then_die(path: Path, *arguments: Any) -> None:
+    def write_then_die(path: Path, *arguments: Any, **options: Any) -> None:
         if path.is_relative_to(host.root):
             left.pop()
-        write(path, *arguments)
+        write(path, *arguments, **options)
         if path == file:
             left.pop()
 
