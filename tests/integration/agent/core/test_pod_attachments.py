@@ -12,7 +12,7 @@ import pytest
 PREPARE = """
 import asyncio, json, pathlib, subprocess, sys
 from kubefort.model.settings.cluster import Cluster
-from kubefort.model.hosts.connectivity import NAMESPACE, Request, Target
+from kubefort.model.hosts.connectivity import NAMESPACE, ConnectivityRequest, ConnectivityTarget
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.system import files
 from kubefort_agent.system import Host
@@ -43,8 +43,9 @@ pod("b", "10.244.0.3")
 agent = Connectivity(host, GracePeriods())
 
 async def connect(token="token"):
-    await agent.answer(spec, Request("b", "token"))
-    return await agent.answer(spec, Request("a", token, "", (Target("pod", "10.244.0.3", node="w2"),), 2.0, True))
+    await agent.answer(spec, ConnectivityRequest("b", "token"))
+    target = ConnectivityTarget("pod", "10.244.0.3", node="w2")
+    return await agent.answer(spec, ConnectivityRequest("a", token, "", (target,), 2.0, True))
 """
 
 
@@ -60,7 +61,7 @@ def inside(root: Path, body: str) -> list[str]:
 def test_only_the_checks_own_pods_are_entered_and_only_its_token_is_answered(tmp_path: Path) -> None:
     body = """
         pod("shop", "10.244.0.4", "shop")
-        print(bool((await agent.answer(spec, Request("shop", "token"))).skipped))
+        print(bool((await agent.answer(spec, ConnectivityRequest("shop", "token"))).skipped))
         print(len((await connect()).failures), len((await connect("other")).failures))
     """
     assert inside(tmp_path, body) == ["True", "0 1"]
@@ -112,7 +113,7 @@ def test_lost_data_is_told_from_an_agent_that_does_not_read_it(tmp_path: Path) -
     body = """
         import socket
         from kubefort_agent.system.pods import attachments
-        request = Request("a", "token", "", (Target("pod", "10.244.0.3", 81, "w2"),), 3.0)
+        request = ConnectivityRequest("a", "token", "", (ConnectivityTarget("pod", "10.244.0.3", 81, "w2"),), 3.0)
         for harm in ("true", "iptables -A FORWARD -m length --length 900:65535 -j DROP"):
             sh(f"sysctl -qw net.bridge.bridge-nf-call-iptables=1; {harm}")
             with attachments.open_socket(host.path("/run/netns/b"), socket.AF_INET, socket.SOCK_STREAM) as listener:
@@ -195,7 +196,7 @@ def test_rule_that_blocks_the_kubelet_is_named(tmp_path: Path, port: int, cause:
         sh("ip link set lo up; ip address add 192.0.2.1/32 dev lo; iptables -A INPUT -p tcp --dport {port} -j DROP")
         knock = "for n in 1 2 3 4 5 6; do curl -sm 0.5 192.0.2.1:10250; curl -sm 0.1 192.0.2.1:22; done"
         with subprocess.Popen(["ip", "netns", "exec", "a", "sh", "-c", knock]):
-            answer = await agent.answer(spec, Request(seconds=3.0, trace=("10.244.0.2", "fd00::1")))
+            answer = await agent.answer(spec, ConnectivityRequest(seconds=3.0, trace=("10.244.0.2", "fd00::1")))
         print(answer.cause and answer.cause.name)
     """
     assert inside(tmp_path, body) == [cause]
