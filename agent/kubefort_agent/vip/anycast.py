@@ -17,7 +17,6 @@ The route and the address have no lifetime, so they survive a crash or a restart
 from __future__ import annotations
 
 import contextlib
-import math
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -29,12 +28,12 @@ from kubefort.model.network.vip import AnycastFile, VipHealth, VipReply, VipRequ
 
 from kubefort_agent.vip import rerouted, tcp_table
 from kubefort_agent.vip.announce import Announcements, RouteOwner
-from kubefort_agent.vip.codec import pack, text
+from kubefort_agent.vip.codec import format_address, pack_address
 from kubefort_agent.vip.drain import hide_from_arp
 from kubefort_agent.vip.health import Eligibility
 from kubefort_agent.vip.machine import State
 from kubefort_agent.vip.netlink import Kernel, on_loopback
-from kubefort_agent.vip.realtime import file_stamp, log, monotonic
+from kubefort_agent.vip.realtime import IMMEDIATELY, Waits, file_stamp, log_info, log_warning, monotonic
 from kubefort_agent.vip.report import Events
 from kubefort_agent.vip.services.rules import NftRunner
 from kubefort_agent.vip.status import StatusConnection, StatusServer
@@ -43,14 +42,18 @@ LEAVING_S = 2.5
 """The time for routers to prefer other hosts, and for open requests to end. The agent waits 3 s for a "move"."""
 
 _RULES_FILE = "anycast.nft"
+# How long a server that shuts down keeps the address after its route is withdrawn, to finish its open requests.
 _FINISH_S = 2.0
+# How long a leaving host waits for another host to answer at the address, before it announces the address again.
 _OTHERS_ANSWER_S = 3.0
+_DEFAULT_MOVE_HOLD_S = 30.0
+_ACTIVATION_TIMEOUT_S = 0.1
 _POLL_INTERVAL_S = 0.25
 _REPAIR_INTERVAL_S = 2.0
 
 
 class Anycast:
-    """Has the same methods as Loop. Raises InvalidInput if the configuration file is invalid at startup."""
+    """Announces the API's address according to the table above. Process calls it in the same way as Loop."""
 
     def __init__(self, path: Path, config: AnycastFile, run_dir: Path) -> None:
         now = monotonic()
@@ -60,219 +63,300 @@ class Anycast:
         self._kernel = Kernel()
         self._announcements = Announcements(RouteOwner.API)
         self._rules = NftRunner(run_dir, _RULES_FILE, "open requests fail when the routers choose another host")
-        self._status = StatusServer(run_dir / vip.SOCKET_PATH.name, self._command)
-        self._events = Events()
+        self._status_server = StatusServer(run_dir / vip.SOCKET_PATH.name, self._handle_request)
         self._health = Eligibility()
-        self._others: Eligibility | None = None
-        """Checks the address through the routers, while this host has withdrawn it on request."""
-        found = self._announcements.read()
-        self._local = set(found)
-        self._preference = min(found.values(), default=None)
+        self._poll_at = IMMEDIATELY
+        self._repair_at = IMMEDIATELY
+
+        # Continue with what an earlier process has announced. A preference of None means withdrawn.
+        inherited_routes = self._announcements.read()
+        self._loopback_addresses = set(inherited_routes)
+        self._preference = min(inherited_routes.values(), default=None)
         self._reduced = self._preference is Preference.REDUCED
-        self._slow_since = self._leaving_since = math.inf
-        self._hold_until = self._finish_until = self._others_since = self._poll_at = self._repair_at = 0.0
-        self._needed = self._stopping = False
-        self._movers: list[StatusConnection] = []
-        self._reason = ""
-        self._since = now
-        self._transitions = 0
-        self._denied: list[str] = []
-        self._warnings: dict[str, str] = {}
+        self._slow_since: float | None = None
+        self._keep_address_until: float | None = None
+
+        # Leaving: because the process stops, because the file says so, or for a "move" request.
+        self._stopping = False
         self.done = False
+        self._leaving_since: float | None = None
+        self._move_until = 0.0
+        self._waiting_clients: list[StatusConnection] = []
+
+        # Checks the address through the routers, while this host has withdrawn it on request.
+        self._other_hosts_check: Eligibility | None = None
+        self._other_host_answered_at = 0.0
+        self._is_last_host = False
+
+        # For the status. The reason is None until the first step.
+        self._events = Events()
+        self._reason: str | None = None
+        self._preference_since = now
+        self._transitions = 0
+        self._real_time_warnings: list[str] = []
+        # By subject: "file", "kernel" or the name of an interface. None means that the problem is gone.
+        self._warnings: dict[str, str | None] = {}
+
         self._health.configure(config.health, now)
-        if found:
+        if inherited_routes:
             self._health.assume_up(now)
 
-    def start(self, denied: list[str]) -> None:
-        self._denied = denied
+    def start(self, real_time_warnings: list[str]) -> None:
+        self._real_time_warnings = real_time_warnings
 
     def stop(self, now: float, *, restart: bool) -> None:
-        """Withdraw gracefully, or leave everything to the next process. Call `close` when `done`."""
+        """Withdraw gracefully or, for a `restart`, leave everything to the next process. Call `close` when `done`."""
         self._stopping = True
         self.done = restart
         self._poll_at = now
 
     def close(self) -> None:
         self._rules.wait()
-        self._status.close()
+        self._status_server.close()
         self._kernel.close()
 
-    def waits(self) -> tuple[list[int], list[int], list[float | None]]:
-        reads = [*self._status.filenos(), self._rules.fileno()]
-        writes = list[int]()
-        times = list[float | None]()
-        for check in filter(None, (self._health, self._others)):
-            (writes if check.wants_write else reads).append(check.fileno())
-            times.append(check.deadline)
-        return [read for read in reads if read >= 0], [write for write in writes if write >= 0], [*times, self._poll_at]
+    def waits(self) -> Waits:
+        """Return the descriptors to read and to write, and the times at which `step` is due."""
+        waits = Waits(reads=self._status_server.filenos(), writes=[], deadlines=[self._poll_at])
+        if (nft_fd := self._rules.fileno()) is not None:
+            waits.reads.append(nft_fd)
+        for check in (self._health, self._other_hosts_check):
+            if check is None:
+                continue
+            waits.deadlines.append(check.deadline)
+            check_fd = check.fileno()
+            if check_fd is None:
+                continue
+            if check.wants_write:
+                waits.writes.append(check_fd)
+            else:
+                waits.reads.append(check_fd)
+        return waits
 
     def step(self, now: float, ready: set[int]) -> None:
+        """Advance the health checks, decide how to announce the address, and apply that."""
         if self.done:
             return
-        # Look at both before either closes its socket, whose number the other could get.
-        answered = self._others is not None and self._others.fileno() in ready
-        if message := self._health.step(now, self._health.fileno() in ready):
-            self._events.add("Healthy" if self._health.status().healthy else "Unhealthy", message)
-        if self._others is not None:
-            self._others.step(now, answered)
+        self._step_health_checks(now, ready)
         if now >= self._poll_at:
             self._poll_at = now + _POLL_INTERVAL_S
             if file_stamp(self._path) != self._file_stamp:
                 self.reload(now)
-        self._apply(now, *self._decide(now))
+
+        self._track_leaving(now)
+        self._track_slowness(now)
+        self._track_other_hosts(now)
+        preference, reason = self._choose_preference(now)
+        self._apply(now, preference, reason)
         self._rules.step(now)
-        if not self._draining(now):
-            while self._movers:
-                self._movers.pop().reply(VipReply(ok=True, message=self._reason, status=self._document(now)))
-        self._status.step(now, ready)
-        if self._stopping and not self._local and not self.done:
-            self._leave(now)
+
+        if not self._is_draining(now):
+            while self._waiting_clients:
+                client = self._waiting_clients.pop()
+                client.reply(VipReply(ok=True, message=reason, status=self._status_document(now)))
+        self._status_server.step(now, ready)
+        if self._stopping and not self._loopback_addresses:
+            self._finish_stopping(now)
 
     def reload(self, now: float) -> None:
+        """Read the configuration file again. If it is invalid, keep the previous configuration."""
         self._file_stamp = file_stamp(self._path)
-        self._warnings["file"] = ""
+        self._warnings["file"] = None
         try:
-            if not isinstance(config := vip.load_any(self._path), AnycastFile):
+            config = vip.load_any(self._path)
+            if not isinstance(config, AnycastFile):
                 raise InvalidInput(f"{self._path} is for a layer 2 virtual IP")
         except KubefortError as error:
             self._warn("file", f"cannot reload the configuration, keeping the previous one: {error.message}")
             return
-        old = self._config
+        old_config = self._config
         self._config = config
         self._repair_at = now
-        if config.health != old.health:
+        if config.health != old_config.health:
             self._health.configure(config.health, now)
-        log(6, "configuration reloaded")
+        log_info("configuration reloaded")
 
-    def _decide(self, now: float) -> tuple[Preference | None, str]:
-        """Return how to announce the address, or None to withdraw it, and why."""
-        health = self._health
-        settings = self._config.health
-        withdraws = self._stopping or self._config.leaving
-        self._needed &= self._config.leaving
-        self._leaving_since = min(self._leaving_since, now) if withdraws or now < self._hold_until else math.inf
-        self._slow_since = min(self._slow_since, now) if health.slow else math.inf
+    def _step_health_checks(self, now: float, ready: set[int]) -> None:
+        # Look at both descriptors before either check closes its socket, whose number the other could get.
+        local_ready = self._health.fileno() in ready
+        other_hosts_ready = self._other_hosts_check is not None and self._other_hosts_check.fileno() in ready
+        change = self._health.step(now, ready=local_ready)
+        if change is not None:
+            self._events.add("Healthy" if self._health.status().healthy else "Unhealthy", change)
+        if self._other_hosts_check is not None:
+            self._other_hosts_check.step(now, ready=other_hosts_ready)
+
+    @property
+    def _must_withdraw(self) -> bool:
+        return self._stopping or self._config.leaving
+
+    def _track_leaving(self, now: float) -> None:
+        """Record since when this host has been leaving, to withdraw the address or for a "move" request."""
+        is_leaving = self._must_withdraw or now < self._move_until
+        if not is_leaving:
+            self._leaving_since = None
+        elif self._leaving_since is None:
+            self._leaving_since = now
+        if self._health.down:
+            # The server has stopped, as the "move" request expected. Announce it normally when it is back.
+            self._move_until = 0.0
+
+    def _track_slowness(self, now: float) -> None:
+        """Set `_reduced` when the server has been slow for long enough. Clear it when it is down or steady again."""
+        if not self._health.slow:
+            self._slow_since = None
+        elif self._slow_since is None:
+            self._slow_since = now
         # A new preference breaks open connections, so wait as long as a layer 2 holder does before such a move.
-        if now - self._slow_since >= settings.reset_after_s - settings.move_after_s:
+        tolerated_s = self._config.health.reset_after_s - self._config.health.move_after_s
+        if self._slow_since is not None and now - self._slow_since >= tolerated_s:
             self._reduced = True
-        elif health.down or health.takeover_delay(now, harmless=True, returning=False) is not None:
+        elif self._health.down or self._health.is_steady(now):
             self._reduced = False
-        needed = self._is_needed(now)
-        if health.down:
-            self._hold_until = 0.0
-            return None, f"the API server is down: {health.status().reason}"
-        if withdraws and not self._draining(now):
-            if needed and not self._stopping:
+
+    def _track_other_hosts(self, now: float) -> None:
+        """After a withdrawal on request, set `_is_last_host` if no other host answers at the address.
+
+        That conclusion stays for as long as the file says `leaving`.
+        """
+        if not self._config.leaving:
+            self._is_last_host = False
+        # While the address is on the loopback interface, a check would reach only this host.
+        should_check = self._config.leaving and not self._loopback_addresses and not self._is_last_host
+        if not should_check:
+            if self._other_hosts_check is not None:
+                # Removing the settings closes the connection.
+                self._other_hosts_check.configure(None, now)
+            self._other_hosts_check = None
+        elif self._other_hosts_check is None:
+            self._other_hosts_check = Eligibility()
+            self._other_host_answered_at = now
+            self._other_hosts_check.configure(_health_check_through_routers(self._config), now)
+        elif self._other_hosts_check.status().healthy:
+            self._other_host_answered_at = now
+        elif now - self._other_host_answered_at >= _OTHERS_ANSWER_S:
+            self._is_last_host = True
+
+    def _choose_preference(self, now: float) -> tuple[Preference | None, str]:
+        """Return how to announce the address, or None to withdraw it, and the reason."""
+        if self._health.down:
+            return None, f"the API server is down: {self._health.status().reason}"
+        if self._must_withdraw and not self._is_draining(now):
+            if self._is_last_host and not self._stopping:
                 return Preference.LEAVING, "no other host answers at the address"
             return None, "withdrawn on request"
-        if self._leaving_since <= now:
+        if self._leaving_since is not None:
             return Preference.LEAVING, "about to stop"
         if self._reduced:
             return Preference.REDUCED, "the API server is slow"
         return Preference.NORMAL, "the API server is healthy"
 
-    def _is_needed(self, now: float) -> bool:
-        """Return whether no other host has answered at some time since this one withdrew on request."""
-        if not self._config.leaving or self._local or self._needed:
-            if self._others is not None:
-                self._others.configure(None, now)
-            self._others = None
-        elif self._others is None:
-            self._others = Eligibility()
-            self._others_since = now
-            self._others.configure(_through_routers(self._config), now)
-        elif self._others.status().healthy:
-            self._others_since = now
-        else:
-            self._needed = now - self._others_since >= _OTHERS_ANSWER_S
-        return self._needed
-
-    def _draining(self, now: float) -> bool:
-        return self._preference is not None and 0 <= now - self._leaving_since < LEAVING_S
+    def _is_draining(self, now: float) -> bool:
+        """Return whether this host announces the address and started to leave less than LEAVING_S ago."""
+        if self._preference is None or self._leaving_since is None:
+            return False
+        return now - self._leaving_since < LEAVING_S
 
     def _apply(self, now: float, preference: Preference | None, reason: str) -> None:
-        """Make the kernel match. The address is there before it is announced, and until after it is withdrawn."""
-        if changed := preference != self._preference:
-            answers = preference is None and self._health.down and not self._health.hopeless(now)
-            self._finish_until = now + _FINISH_S * answers
-            self._preference, self._since, self._transitions = preference, now, self._transitions + 1
-        if changed or not self._reason:
+        """Record a decision (None: withdraw). Update the kernel if something has changed or a repair is due."""
+        changed = preference != self._preference
+        if changed:
+            self._preference = preference
+            self._preference_since = now
+            self._transitions += 1
+            is_shutting_down = preference is None and self._health.down and not self._health.is_unresponsive(now)
+            self._keep_address_until = now + _FINISH_S if is_shutting_down else None
+        if changed or self._reason is None:
             self._events.add_state(State.BACKUP if preference is None else State.MASTER, reason)
         self._reason = reason
-        if self._finish_until and now >= self._finish_until:
-            changed = True
-            self._finish_until = 0.0
-        if not changed and now < self._repair_at:
-            return
+
+        must_remove_address = self._keep_address_until is not None and now >= self._keep_address_until
+        if must_remove_address:
+            self._keep_address_until = None
+        if changed or must_remove_address or now >= self._repair_at:
+            self._update_kernel(now)
+
+    def _update_kernel(self, now: float) -> None:
+        """Make the rules, addresses and routes match. An address is on the host for as long as it is announced."""
         self._repair_at = now + _REPAIR_INTERVAL_S
-        self._rules.want(rerouted.ruleset(self._config), {})
-        wanted = {text(pack(each)): preference for each in self._config.addresses if preference is not None}
+        self._rules.want(rerouted.ruleset(self._config), forwarded={})
+        routes: dict[str, Preference] = {}
+        if self._preference is not None:
+            routes = {format_address(pack_address(address)): self._preference for address in self._config.addresses}
         try:
-            for address in wanted:
-                self._add(address)
-            self._announcements.write(wanted, now)
+            for address in routes:
+                self._add_address(address)
+            self._announcements.write(routes, now)
             self._repair_at = min(self._repair_at, self._announcements.deadline)
-            # A killed process may have left an address without a route.
-            for address in {*self._local, *self._config.addresses} - set(wanted) if not self._finish_until else ():
-                remove_address(self._kernel, address)
-                self._local.discard(address)
-            self._warnings["kernel"] = ""
+            if self._keep_address_until is None:
+                # Include the configured addresses, because a killed process may have left one without a route.
+                unannounced = self._loopback_addresses.union(self._config.addresses) - routes.keys()
+                for address in unannounced:
+                    remove_address(self._kernel, address)
+                    self._loopback_addresses.discard(address)
+            self._warnings["kernel"] = None
         except Unavailable as error:
             self._warn("kernel", f"cannot change the address or its route: {error.message}")
 
-    def _add(self, address: str) -> None:
-        for interface in () if ":" in address else self._config.interfaces:
-            try:
-                hide_from_arp(interface)
-                self._warnings[interface] = ""
-            except OSError as error:
-                self._warn(interface, f"cannot keep {interface} from answering ARP for {address}: {error.strerror}")
+    def _add_address(self, address: str) -> None:
+        """Add the address to the loopback interface, without letting the host answer ARP for it."""
+        is_ipv4 = ":" not in address
+        if is_ipv4:
+            for interface in self._config.interfaces:
+                try:
+                    hide_from_arp(interface)
+                    self._warnings[interface] = None
+                except OSError as error:
+                    self._warn(interface, f"cannot keep {interface} from answering ARP for {address}: {error.strerror}")
         if not on_loopback(address):
             self._kernel.add_to_loopback(address)
-            self._kernel.wait_local(pack(address), 0.1)
-        self._local.add(address)
+            self._kernel.wait_local(pack_address(address), _ACTIVATION_TIMEOUT_S)
+        self._loopback_addresses.add(address)
 
-    def _leave(self, now: float) -> None:
-        self._apply(now, None, "stopped")
+    def _finish_stopping(self, now: float) -> None:
+        self._apply(now, preference=None, reason="stopped")
         self._rules.run(rerouted.NO_RULES)
         self.done = True
 
     def _warn(self, subject: str, warning: str) -> None:
         if self._warnings.get(subject) != warning:
-            log(4, warning)
+            log_warning(warning)
         self._warnings[subject] = warning
 
-    def _command(self, client: StatusConnection, request: VipRequest) -> VipReply | None:
+    def _handle_request(self, client: StatusConnection, request: VipRequest) -> VipReply | None:
+        """Run a command from the status socket. For "leave" and "move", return None: `step` replies after the drain."""
         now = monotonic()
         if request.command == "status":
-            return VipReply(ok=True, status=self._document(now))
+            return VipReply(ok=True, status=self._status_document(now))
         if request.command == "leave":
             self._stopping = True
-            self._poll_at = now
         else:
             # The agent may be about to restart the API server. If it does, the health check withdraws the address.
-            self._hold_until = now + (30.0 if request.hold_s is None else request.hold_s)
-            self._poll_at = now
-        self._movers.append(client)
+            hold_s = _DEFAULT_MOVE_HOLD_S if request.hold_s is None else request.hold_s
+            self._move_until = now + hold_s
+        self._poll_at = now
+        self._waiting_clients.append(client)
         return None
 
-    def _document(self, now: float) -> VipStatus:
-        announced = self._preference is not None and not self._warnings.get("kernel")
-        warnings = (*self._denied, *self._warnings.values(), self._health.warning, self._rules.warning)
+    def _status_document(self, now: float) -> VipStatus:
+        announced = self._preference is not None and self._warnings.get("kernel") is None
+        warnings = (*self._real_time_warnings, *self._warnings.values(), self._health.warning, self._rules.warning)
+        preference_name = self._preference.name.lower() if self._preference and announced else ""
         return VipStatus(
             state="active" if announced else "backup",
             holder=announced,
-            preference=self._preference.name.lower() if self._preference and announced else "",  # type: ignore[arg-type]
-            reason=self._reason,
-            since_s=round(now - self._since, 3),
+            preference=preference_name,  # type: ignore[arg-type]
+            reason=self._reason or "",
+            since_s=round(now - self._preference_since, 3),
             interface="lo",
             addresses=self._config.addresses,
             transitions=self._transitions,
             health=self._health.status(),
-            draining="serving" if self._draining(now) else "",
-            real_time=not self._denied,
-            warnings=tuple(filter(None, warnings)),
+            draining="serving" if self._is_draining(now) else "",
+            real_time=not self._real_time_warnings,
+            warnings=tuple(warning for warning in warnings if warning is not None),
             events=tuple(self._events.recent),
+            # The remaining fields describe VRRP, which this mode does not use.
             vrid=0,
             version=0,
             priority=0,
@@ -292,25 +376,31 @@ class Anycast:
 def clean(run_dir: Path) -> None:
     """Withdraw what a killed process has left announced, if anything. Raises Unavailable."""
     announcements = Announcements(RouteOwner.API)
-    if found := announcements.read():
-        with contextlib.closing(Kernel()) as kernel:
-            for address in found:
-                remove_address(kernel, address)
-        NftRunner(run_dir, _RULES_FILE).run(rerouted.NO_RULES)
-        announcements.write({})
+    routes = announcements.read()
+    if not routes:
+        return
+    with contextlib.closing(Kernel()) as kernel:
+        for address in routes:
+            remove_address(kernel, address)
+    NftRunner(run_dir, _RULES_FILE).run(rerouted.NO_RULES)
+    announcements.write({})
 
 
 def remove_address(kernel: Kernel, address: str) -> None:
     """Reset the connections to the address and remove it. Afterwards, no reset could be sent."""
-    if on_loopback(address):
-        try:
-            sum(tcp_table.reset(pack(address)))
-        except OSError as error:
-            log(4, f"cannot reset the connections to {address}: {error.strerror}")
-        kernel.remove_from_loopback(address)
+    if not on_loopback(address):
+        return
+    try:
+        # The generator resets one connection in each step.
+        for _ in tcp_table.reset(pack_address(address)):
+            pass
+    except OSError as error:
+        log_warning(f"cannot reset the connections to {address}: {error.strerror}")
+    kernel.remove_from_loopback(address)
 
 
-def _through_routers(config: AnycastFile) -> VipHealth:
+def _health_check_through_routers(config: AnycastFile) -> VipHealth:
+    """Return the settings of a health check that goes to the announced address, instead of to the local server."""
     url = urlsplit(config.health.url)
     address = config.addresses[0]
     url = url._replace(netloc=f"[{address}]:{url.port}" if ":" in address else f"{address}:{url.port}")

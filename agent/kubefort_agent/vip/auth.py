@@ -17,11 +17,12 @@ from collections.abc import Mapping
 
 import msgspec
 
-from kubefort_agent.vip.codec import TRAILER_SIZE, Advertisement, Decoded, message
+from kubefort_agent.vip.codec import IPV4_SIZE, IPV6_SIZE, TRAILER_SIZE, Advertisement, Decoded, message
 
-_HEAD = struct.Struct("!BBHQ")
+_HEADER = struct.Struct("!BBHQ")
 _TYPE_HMAC = 1
-_MOD = 1 << 64
+_HMAC_SIZE = 16
+_SEQUENCE_MODULUS = 1 << 64
 _ONE_SECOND = 1 << 32  # one second, in sequence number units
 
 
@@ -33,27 +34,28 @@ class AuthError(Exception):
         self.cause = cause
 
 
-def digest(key: bytes, advertisement: Advertisement, source: bytes, head: bytes) -> bytes:
+def digest(key: bytes, advertisement: Advertisement, source: bytes, trailer_header: bytes) -> bytes:
     """Compute the HMAC of the pseudo-header, the advertisement (checksum zeroed) and the trailer (HMAC zeroed)."""
-    family = 4 if len(source) == 4 else 6
-    pseudo = bytes((family, advertisement.version, advertisement.vrid, 0)) + source.ljust(16, b"\0")
-    return hmac.digest(key, pseudo + message(advertisement) + head + bytes(16), "sha256")[:16]
+    ip_version = 4 if len(source) == IPV4_SIZE else 6
+    pseudo_header = bytes((ip_version, advertisement.version, advertisement.vrid, 0)) + source.ljust(IPV6_SIZE, b"\0")
+    signed = pseudo_header + message(advertisement) + trailer_header + bytes(_HMAC_SIZE)
+    return hmac.digest(key, signed, "sha256")[:_HMAC_SIZE]
 
 
 def trailer(key_id: int, key: bytes, sequence: int, advertisement: Advertisement, source: bytes) -> bytes:
     """Build the 28-byte trailer that follows the advertisement."""
-    head = _HEAD.pack(_TYPE_HMAC, key_id, 0, sequence % _MOD)
-    return head + digest(key, advertisement, source, head)
+    trailer_header = _HEADER.pack(_TYPE_HMAC, key_id, 0, sequence % _SEQUENCE_MODULUS)
+    return trailer_header + digest(key, advertisement, source, trailer_header)
 
 
-def newer(one: int, other: int) -> bool:
-    """Return whether sequence number `one` comes after `other` in serial number arithmetic."""
-    return 0 < (one - other) % _MOD < _MOD // 2
+def newer(number: int, reference: int) -> bool:
+    """Return whether a sequence number comes after `reference` in serial number arithmetic."""
+    return 0 < (number - reference) % _SEQUENCE_MODULUS < _SEQUENCE_MODULUS // 2
 
 
 def clock_sequence(unix_time: float) -> int:
     """Convert a Unix time to a sequence number: seconds, 1/65536 seconds, and a counter of 0."""
-    return (int(unix_time * 65536) << 16) % _MOD
+    return (int(unix_time * 65536) << 16) % _SEQUENCE_MODULUS
 
 
 class Sequence(msgspec.Struct):
@@ -66,10 +68,15 @@ class Sequence(msgspec.Struct):
     last: int = 0
 
     def next(self, unix_time: float) -> int:
-        candidate = clock_sequence(unix_time)
-        forward = not self.last or newer(candidate, self.last)
+        """Advance the sequence, and return the new number."""
+        from_clock = clock_sequence(unix_time)
+        if self.last == 0 or newer(from_clock, self.last):
+            self.last = from_clock
+        else:
+            self.last = (self.last + 1) % _SEQUENCE_MODULUS
         # Skip 0, which means that nothing has been sent yet.
-        self.last = (candidate if forward else (self.last + 1) % _MOD) or 1
+        if self.last == 0:
+            self.last = 1
         return self.last
 
 
@@ -96,22 +103,23 @@ class Verifier(msgspec.Struct):
             return None
         if self.mode == "off":
             raise AuthError("auth-unexpected", "the advertisement is authenticated, but authentication is off")
-        kind, key_id, reserved, sequence = _HEAD.unpack_from(decoded.trailer)
-        if kind != _TYPE_HMAC or reserved or len(decoded.trailer) != TRAILER_SIZE:
-            raise AuthError("auth-type", f"unknown authentication type {kind}")
+        auth_type, key_id, reserved, sequence = _HEADER.unpack_from(decoded.trailer)
+        if auth_type != _TYPE_HMAC or reserved or len(decoded.trailer) != TRAILER_SIZE:
+            raise AuthError("auth-type", f"unknown authentication type {auth_type}")
         key = self.keys.get(key_id)
         if key is None:
             raise AuthError("auth-key", f"unknown key ID {key_id}")
-        expected = digest(key, decoded.advertisement, source, decoded.trailer[: _HEAD.size])
-        if not hmac.compare_digest(expected, decoded.trailer[_HEAD.size :]):
+        expected_hmac = digest(key, decoded.advertisement, source, decoded.trailer[: _HEADER.size])
+        if not hmac.compare_digest(expected_hmac, decoded.trailer[_HEADER.size :]):
             raise AuthError("auth-forged", f"invalid HMAC for key ID {key_id}")
-        last = self.seen.get((source, key_id))
-        if last is not None and not newer(sequence, last):
+        last_sequence = self.seen.get((source, key_id))
+        if last_sequence is not None and not newer(sequence, last_sequence):
             raise AuthError("auth-replayed", "the sequence number is not higher than the last one received")
         self.seen[source, key_id] = sequence
-        return _signed(sequence - clock_sequence(unix_time)) / _ONE_SECOND
+        return _signed_difference(sequence - clock_sequence(unix_time)) / _ONE_SECOND
 
 
-def _signed(difference: int) -> int:
-    difference %= _MOD
-    return difference - _MOD if difference >= _MOD // 2 else difference
+def _signed_difference(difference: int) -> int:
+    """Return the difference of two sequence numbers as a positive or negative number, allowing for wraparound."""
+    difference %= _SEQUENCE_MODULUS
+    return difference - _SEQUENCE_MODULUS if difference >= _SEQUENCE_MODULUS // 2 else difference

@@ -18,7 +18,8 @@ STATUS_TIMEOUT_S = 4.0
 async def ask(request: VipRequest, path: Path = SOCKET_PATH, timeout: float = 10.0) -> VipReply:
     """Send one request and return the reply. Raises Unavailable if no valid reply arrives in `timeout` seconds."""
     try:
-        return msgspec.json.decode(await within(timeout, _exchange(request, path)), type=VipReply)
+        line = await within(timeout, _exchange(request, path))
+        return msgspec.json.decode(line, type=VipReply)
     except (OSError, ValueError, TimeoutError, msgspec.DecodeError) as error:
         raise Unavailable(
             f"no reply from kubefort-vip on {path}: {describe(error)}",
@@ -41,10 +42,13 @@ async def status(path: Path = SOCKET_PATH) -> dict[str, object]:
     kubefort-vip parses packets from the network and runs with few privileges, so its reply is untrusted input.
     """
     try:
-        reply = msgspec.json.decode(await within(STATUS_TIMEOUT_S, _exchange(VipRequest(command="status"), path)))
+        line = await within(STATUS_TIMEOUT_S, _exchange(VipRequest(command="status"), path))
+        reply = msgspec.json.decode(line)
         document = reply.get("status") if isinstance(reply, dict) else None
+        # Encode it only to see whether that raises, because the agent sends the document on.
         encode(document)
     except TimeoutError:
+        # TimeoutError is an OSError, so the next clause would hide it.
         raise
     except (OSError, ValueError, RecursionError, msgspec.DecodeError):
         return {}

@@ -10,13 +10,21 @@ from __future__ import annotations
 
 import socket
 import struct
+from typing import Any
 
 import msgspec
 
 PROTOCOL = 112
 ADVERTISEMENT = 1
+# A receiver that sees this TTL knows that the packet has passed no router.
+TTL = 255
 TRAILER_SIZE = 28
-_HEAD = struct.Struct("!BBBBHH")
+# The sizes of packed addresses.
+IPV4_SIZE = 4
+IPV6_SIZE = 16
+_HEADER = struct.Struct("!BBBBHH")
+_CHECKSUM_START = 6
+_CHECKSUM_END = 8
 _V2_AUTH_SIZE = 8
 
 
@@ -66,19 +74,21 @@ def checksum(data: bytes) -> int:
 
 def message(advertisement: Advertisement) -> bytes:
     """Encode the advertisement with a zero checksum and no trailer. The HMAC covers these bytes."""
+    # The 16 bits before the checksum have the interval: in seconds for version 2, and in centiseconds for version 3.
     if advertisement.version == 2:
-        middle = (advertisement.auth_type << 8) | (advertisement.interval_ms // 1000)
-        tail = advertisement.auth_data
+        interval_field = (advertisement.auth_type << 8) | (advertisement.interval_ms // 1000)
+        auth_data = advertisement.auth_data
     else:
-        middle = advertisement.interval_ms // 10
-        tail = b""
-    first = (advertisement.version << 4) | ADVERTISEMENT
-    head = _HEAD.pack(first, advertisement.vrid, advertisement.priority, len(advertisement.addresses), middle, 0)
-    return head + b"".join(advertisement.addresses) + tail
+        interval_field = advertisement.interval_ms // 10
+        auth_data = b""
+    version_and_type = (advertisement.version << 4) | ADVERTISEMENT
+    count = len(advertisement.addresses)
+    header = _HEADER.pack(version_and_type, advertisement.vrid, advertisement.priority, count, interval_field, 0)
+    return header + b"".join(advertisement.addresses) + auth_data
 
 
 def encode(
-    advertisement: Advertisement, source: bytes, destination: bytes, trailer: bytes = b"", pseudo_header: bool = True
+    advertisement: Advertisement, source: bytes, destination: bytes, trailer: bytes = b"", *, pseudo_header: bool = True
 ) -> bytes:
     """Encode the IP payload of an advertisement. `source` and `destination` are packed addresses.
 
@@ -86,68 +96,99 @@ def encode(
     checksum. Set `pseudo_header` to False to omit it from version 3 over IPv4 too.
     """
     body = message(advertisement)
-    value = _sum(advertisement.version, body, trailer, source, destination, pseudo_header)
-    return body[:6] + value.to_bytes(2, "big") + body[8:] + trailer
+    pseudo_header = pseudo_header and advertisement.version == 3
+    value = _packet_checksum(body, trailer, source, destination, ipv4_pseudo_header=pseudo_header)
+    return body[:_CHECKSUM_START] + value.to_bytes(2, "big") + body[_CHECKSUM_END:] + trailer
 
 
-def decode(data: bytes, source: bytes, destination: bytes, verify: bool = True) -> Decoded:
+def peek_vrid(data: bytes) -> int | None:
+    """Return the VRID in an IP payload without validating it, or None if the payload is too short."""
+    return data[1] if len(data) > 1 else None
+
+
+def decode(data: bytes, source: bytes, destination: bytes, *, verify: bool = True) -> Decoded:
     """Parse and validate an IP payload. Set `verify` to False if the kernel has verified the checksum (IPv6)."""
-    if len(data) < _HEAD.size:
-        raise CodecError("length", f"packet is too short: {len(data)} bytes, expected at least {_HEAD.size}")
-    first, vrid, priority, count, middle, _ = _HEAD.unpack_from(data)
-    version = first >> 4
+    if len(data) < _HEADER.size:
+        raise CodecError("length", f"packet is too short: {len(data)} bytes, expected at least {_HEADER.size}")
+    version_and_type, vrid, priority, count, interval_field, _checksum = _HEADER.unpack_from(data)
+    version = version_and_type >> 4
+    packet_type = version_and_type & 0x0F
+    address_size = len(source)
     if version not in (2, 3):
         raise CodecError("version", f"unknown VRRP version {version}")
-    if first & 15 != ADVERTISEMENT:
-        raise CodecError("type", f"unknown VRRP packet type {first & 15}")
-    if version == 2 and len(source) != 4:
+    if packet_type != ADVERTISEMENT:
+        raise CodecError("type", f"unknown VRRP packet type {packet_type}")
+    if version == 2 and address_size != IPV4_SIZE:
         raise CodecError("version", "VRRP version 2 does not support IPv6")
-    size = len(source)
-    end = _HEAD.size + count * size + (_V2_AUTH_SIZE if version == 2 else 0)
-    if len(data) not in (end, end + TRAILER_SIZE):
+
+    addresses_end = _HEADER.size + count * address_size
+    body_end = addresses_end + _V2_AUTH_SIZE if version == 2 else addresses_end
+    if len(data) not in (body_end, body_end + TRAILER_SIZE):
         raise CodecError(
-            "length", f"got {len(data)} bytes, expected {end} or {end + TRAILER_SIZE} for {count} addresses"
+            "length", f"got {len(data)} bytes, expected {body_end} or {body_end + TRAILER_SIZE} for {count} addresses"
         )
-    addresses = tuple(data[at : at + size] for at in range(_HEAD.size, _HEAD.size + count * size, size))
+    offsets = range(_HEADER.size, addresses_end, address_size)
+    addresses = tuple(data[offset : offset + address_size] for offset in offsets)
+
     if version == 2:
-        auth_data = data[end - _V2_AUTH_SIZE : end]
-        advertisement = Advertisement(2, vrid, priority, (middle & 0xFF) * 1000, addresses, middle >> 8, auth_data)
+        auth_type, interval_s = divmod(interval_field, 256)
+        auth_data = data[addresses_end:body_end]
+        advertisement = Advertisement(version, vrid, priority, interval_s * 1000, addresses, auth_type, auth_data)
     else:
-        advertisement = Advertisement(3, vrid, priority, (middle & 0x0FFF) * 10, addresses)
-    trailer = data[end:]
-    pseudo_header = version == 3
+        interval_cs = interval_field & 0x0FFF
+        advertisement = Advertisement(version, vrid, priority, interval_cs * 10, addresses)
+
+    trailer = data[body_end:]
     if verify:
-        pseudo_header = _verify(version, data[:end], trailer, source, destination)
+        pseudo_header = _verify_checksum(version, data[:body_end], trailer, source, destination)
+    else:
+        pseudo_header = version == 3
     return Decoded(advertisement, trailer, pseudo_header)
 
 
-def _verify(version: int, data: bytes, trailer: bytes, source: bytes, destination: bytes) -> bool:
-    """Return whether the checksum includes the pseudo-header. Raises CodecError if it is invalid in both forms."""
-    given = int.from_bytes(data[6:8], "big")
-    body = data[:6] + b"\0\0" + data[8:]
-    for pseudo_header in (True, False) if version == 3 else (False,):
-        # In one's complement, 0xFFFF equals 0. _sum never returns 0xFFFF, because an advertisement is never all zeros.
-        if given % 0xFFFF == _sum(version, body, trailer, source, destination, pseudo_header):
-            return pseudo_header
-    raise CodecError("checksum", f"invalid checksum {given:#06x}")
+def _verify_checksum(version: int, body: bytes, trailer: bytes, source: bytes, destination: bytes) -> bool:
+    """Raise CodecError if the checksum is invalid. Otherwise, return whether it includes a pseudo-header.
+
+    For version 3 over IPv4, implementations differ in whether they include one, so both forms are accepted.
+    """
+    received = int.from_bytes(body[_CHECKSUM_START:_CHECKSUM_END], "big")
+    # In one's complement, 0xFFFF equals 0. The computed checksum is never 0xFFFF, because a body is never all zeros.
+    normalized = 0 if received == 0xFFFF else received
+    zeroed_body = body[:_CHECKSUM_START] + b"\0\0" + body[_CHECKSUM_END:]
+    if version == 3:
+        if normalized == _packet_checksum(zeroed_body, trailer, source, destination, ipv4_pseudo_header=True):
+            return True
+    if normalized == _packet_checksum(zeroed_body, trailer, source, destination, ipv4_pseudo_header=False):
+        return False
+    raise CodecError("checksum", f"invalid checksum {received:#06x}")
 
 
-def _sum(version: int, body: bytes, trailer: bytes, source: bytes, destination: bytes, pseudo_header: bool) -> int:
-    if len(source) == 16:
-        covered = body + trailer
-        head = source + destination + struct.pack("!IHBB", len(covered), 0, 0, PROTOCOL)
-        return checksum(head + covered)
-    if version == 3 and pseudo_header:
-        return checksum(source + destination + struct.pack("!BBH", 0, PROTOCOL, len(body)) + body)
+def _packet_checksum(
+    body: bytes, trailer: bytes, source: bytes, destination: bytes, *, ipv4_pseudo_header: bool
+) -> int:
+    """Compute the checksum of a body whose checksum field is zero. IPv6 always covers a pseudo-header and trailer."""
+    if len(source) == IPV6_SIZE:
+        payload = body + trailer
+        pseudo_header = source + destination + struct.pack("!IHBB", len(payload), 0, 0, PROTOCOL)
+        return checksum(pseudo_header + payload)
+    if ipv4_pseudo_header:
+        pseudo_header = source + destination + struct.pack("!BBH", 0, PROTOCOL, len(body))
+        return checksum(pseudo_header + body)
     return checksum(body)
 
 
-def pack(address: str) -> bytes:
+def pack_address(address: str) -> bytes:
     """Convert an IP address to 4 or 16 bytes, ignoring any prefix length."""
     host = address.partition("/")[0]
     return socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
 
 
-def text(address: bytes) -> str:
+def pack_sender(socket_address: tuple[Any, ...]) -> bytes:
+    """Convert the sender that `recvfrom` or `recvmsg` returns to 4 or 16 bytes, ignoring any zone such as "%eth0"."""
+    host, _, _zone = socket_address[0].partition("%")
+    return pack_address(host)
+
+
+def format_address(address: bytes) -> str:
     """Format a packed IP address (4 or 16 bytes) as text."""
-    return socket.inet_ntop(socket.AF_INET if len(address) == 4 else socket.AF_INET6, address)
+    return socket.inet_ntop(socket.AF_INET if len(address) == IPV4_SIZE else socket.AF_INET6, address)

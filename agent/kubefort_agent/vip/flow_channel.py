@@ -10,51 +10,55 @@ from collections.abc import Callable, Iterator
 from kubefort.model.network.vip import CONNECTIONS_PORT, VipFile
 
 from kubefort_agent.vip.auth import AuthError
-from kubefort_agent.vip.codec import pack, text
+from kubefort_agent.vip.codec import IPV4_SIZE, format_address, pack_address, pack_sender
 from kubefort_agent.vip.flow_messages import Codec, Message
 
 _SO_SNDBUFFORCE = 32
 _SO_RCVBUFFORCE = 33
 _IP_RECVTTL = 12
+_BUFFER_SIZE = 2 << 20
 # As for advertisements, this TTL proves that the sender is on the same network.
 _TTL = 255
 
 
 class FlowChannel:
-    """Sends and receives messages without blocking. `sequence` returns the next sequence number of this router."""
+    """Sends and receives messages without blocking. `rejected` counts the invalid ones."""
 
-    def __init__(self, config: VipFile, sequence: Callable[[], int]) -> None:
+    def __init__(self, config: VipFile, next_sequence_number: Callable[[], int]) -> None:
         self.config = config
         self.codec = Codec()
         self.rejected = 0
-        self._sequence = sequence
+        self._next_sequence_number = next_sequence_number
         self._socket: socket.socket | None = None
         self._source = b""
-        self._scope: tuple[int, ...] = ()
+        # What a socket address has after the port: nothing for IPv4, and the flow label and interface index for IPv6.
+        self._ipv6_scope: tuple[int, ...] = ()
 
     def open(self) -> None:
         """Listen on the router's source address, unless the socket is open. Raises OSError."""
         if self._socket is not None:
             return
-        self._source = pack(self.config.source)
-        if len(self._source) == 4:
+        self._source = pack_address(self.config.source)
+        if len(self._source) == IPV4_SIZE:
             family = socket.AF_INET
             level = socket.IPPROTO_IP
-            options = (socket.IP_TTL, _IP_RECVTTL)
-            self._scope = ()
+            set_ttl_option = socket.IP_TTL
+            receive_ttl_option = _IP_RECVTTL
+            self._ipv6_scope = ()
         else:
             family = socket.AF_INET6
             level = socket.IPPROTO_IPV6
-            options = (socket.IPV6_UNICAST_HOPS, socket.IPV6_RECVHOPLIMIT)
-            self._scope = (0, socket.if_nametoindex(self.config.vrrp_interface or self.config.interface))
-        with contextlib.ExitStack() as on_error:
-            udp = on_error.enter_context(socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
-            udp.setsockopt(level, options[0], _TTL)
-            udp.setsockopt(level, options[1], 1)
-            for buffer in (_SO_SNDBUFFORCE, _SO_RCVBUFFORCE):
-                udp.setsockopt(socket.SOL_SOCKET, buffer, 2 << 20)
-            udp.bind((self.config.source, CONNECTIONS_PORT, *self._scope))
-            on_error.pop_all()
+            set_ttl_option = socket.IPV6_UNICAST_HOPS
+            receive_ttl_option = socket.IPV6_RECVHOPLIMIT
+            self._ipv6_scope = (0, socket.if_nametoindex(self.config.vrrp_interface or self.config.interface))
+        with contextlib.ExitStack() as close_on_failure:
+            udp = close_on_failure.enter_context(socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
+            udp.setsockopt(level, set_ttl_option, _TTL)
+            udp.setsockopt(level, receive_ttl_option, 1)
+            udp.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _BUFFER_SIZE)
+            udp.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_SIZE)
+            udp.bind((self.config.source, CONNECTIONS_PORT, *self._ipv6_scope))
+            close_on_failure.pop_all()
         self._socket = udp
 
     def close(self) -> None:
@@ -65,9 +69,9 @@ class FlowChannel:
     def send(self, message: Message, to: bytes) -> None:
         """Send a message. One that cannot be sent is lost like any other."""
         if self._socket is not None:
-            data = self.codec.encode(self.config, message, self._sequence(), self._source, to)
+            data = self.codec.encode(self.config, message, self._next_sequence_number(), self._source, to)
             with contextlib.suppress(OSError):
-                self._socket.sendto(data, (text(to), CONNECTIONS_PORT, *self._scope))
+                self._socket.sendto(data, (format_address(to), CONNECTIONS_PORT, *self._ipv6_scope))
 
     def receive(self, limit: int) -> Iterator[tuple[bytes, Message]]:
         """Read up to `limit` datagrams, and yield the sender and the message of each valid one."""
@@ -78,9 +82,10 @@ class FlowChannel:
                 data, ancillary, _, address = self._socket.recvmsg(2048, 64)
             except OSError:
                 return
-            sender = pack(address[0].partition("%")[0])
-            routed = [int.from_bytes(value, sys.byteorder) for _, _, value in ancillary] != [_TTL]
-            if routed or (self.config.peers and sender not in map(pack, self.config.peers)):
+            sender = pack_sender(address)
+            # The TTL is the only ancillary data that the socket has asked for.
+            ttls = [int.from_bytes(value, sys.byteorder) for _, _, value in ancillary]
+            if ttls != [_TTL] or not self._is_allowed_sender(sender):
                 self.rejected += 1
                 continue
             try:
@@ -89,3 +94,7 @@ class FlowChannel:
                 self.rejected += 1
                 continue
             yield sender, message
+
+    def _is_allowed_sender(self, sender: bytes) -> bool:
+        """Return whether the sender is a configured peer. A group that uses multicast has none, and allows any."""
+        return not self.config.peers or any(pack_address(peer) == sender for peer in self.config.peers)

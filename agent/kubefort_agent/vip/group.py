@@ -9,10 +9,14 @@ import msgspec
 from kubefort.model.network.vip import ForeignRouter, PeerStatus, VipFile
 
 from kubefort_agent.vip import auth, codec
-from kubefort_agent.vip.codec import Advertisement, CodecError
+from kubefort_agent.vip.codec import IPV6_SIZE, TTL, Advertisement, CodecError
 from kubefort_agent.vip.sockets import Packet
 
 _MAX_ROUTERS = 64
+# A longer gap between two advertisements is not packet loss: another router was the master in the meantime.
+_MAX_LOST_IN_A_ROW = 49
+# The causes of a rejection that point to a router outside this group.
+_FOREIGN_ROUTER_CAUSES = ("vrid", "addresses", "auth-forged", "wrong-source")
 # To change one of these settings, a backup leaves the group and joins it again. For the master, see Loop.reload.
 REJOIN_FIELDS = (
     "interface",
@@ -60,59 +64,64 @@ class Group:
         self.routers: dict[bytes, Router] = {}
         self.rejected: dict[str, int] = {}
         self.foreign_routers: dict[bytes, ForeignRouter] = {}
-        self.received = self.lost = 0
-        self.ignored_vrid = 0
+        self.received = 0
+        self.lost = 0
+        # The VRID of the Service addresses, whose advertisements are dropped without being counted.
+        self.ignored_vrid: int | None = None
+        # Whether the checksum of the last VRRPv3 advertisement over IPv4 included a pseudo-header.
         self.pseudo_header: bool | None = None
         self.configure(config)
 
     def configure(self, config: VipFile) -> None:
         """Apply new settings and keep the known routers and counters."""
         self.config = config
-        self.source = codec.pack(config.source)
-        self.peers = frozenset(codec.pack(peer) for peer in config.peers)
-        self.addresses = tuple(codec.pack(address) for address in config.addresses)
+        self.source = codec.pack_address(config.source)
+        self.peers = frozenset(codec.pack_address(peer) for peer in config.peers)
+        self.addresses = tuple(codec.pack_address(address) for address in config.addresses)
         self.keys = {key.id: bytes.fromhex(key.secret) for key in config.auth.keys}
-        self.verifier.mode, self.verifier.keys = config.auth.mode, self.keys
+        self.verifier.mode = config.auth.mode
+        self.verifier.keys = self.keys
 
-    def next_advertisement(self, priority: int, offer: bool = False) -> tuple[Advertisement, bytes]:
+    def next_advertisement(self, priority: int, *, offer: bool = False) -> tuple[Advertisement, bytes]:
         """Build the next advertisement and its trailer. The trailer is empty if the mode sends no authentication."""
         config = self.config
-        interval = config.interval_ms + (OFFER_MARKER_MS if offer else 0)
-        advertisement = Advertisement(config.version, config.vrid, priority, interval, self.addresses)
-        key_id = config.auth.send_key_id
-        if config.auth.mode not in ("permissive", "enforce") or key_id is None:
+        interval_ms = config.interval_ms
+        if offer:
+            interval_ms += OFFER_MARKER_MS
+        advertisement = Advertisement(config.version, config.vrid, priority, interval_ms, self.addresses)
+        key_id = config.auth.signing_key_id
+        if key_id is None:
             return advertisement, b""
-        return advertisement, auth.trailer(
-            key_id, self.keys[key_id], self.sequence.next(time.time()), advertisement, self.source
-        )
+        sequence_number = self.sequence.next(time.time())
+        return advertisement, auth.trailer(key_id, self.keys[key_id], sequence_number, advertisement, self.source)
 
     def receive(self, packet: Packet, now: float) -> ReceivedAdvertisement | None:
         """Validate one packet. If it is rejected, count it by cause and return None."""
-        if self.config.vrid != self.ignored_vrid > 0 and packet.payload[1:2] == bytes((self.ignored_vrid,)):
+        vrid = codec.peek_vrid(packet.payload)
+        if vrid is not None and vrid == self.ignored_vrid and vrid != self.config.vrid:
             return None
         try:
-            decoded, offset = self._check(packet)
+            self._validate_headers(packet, vrid)
+            decoded = codec.decode(
+                packet.payload, packet.source, packet.destination, verify=not packet.checksum_verified
+            )
+            self._validate_advertisement(decoded.advertisement)
+            clock_offset = self.verifier.check(decoded, packet.source, time.time())
         except (CodecError, auth.AuthError) as error:
-            self.rejected[error.cause] = self.rejected.get(error.cause, 0) + 1
-            if (
-                error.cause in ("vrid", "addresses", "auth-forged", "wrong-source")
-                and len(self.foreign_routers) < _MAX_ROUTERS
-            ):
-                self.foreign_routers[packet.source] = ForeignRouter(
-                    address=codec.text(packet.source), cause=error.cause, message=str(error)
-                )
+            self._record_rejection(packet.source, error)
             return None
+
         advertisement = decoded.advertisement
         self.received += 1
         if advertisement.version == 3 and not packet.checksum_verified:
             self.pseudo_header = decoded.pseudo_header
-        router = self._track(packet.source, advertisement, offset, now)
-        offer = (
+        router = self._update_router(packet.source, advertisement, clock_offset, now)
+        is_offer = (
             advertisement.version == 3
-            and not advertisement.priority
+            and advertisement.priority == 0
             and advertisement.interval_ms == router.interval_ms + OFFER_MARKER_MS
         )
-        return ReceivedAdvertisement(packet.source, advertisement.priority, router.interval_ms / 1000, offer)
+        return ReceivedAdvertisement(packet.source, advertisement.priority, router.interval_ms / 1000, is_offer)
 
     def count_rejected(self, packets: Iterable[Packet], unread: int, now: float) -> None:
         """Count the packets that the BPF socket filter rejected, and the `unread` ones lost to a full buffer."""
@@ -121,55 +130,72 @@ class Group:
         if unread:
             self.rejected["overflow"] = self.rejected.get("overflow", 0) + unread
 
-    def _check(self, packet: Packet) -> tuple[codec.Decoded, float | None]:
-        if len(packet.payload) > 1 and packet.payload[1] not in self.config.vrids:
-            raise CodecError("vrid", f"advertisement for another group (VRID {packet.payload[1]})")
+    def _validate_headers(self, packet: Packet, vrid: int | None) -> None:
+        """Raise CodecError if the VRID, the TTL or the sender shows that the packet is not for this router."""
+        if vrid is not None and vrid not in self.config.vrids:
+            raise CodecError("vrid", f"advertisement for another group (VRID {vrid})")
         # keepalived sends IPv6 unicast with the host's default hop limit.
-        if packet.ttl != 255 and not (self.peers and len(packet.source) == 16):
+        is_ipv6_unicast = bool(self.peers) and len(packet.source) == IPV6_SIZE
+        if packet.ttl != TTL and not is_ipv6_unicast:
             raise CodecError("ttl", f"TTL is {packet.ttl}, expected 255: the packet was routed from another network")
         if packet.source == self.source:
             raise CodecError("own-source", "the source address is this host's own address")
         if self.peers and packet.source not in self.peers:
             raise CodecError("wrong-source", "the sender is not a configured peer")
-        decoded = codec.decode(packet.payload, packet.source, packet.destination, verify=not packet.checksum_verified)
-        advertisement = decoded.advertisement
+
+    def _validate_advertisement(self, advertisement: Advertisement) -> None:
+        """Raise CodecError if the version, the interval or the addresses do not match this group."""
         if advertisement.version != self.config.version:
             raise CodecError("version", f"VRRP version is {advertisement.version}, expected {self.config.version}")
-        if advertisement.interval_ms == 0 or (
-            advertisement.version == 2 and advertisement.interval_ms != self.config.interval_ms
-        ):
+        # Version 2 requires the same interval on all routers. In version 3, the backups adopt that of the master.
+        intervals_conflict = advertisement.version == 2 and advertisement.interval_ms != self.config.interval_ms
+        if advertisement.interval_ms == 0 or intervals_conflict:
             raise CodecError(
                 "interval",
                 f"advertisement interval is {advertisement.interval_ms} ms, expected {self.config.interval_ms} ms",
             )
         # One shared address is enough, because the routers' lists differ briefly while an address is being added.
-        if not set(self.addresses) & set(advertisement.addresses):
-            addresses = ", ".join(codec.text(address) for address in advertisement.addresses)
+        if set(self.addresses).isdisjoint(advertisement.addresses):
+            addresses = ", ".join(codec.format_address(address) for address in advertisement.addresses)
             raise CodecError("addresses", f"same VRID {advertisement.vrid} but different addresses: {addresses}")
-        return decoded, self.verifier.check(decoded, packet.source, time.time())
 
-    def _track(self, source: bytes, advertisement: Advertisement, offset: float | None, now: float) -> Router:
+    def _record_rejection(self, source: bytes, error: CodecError | auth.AuthError) -> None:
+        self.rejected[error.cause] = self.rejected.get(error.cause, 0) + 1
+        if error.cause in _FOREIGN_ROUTER_CAUSES and len(self.foreign_routers) < _MAX_ROUTERS:
+            self.foreign_routers[source] = ForeignRouter(
+                address=codec.format_address(source), cause=error.cause, message=str(error)
+            )
+
+    def _update_router(
+        self, source: bytes, advertisement: Advertisement, clock_offset: float | None, now: float
+    ) -> Router:
+        """Record a valid advertisement in the state of its sender, and return that state."""
         router = self.routers.get(source)
         if router is None:
             if len(self.routers) >= _MAX_ROUTERS:
-                del self.routers[min(self.routers, key=lambda address: self.routers[address].last_seen)]
-            router = self.routers[source] = Router(now, advertisement.priority, advertisement.interval_ms)
-        elif router.priority and advertisement.priority:
+                longest_silent = min(self.routers, key=lambda address: self.routers[address].last_seen)
+                del self.routers[longest_silent]
+            router = Router(now, advertisement.priority, advertisement.interval_ms)
+            self.routers[source] = router
+        elif router.priority != 0 and advertisement.priority != 0:
+            # The sender was the master and still is, so it has advertised once in each interval.
             missed = round((now - router.last_seen) * 1000 / router.interval_ms) - 1
-            # A longer gap is not packet loss: another router was the master in the meantime.
-            self.lost += missed if 0 < missed < 50 else 0
-        if advertisement.priority:
+            if 0 < missed <= _MAX_LOST_IN_A_ROW:
+                self.lost += missed
+
+        # At priority 0, the interval may include OFFER_MARKER_MS.
+        if advertisement.priority != 0:
             router.interval_ms = advertisement.interval_ms
         router.last_seen = now
         router.priority = advertisement.priority
-        router.clock_offset = offset
+        router.clock_offset = clock_offset
         router.adverts += 1
         return router
 
     def peer_statuses(self, now: float) -> tuple[PeerStatus, ...]:
         return tuple(
             PeerStatus(
-                address=codec.text(address),
+                address=codec.format_address(address),
                 priority=router.priority,
                 interval_ms=router.interval_ms,
                 ago_s=round(now - router.last_seen, 3),

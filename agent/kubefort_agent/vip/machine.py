@@ -4,11 +4,12 @@
          ▲                    ▲ ◀──higher priority, or handover──┘
          └──shutdown, link down┴── from both states
 
-It extends the RFC in these ways, and lets the backups take turns (`_turn`):
+It extends the RFC in these ways:
 
+- Backups wait in the order of their priorities, so that only one of them takes over (`_backups_ahead`).
 - An unhealthy router lowers its priority instead of leaving the group.
-- A router whose server is only slow lowers it less. A backup that is doing better takes over, with a drain. It
-  starts with the highest priority, so that the takeover stands if the server has just recovered.
+- A router whose server is only slow lowers it less. A backup that is doing better "relieves" it: it takes over, with a
+  drain. It starts with the highest priority, so that the takeover stands if the server has just recovered.
 - In a planned handover, the master keeps the VIP until it receives an advertisement from its successor.
 - A master whose own timer fires far too late releases the VIP first, and then listens for another master.
 - A master steps down if a lower-priority master keeps ignoring its advertisements. That indicates one-way packet loss
@@ -23,29 +24,49 @@ from enum import Enum
 import msgspec
 from kubefort.model.network.vip import VipFile
 
-from kubefort_agent.vip.codec import pack
+from kubefort_agent.vip.codec import pack_address
 
+# What a router subtracts from its priority while its server is down, and while it is slow.
 HEALTH_PENALTY = 100
-# The configured priorities in a group should be close together, so a gap this large means a failed health check.
-HEALTH_GAP = HEALTH_PENALTY // 2
 SLOW_PENALTY = 30
+# The configured priorities in a group should be close together, so a gap this large reveals the master's penalty.
+HEALTH_GAP = HEALTH_PENALTY // 2
 SLOW_GAP = SLOW_PENALTY // 2
+
+# A master advertises this priority to say that it is leaving.
+LEAVING_PRIORITY = 0
+# A router that has relieved a slow master advertises this priority for RELIEF_TAKE_S.
 TAKE_PRIORITY = 255
+RELIEF_TAKE_S = 1.0
+# How long after its server has recovered a master may still be relieved. A backup that has decided to take over cannot
+# cancel that while it waits for the kernel's RTNL lock.
+LATE_RELIEF_S = 5.0
+
+# After this many advertisements from a lower-priority master, a master steps down for at least IGNORED_HOLD_S.
 MAX_IGNORED_ADVERTS = 8
 IGNORED_HOLD_S = 30.0
+
 OFFER_TIMEOUT_S = 1.0
 PREPARE_TIMEOUT_S = 0.3
 # A master that has made no offer keeps the VIP, so its successor can wait for nft on a busy host.
 PREPARE_LIMIT_S = 10.0
-RELIEF_TAKE_S = 1.0
-# A backup that has decided to take over cannot turn back while it waits for the kernel's RTNL lock.
-LATE_RELIEF_S = 5.0
 
-_HIGHEST_IN_TURN = 254
-# Lower priorities were chosen for another reason, and their skew times keep them apart.
-_LOWEST_IN_TURN = 246
-# The last turn must come before the skew time of an unhealthy router, which is 0.4 intervals.
-_LAST_TURN = 3
+_SKEW_MARGIN_S = 0.05
+_ADDRESS_CONFLICT_RETRY_S = 1.0
+# Backups take over 3 intervals after the last advertisement, which is 2 intervals after the master's deadline.
+_LATE_INTERVALS = 2
+_VERY_LATE_INTERVALS = 6
+
+# Backups with these priorities wait in order. Lower priorities were chosen for another reason, and their skew times
+# keep them apart.
+_HIGHEST_ORDERED_PRIORITY = 254
+_LOWEST_ORDERED_PRIORITY = 246
+# The last backup must act before the skew time of an unhealthy router, which is 0.4 intervals.
+_MAX_BACKUPS_AHEAD = 3
+_RELIEF_SPACING_S = 0.2
+
+# The time of an event that has not happened yet.
+_LONG_AGO = -math.inf
 
 
 class State(Enum):
@@ -110,7 +131,7 @@ def settings(config: VipFile) -> RouterSettings:
     """Extract the settings of the state machine from the configuration file."""
     return RouterSettings(
         priority=config.priority,
-        source=pack(config.source),
+        source=pack_address(config.source),
         interval=config.interval_ms / 1000,
         version=config.version,
         preempt=config.preempt,
@@ -120,62 +141,104 @@ def settings(config: VipFile) -> RouterSettings:
     )
 
 
+class _LiveMaster(msgspec.Struct, frozen=True):
+    """A master that can still serve its connections. It counts as alive until `alive_until`."""
+
+    address: bytes
+    alive_until: float
+
+
+class _PendingTakeover(msgspec.Struct, frozen=True):
+    """A takeover from the router at the address `master` that waits for the Prepare action to finish."""
+
+    master: bytes
+    reason: str
+
+
 class StateMachine:
     """One virtual router. At `deadline`, first pass in all received advertisements, then call `timer`.
 
+    Each event is a method that returns the actions which the caller must perform, in order.
+
     Attributes:
+        deadline: When the master down timer (backup) or the advertisement timer (master) fires. None outside the group.
         healthy: False if the server is down. A server that is only `slow` counts as healthy.
         takeover_delay: How long a master must have been slow before this router takes over, or None for never. The
             caller keeps it up to date.
-        predecessor: The live master for which this master prepared its takeover, or b"".
+        predecessor: The live master for which this master prepared its takeover, or None.
         relieved: Whether the router that took over did so for a slow server that has recovered since.
         unhealthy_master_at: When this router last heard a master that was slow or unhealthy.
     """
 
-    # Each of these is set on entry to the state that uses it: by `startup`, `_become_master` or `_hand_over`.
+    # Set by `startup` and `_become_backup`: the advertisement interval of the current master.
     master_interval: float
-    _grace_used: bool
-    _sent_at: float
+    # Set by `_become`: whether the master down timer may be extended once if it fires late.
+    _may_extend_timer: bool
+    # Set by `_become_master`.
+    _advertised_at: float
     _claimed_at: float
     _announced_at: float
+    # The advertisements of a lower-priority master, each of which shows that it has ignored this one.
     _ignored_count: int
     _ignored_since: float
-    _offer_until: float
+    # Set by `_hand_over`.
     _offer: Send
+    _offer_until: float
 
-    def __init__(self, settings: RouterSettings, healthy: bool) -> None:
+    def __init__(self, settings: RouterSettings, *, healthy: bool) -> None:
         self.settings = settings
-        self.healthy = healthy
-        self.slow = False
-        self.takeover_delay: float | None = None
-        self.predecessor = b""
-        self.relieved = False
-        self.unhealthy_master_at = self._recovered_at = -math.inf
         self.state = State.INITIALIZE
-        self.deadline: float | None = None
         self.reason = "not started"
+        self.deadline: float | None = None
         self.transitions = 0
         self.late_timers = 0
         self.handing_over = False
         self.stopping = False
-        self._preparing: tuple[bytes, str] | None = None
-        self._live_master: tuple[bytes, float] | None = None
-        self._slow_since = math.inf
-        self._relieving = self._offered = False
+
+        # This host's server.
+        self.healthy = healthy
+        self.slow = False
+        self.relieved = False
+        self._recovered_at = _LONG_AGO
+
+        # What a backup knows about the master.
+        self.unhealthy_master_at = _LONG_AGO
+        self._live_master: _LiveMaster | None = None
+        self._master_slow_since: float | None = None
+        self._master_is_leaving = False
+
+        # Taking over from a live master.
+        self.takeover_delay: float | None = None
+        self.predecessor: bytes | None = None
+        self._pending_takeover: _PendingTakeover | None = None
+        self._relieving = False
         self._prepare_until = 0.0
-        self._preempt_from = self._hold_until = self._ignored_until = self._take_until = 0.0
+        self._take_priority_until = 0.0
+
+        # When this router may preempt again: after its start, after a handover, and after it was ignored as a master.
+        self._startup_hold_until = 0.0
+        self._handover_hold_until = 0.0
+        self._ignored_hold_until = 0.0
 
     @property
     def preparing(self) -> bool:
-        return self._preparing is not None
+        """Return whether a takeover waits for `prepared`."""
+        return self._pending_takeover is not None
 
     def priority(self, now: float) -> int:
         """Return the priority that this router advertises at time `now`."""
-        if now < self._take_until:
+        if now < self._take_priority_until:
             return TAKE_PRIORITY
-        return max(1, self.settings.priority - (self.slow * SLOW_PENALTY if self.healthy else HEALTH_PENALTY))
+        priority = self.settings.priority
+        if not self.healthy:
+            priority -= HEALTH_PENALTY
+        elif self.slow:
+            priority -= SLOW_PENALTY
+        # Priority 0 is reserved for leaving.
+        return max(1, priority)
 
     def skew_time(self, now: float) -> float:
+        """Return Skew_Time in seconds. It is shorter for a higher priority, so the best backup acts first."""
         unit = self.master_interval if self.settings.version == 3 else 1.0
         return (256 - self.priority(now)) / 256 * unit
 
@@ -184,45 +247,49 @@ class StateMachine:
         return 3 * self.master_interval + self.skew_time(now)
 
     def startup(self, now: float) -> list[Action]:
+        """Join the group as a backup."""
         self.master_interval = self.settings.interval
-        self._preempt_from = now + self.settings.preempt_delay
+        self._startup_hold_until = now + self.settings.preempt_delay
         self._become(State.BACKUP, "started, listening for a master")
         self.deadline = now + self.master_down_interval(now)
         return []
 
     def leave(self, reason: str) -> list[Action]:
         """Leave the group immediately, without sending an advertisement."""
-        held = self.state is State.MASTER
+        was_master = self.state is State.MASTER
         self._become(State.INITIALIZE, reason)
         self.deadline = None
-        return [ReleaseVip()] if held else []
+        return [ReleaseVip()] if was_master else []
 
     def shutdown(self, now: float) -> list[Action]:
         """Leave the group. A master first waits for a successor or a timeout. Done when the state is INITIALIZE."""
         self.stopping = True
         if self.state is not State.MASTER:
             return self.leave("stopped")
-        return self._hand_over(now, None)
+        return self._hand_over(now, to=None)
 
     def move(self, now: float, to: bytes | None) -> list[Action]:
         """Offer the VIP to the router `to` (None: to any backup), and keep it until the successor advertises."""
-        return self._hand_over(now, to) if self.state is State.MASTER else []
+        if self.state is not State.MASTER:
+            return []
+        return self._hand_over(now, to)
 
     def prepared(self, now: float) -> list[Action]:
         """Continue the takeover after the Prepare action has finished or failed."""
-        if self.state is not State.BACKUP or self._preparing is None:
+        if self.state is not State.BACKUP or self._pending_takeover is None:
             return []
         if self._relieving:
-            self._take_until = now + RELIEF_TAKE_S
-        return self._become_master(now, self._preparing[1])
+            self._take_priority_until = now + RELIEF_TAKE_S
+        return self._become_master(now, self._pending_takeover.reason)
 
     def reconfigure(self, now: float, settings: RouterSettings) -> list[Action]:
         """Apply settings that can change without leaving the group: priority, interval and preemption."""
         self.settings = settings
         return self._advertise_if_master(now)
 
-    def health(self, now: float, healthy: bool, slow: bool = False) -> list[Action]:
-        if (healthy, slow) == (self.healthy, self.slow):
+    def set_health(self, now: float, *, healthy: bool, slow: bool = False) -> list[Action]:
+        """Record the health of this host's server. If it has changed, a master advertises its new priority at once."""
+        if healthy == self.healthy and slow == self.slow:
             return []
         if self.slow:
             self._recovered_at = now
@@ -230,204 +297,347 @@ class StateMachine:
         self.slow = slow
         return self._advertise_if_master(now)
 
-    def receive(self, now: float, source: bytes, priority: int, interval: float, offer: bool = False) -> list[Action]:
+    def receive(
+        self, now: float, source: bytes, priority: int, interval: float, *, offer: bool = False
+    ) -> list[Action]:
         """Handle a valid advertisement. `interval` is the sender's interval in seconds. See Send for `offer`."""
-        # Backups take over 3 intervals after the last advertisement, which is 2 intervals after the deadline.
-        released = self._step_back(now) if self._is_late(now, 2) else []
+        actions: list[Action] = []
+        if self._is_late_master(now, _LATE_INTERVALS):
+            # This router was silent for so long that the sender had reason to take over.
+            actions += self._step_down_after_stall(now)
         if self.state is State.BACKUP:
-            return released + self._receive_as_backup(now, source, priority, interval, offer)
-        if self.state is State.MASTER:
-            return released + self._receive_as_master(now, source, priority, interval)
-        return released
+            actions += self._receive_as_backup(now, source, priority, interval, offer=offer)
+        elif self.state is State.MASTER:
+            actions += self._receive_as_master(now, source, priority, interval)
+        return actions
 
     def timer(self, now: float) -> list[Action]:
+        """Fire the timer of the current state, if it is due."""
         if self.deadline is None or now < self.deadline:
             return []
-        late = now - self.deadline
         if self.state is State.BACKUP:
-            if late > self.master_down_interval(now):
-                self.late_timers += 1
-                self._preparing = None
-                self.deadline = now + self.master_down_interval(now)
-                return []
-            if self._relieving:  # The slow master has gone silent, so there is nothing to forward.
-                self._preparing = None
-                self._relieving = False
-                self._live_master = None
-            if self._preparing is not None:
-                return self._become_master(now, self._preparing[1])
-            if late > self.master_interval / 8 and not self._grace_used and not self._master_is_alive(now):
-                # A network or hypervisor stall that delayed this timer may also have delayed the master's packets.
-                self._grace_used = True
-                self.late_timers += 1
-                self.deadline = now + self.master_interval / 2
-                return []
-            return self._take_over(
-                now, f"no advertisement from a master for {self.master_down_interval(now) * 1000:.0f} ms"
-            )
-        # No advertisement was waiting, so the backups were probably held up too, as on a busy hypervisor. After a
-        # longer time they wait for a whole master down interval, and the host may have lost packets.
-        if self._is_late(now, 6):
-            return self._step_back(now)
-        self.late_timers += self._is_late(now, 2)
-        if self.handing_over and now >= self._offer_until:
-            if self.stopping:
-                return [Send(0), *self.leave("stopped, no backup took over")]
-            self._become(State.MASTER, "handover timed out, no backup took over")
-        # Repeat an offer: it may have been lost, and this advertisement cancels one that has not been acted on.
-        again = [self._offer] if self.handing_over and now < self._offer_until - PREPARE_TIMEOUT_S else []
-        return [*self._advertise(now, self.deadline), *again]
+            return self._on_master_down_timer(now, late_s=now - self.deadline)
+        return self._on_advertisement_timer(now)
 
     def postpone(self, seconds: float) -> None:
         """Delay the master's next advertisement by `seconds`, because a slow claim delayed the previous one."""
         if self.state is State.MASTER and self.deadline is not None:
             self.deadline += seconds
-            self._take_until += seconds
+            self._take_priority_until += seconds
 
     def address_conflict(self, now: float, reason: str) -> None:
         """Stay a backup for another second, because a host outside the group uses the VIP."""
         self._become(State.BACKUP, reason)
-        self.deadline = now + 1.0
+        self.deadline = now + _ADDRESS_CONFLICT_RETRY_S
+
+    # The Backup state.
+
+    def _on_master_down_timer(self, now: float, late_s: float) -> list[Action]:
+        """Take over, unless the timer fired so late that this host, and not the master, may have stalled."""
+        if late_s > self.master_down_interval(now):
+            # This host was suspended, so its knowledge of the master is out of date. Listen again.
+            self.late_timers += 1
+            self._pending_takeover = None
+            self.deadline = now + self.master_down_interval(now)
+            return []
+
+        if self._relieving:
+            # The slow master has gone silent, so there is nothing to forward.
+            self._pending_takeover = None
+            self._relieving = False
+            self._live_master = None
+        if self._pending_takeover is not None:
+            # The Prepare action has timed out. Take over without waiting for it.
+            return self._become_master(now, self._pending_takeover.reason)
+
+        was_delayed = late_s > self.master_interval / 8
+        if was_delayed and self._may_extend_timer and not self._master_is_alive(now):
+            # A network or hypervisor stall that delayed this timer may also have delayed the master's packets.
+            self._may_extend_timer = False
+            self.late_timers += 1
+            self.deadline = now + self.master_interval / 2
+            return []
+
+        silence_ms = self.master_down_interval(now) * 1000
+        return self._take_over(now, f"no advertisement from a master for {silence_ms:.0f} ms")
 
     def _receive_as_backup(
-        self, now: float, source: bytes, priority: int, interval: float, offer: bool
+        self, now: float, source: bytes, priority: int, interval: float, *, offer: bool
     ) -> list[Action]:
-        slow = SLOW_GAP <= self.settings.priority - priority < HEALTH_GAP
-        self._slow_since = min(self._slow_since, now) if slow else math.inf
-        if self.settings.priority - priority >= SLOW_GAP:
-            self.unhealthy_master_at = now
-        if self._preparing is not None and source == self._preparing[0]:
-            if not self._relieving and self._keeps_preparing(now, priority, interval):
-                return []
-            if self._relieving and slow:  # A takeover without forwarding would break connections.
+        """Continue a pending takeover from the sender. Otherwise, follow the sender or start to preempt it."""
+        self._record_master_health(now, priority)
+
+        if self._pending_takeover is not None and source == self._pending_takeover.master:
+            if not self._relieving:
+                self._set_prepare_timeout(now, priority, interval)
+                if self._master_is_leaving or priority <= self.priority(now):
+                    return []
+            elif self._master_slow_since is not None:
+                # Keep waiting for `prepared`: a takeover without forwarding would break connections.
                 self.deadline = now + self.master_down_interval(now)
                 return []
-        self._preparing = None
-        self._grace_used = self._relieving = False
-        self._offered = priority == 0
-        if priority == 0:
-            self._live_master = (source, now + OFFER_TIMEOUT_S) if offer else None
-            # The master has announced that it is leaving, so do not extend the wait for it.
-            self._grace_used = True
+
+        # Any pending takeover is cancelled: the master has recovered or failed, or another backup was faster.
+        self._pending_takeover = None
+        self._relieving = False
+        self._master_is_leaving = priority == LEAVING_PRIORITY
+
+        if self._master_is_leaving:
+            self._live_master = _LiveMaster(source, now + OFFER_TIMEOUT_S) if offer else None
+            self._may_extend_timer = False
             self.deadline = now + self.skew_time(now)
             return []
-        # Do not forward connections to an unhealthy master. If they are reset, the clients reconnect to this host.
-        self._live_master = None if self._is_unhealthy(now, priority) else (source, now + 2 * interval)
-        own = self.priority(now)
-        if priority >= own or not self._preempts(now, priority):
-            self.master_interval = interval
-            self.deadline = now + self.master_down_interval(now) + _turn_after_silence(own, priority, interval)
-            return self._relieve(now, priority) if slow else []
-        # Preempt the live master: let the master down timer expire, and do not extend it.
-        self._grace_used = True
-        if self._is_unhealthy(now, priority) and self.deadline is not None:
-            wait = _turn_after_failed_check(own, priority + HEALTH_PENALTY, interval)
-            self.deadline = min(self.deadline, now + wait + self.skew_time(now))
+
+        if self._is_master_unhealthy(now, priority):
+            # Do not forward connections to an unhealthy master. If they are reset, the clients reconnect to this host.
+            self._live_master = None
+        else:
+            self._live_master = _LiveMaster(source, now + 2 * interval)
+
+        if priority >= self.priority(now) or not self._may_preempt(now, priority):
+            self._follow_master(now, priority, interval)
+            return self._relieve_if_slow(now, priority)
+        self._start_preempting(now, priority, interval)
         return []
 
-    def _keeps_preparing(self, now: float, priority: int, interval: float) -> bool:
-        """Wait for `prepared` while the master serves. Return False if this router would no longer preempt it."""
-        if priority == 0 and not self._offered:
-            self._offered = True
+    def _record_master_health(self, now: float, master_priority: int) -> None:
+        """Infer from the master's priority whether its server is slow or down, and record since when."""
+        gap = self.settings.priority - master_priority
+        master_is_slow = SLOW_GAP <= gap < HEALTH_GAP
+        if not master_is_slow:
+            self._master_slow_since = None
+        elif self._master_slow_since is None:
+            self._master_slow_since = now
+        if gap >= SLOW_GAP:
+            self.unhealthy_master_at = now
+
+    def _set_prepare_timeout(self, now: float, master_priority: int, interval: float) -> None:
+        """Set how long a pending takeover still waits for `prepared`, after an advertisement from the master."""
+        if self._master_is_leaving:
+            # The timeout has started with the master's first offer.
+            return
+        if master_priority == LEAVING_PRIORITY:
+            self._master_is_leaving = True
             self.deadline = now + PREPARE_TIMEOUT_S
-        if not self._offered and now < self._prepare_until and not self._is_unhealthy(now, priority):
+        elif now < self._prepare_until and not self._is_master_unhealthy(now, master_priority):
+            # The master still serves the clients, so waiting does no harm.
             self.deadline = now + max(PREPARE_TIMEOUT_S, 2 * interval)
-        return self._offered or priority <= self.priority(now)
+
+    def _follow_master(self, now: float, master_priority: int, interval: float) -> None:
+        """Accept the master, and restart the master down timer."""
+        self._may_extend_timer = True
+        self.master_interval = interval
+        wait = _wait_after_silence(self.priority(now), master_priority, interval)
+        self.deadline = now + self.master_down_interval(now) + wait
+
+    def _start_preempting(self, now: float, master_priority: int, interval: float) -> None:
+        """Let the master down timer expire although the master is alive. Shorten it if the master is unhealthy."""
+        self._may_extend_timer = False
+        if self._is_master_unhealthy(now, master_priority) and self.deadline is not None:
+            configured_priority = master_priority + HEALTH_PENALTY
+            wait = _wait_after_failed_check(self.priority(now), configured_priority, interval)
+            self.deadline = min(self.deadline, now + wait + self.skew_time(now))
+
+    def _relieve_if_slow(self, now: float, master_priority: int) -> list[Action]:
+        """Take over if the master's server is slow, and this router is doing better and has waited long enough."""
+        if self._master_slow_since is None:
+            return []
+        if self.takeover_delay is None or now < self._ignored_hold_until:
+            return []
+        configured_priority = master_priority + SLOW_PENALTY
+        wait = self.takeover_delay + _wait_after_slow_check(self.settings.priority, configured_priority)
+        if now - self._master_slow_since < wait:
+            return []
+
+        master_down_deadline = self.deadline
+        actions = self._take_over(now, "the master's server is slow, and this host's is not")
+        if self.preparing:
+            # The Prepare action of a relief has no timeout. The timer fires only if the master goes silent.
+            self._relieving = True
+            self.deadline = master_down_deadline
+        return actions
+
+    def _is_master_unhealthy(self, now: float, master_priority: int) -> bool:
+        """Return whether the master's server is down while this host's is not."""
+        return self.healthy and self.priority(now) - master_priority >= HEALTH_GAP
+
+    def _may_preempt(self, now: float, master_priority: int) -> bool:
+        """Return whether this router may take the VIP from a live master that has a lower priority."""
+        if now < self._ignored_hold_until:
+            return False
+        if self._is_master_unhealthy(now, master_priority):
+            return True
+        return self.settings.preempt and now >= self._startup_hold_until and now >= self._handover_hold_until
+
+    def _master_is_alive(self, now: float) -> bool:
+        return self._live_master is not None and now <= self._live_master.alive_until
+
+    def _take_over(self, now: float, reason: str) -> list[Action]:
+        """Become the master. If the current master is alive, first set up forwarding of its connections."""
+        if not self.settings.drain or not self._master_is_alive(now):
+            return self._become_master(now, reason)
+        assert self._live_master is not None
+        master = self._live_master.address
+        self._pending_takeover = _PendingTakeover(master, reason)
+        self._prepare_until = now + PREPARE_LIMIT_S
+        if self._master_is_leaving:
+            self.deadline = now + PREPARE_TIMEOUT_S
+        else:
+            # Wait at least for the master's next advertisement, which extends the timeout.
+            self.deadline = now + max(PREPARE_TIMEOUT_S, 2 * self.master_interval)
+        return [Prepare(master)]
+
+    # The Master state.
+
+    def _on_advertisement_timer(self, now: float) -> list[Action]:
+        """Send the next advertisement. During a handover, also repeat the offer or let it time out."""
+        if self._is_late_master(now, _VERY_LATE_INTERVALS):
+            # The host may have lost packets, and backups that stalled this long wait a whole master down interval.
+            return self._step_down_after_stall(now)
+        if self._is_late_master(now, _LATE_INTERVALS):
+            # Stay the master. No advertisement was waiting, so the backups probably stalled too, as on a busy
+            # hypervisor.
+            self.late_timers += 1
+
+        if self.handing_over and now >= self._offer_until:
+            if self.stopping:
+                return [Send(LEAVING_PRIORITY), *self.leave("stopped, no backup took over")]
+            self._become(State.MASTER, "handover timed out, no backup took over")
+
+        actions = self._advertise(now, due_at=self.deadline)
+        if self.handing_over and now < self._offer_until - PREPARE_TIMEOUT_S:
+            # Repeat the offer: it may have been lost, and the advertisement cancels one that has not been acted on.
+            actions.append(self._offer)
+        return actions
 
     def _receive_as_master(self, now: float, source: bytes, priority: int, interval: float) -> list[Action]:
-        own = self.priority(now)
-        if priority == 0:
+        """Handle an advertisement from a second master, and decide which of the two keeps the VIP."""
+        if priority == LEAVING_PRIORITY:
             return self._advertise_if_master(now)
         self.relieved = priority == TAKE_PRIORITY and now - self._recovered_at < LATE_RELIEF_S
-        higher = priority > own or (priority == own and source > self.settings.source)
         if self.handing_over:
-            self._hold_until = now + self.settings.hold
-            if self.stopping:
-                self.leave("stopped, handed over")
-                return [ReleaseVip(drain=True)]
-            return self._become_backup(now, "handed over", interval, drain=True)
-        if higher and source == self.predecessor and now - self._claimed_at < 2 * self.settings.interval:
-            return []  # It crossed this router's first advertisement, on which the predecessor lets go.
-        if higher:
-            # A router that has only just claimed the VIP lost a race, and has nothing to drain.
-            drain = self.healthy and (priority == TAKE_PRIORITY or now - self._claimed_at > self.settings.interval)
-            reason = f"preempted by priority {priority} (local priority {own})"
-            # Advertise once more, so that the winner detects the second master and announces the VIP to clients again.
-            return [Send(own), *self._become_backup(now, reason, interval, drain)]
-        if self._is_ignored(now):
-            self._ignored_until = now + IGNORED_HOLD_S
+            return self._finish_handover(now, interval)
+
+        local_priority = self.priority(now)
+        # With equal priorities, the higher address wins.
+        sender_wins = priority > local_priority or (priority == local_priority and source > self.settings.source)
+        if sender_wins:
+            return self._receive_from_winner(now, source, priority, interval)
+
+        self._count_ignored_advertisement(now)
+        if self._is_persistently_ignored(now):
+            self._ignored_hold_until = now + IGNORED_HOLD_S
             reason = (
-                f"a master with priority {priority} does not receive advertisements from this host (priority {own})"
+                f"a master with priority {priority} does not receive advertisements from this host "
+                f"(priority {local_priority})"
             )
             return self._become_backup(now, reason, interval)
+        return self._defend_vip(now)
+
+    def _receive_from_winner(self, now: float, source: bytes, priority: int, interval: float) -> list[Action]:
+        """Give the VIP to a second master that outranks this one, unless this router has just replaced that master."""
+        master_for_s = now - self._claimed_at
+        if source == self.predecessor and master_for_s < 2 * self.settings.interval:
+            # The packet crossed this router's first advertisement, on which the predecessor releases the VIP.
+            return []
+
+        # A router that has only just claimed the VIP lost a race, and has nothing to drain.
+        lost_race = priority != TAKE_PRIORITY and master_for_s <= self.settings.interval
+        drain = self.healthy and not lost_race
+        local_priority = self.priority(now)
+        reason = f"preempted by priority {priority} (local priority {local_priority})"
+        # Advertise once more, so that the winner detects the second master and announces the VIP to clients again.
+        return [Send(local_priority), *self._become_backup(now, reason, interval, drain=drain)]
+
+    def _defend_vip(self, now: float) -> list[Action]:
+        """Tell the clients and a lower-priority master that this router holds the VIP. Both are rate limited."""
         actions: list[Action] = []
         if now - self._announced_at >= self.settings.interval:
             self._announced_at = now
             actions.append(AnnounceVip())
-        if now - self._sent_at >= self.settings.interval / 4:
+        if now - self._advertised_at >= self.settings.interval / 4:
             actions += self._advertise(now)
         return actions
 
-    def _relieve(self, now: float, priority: int) -> list[Action]:
-        """Take over from a master whose server is slow, if this router is doing better and has waited long enough."""
-        if self.takeover_delay is None or now < self._ignored_until:
-            return []
-        wait = self.takeover_delay + _turn_after_slow_check(self.settings.priority, priority + SLOW_PENALTY)
-        if now - self._slow_since < wait:
-            return []
-        deadline = self.deadline
-        actions = self._take_over(now, "the master's server is slow, and this host's is not")
-        if self.preparing:
-            self._relieving = True
-            self.deadline = deadline
-        return actions
+    @property
+    def _ignored_window_s(self) -> float:
+        return 2 * MAX_IGNORED_ADVERTS * self.settings.interval
 
-    def _is_late(self, now: float, intervals: int) -> bool:
+    def _count_ignored_advertisement(self, now: float) -> None:
+        if self._ignored_count == 0 or now - self._ignored_since > self._ignored_window_s:
+            self._ignored_since = now
+            self._ignored_count = 0
+        self._ignored_count += 1
+
+    def _is_persistently_ignored(self, now: float) -> bool:
+        """Return whether a lower-priority master has advertised often, and not just in one short burst."""
+        lasted_long_enough = now - self._ignored_since >= self._ignored_window_s / 4
+        return self._ignored_count >= MAX_IGNORED_ADVERTS and lasted_long_enough
+
+    def _is_late_master(self, now: float, intervals: int) -> bool:
+        """Return whether this router is a master that is not stopping, and is `intervals` late with advertising."""
         if self.deadline is None or self.state is not State.MASTER or self.stopping:
             return False
         return now - self.deadline >= intervals * self.settings.interval
 
-    def _step_back(self, now: float) -> list[Action]:
-        """Release the VIP and listen for another master, but not for as long as backups that were also held up."""
+    def _step_down_after_stall(self, now: float) -> list[Action]:
+        """Release the VIP and listen for another master, which may have taken over while this host stalled."""
         assert self.deadline is not None
         self.late_timers += 1
         reason = f"advertisement timer was {(now - self.deadline) * 1000:.0f} ms late, checking for another master"
-        actions = self._become_backup(now, reason)
+        actions = self._become_backup(now, reason, self.settings.interval)
+        # If the backups have stalled too, take the VIP back before one of them takes it.
         self.deadline -= self.settings.interval / 2
         return actions
 
-    def _is_unhealthy(self, now: float, priority: int) -> bool:
-        return self.healthy and self.priority(now) - priority >= HEALTH_GAP
+    def _hand_over(self, now: float, to: bytes | None) -> list[Action]:
+        """Advertise priority 0 to the router `to` (None: to all), and keep the VIP while waiting for a successor."""
+        self.handing_over = True
+        self._take_priority_until = 0.0
+        offer = self.settings.drain and self.settings.version == 3
+        if offer:
+            # The successor needs time to prepare, so keep advertising meanwhile.
+            self._offer_until = now + OFFER_TIMEOUT_S
+            self.deadline = now + self.settings.interval
+        else:
+            # Stay silent until the skew time of every backup has passed.
+            longest_skew_time = self.settings.interval if self.settings.version == 3 else 1.0
+            self._offer_until = now + (longest_skew_time + _SKEW_MARGIN_S)
+            self.deadline = self._offer_until
+        self._offer = Send(LEAVING_PRIORITY, to, offer)
+        return [self._offer]
 
-    def _preempts(self, now: float, priority: int) -> bool:
-        if now < self._ignored_until:
-            return False
-        if self._is_unhealthy(now, priority):
-            return True
-        return self.settings.preempt and now >= self._preempt_from and now >= self._hold_until
+    def _finish_handover(self, now: float, successor_interval: float) -> list[Action]:
+        """Release the VIP with a drain, because the successor has advertised."""
+        self._handover_hold_until = now + self.settings.hold
+        if self.stopping:
+            self.leave("stopped, handed over")
+            return [ReleaseVip(drain=True)]
+        return self._become_backup(now, "handed over", successor_interval, drain=True)
 
-    def _is_ignored(self, now: float) -> bool:
-        window = 2 * MAX_IGNORED_ADVERTS * self.settings.interval
-        if not self._ignored_count or now - self._ignored_since > window:
-            self._ignored_since = now
-            self._ignored_count = 0
-        self._ignored_count += 1
-        return self._ignored_count >= MAX_IGNORED_ADVERTS and now - self._ignored_since >= window / 4
+    def _advertise_if_master(self, now: float) -> list[Action]:
+        """Advertise immediately if this router is the master and is not handing over."""
+        if self.state is State.MASTER and not self.handing_over:
+            return self._advertise(now)
+        return []
 
-    def _take_over(self, now: float, reason: str) -> list[Action]:
-        """Become the master. If the current master is alive, first set up forwarding of its connections."""
-        if not self.settings.drain or self._live_master is None or not self._master_is_alive(now):
-            return self._become_master(now, reason)
-        self._preparing = (self._live_master[0], reason)
-        self._prepare_until = now + PREPARE_LIMIT_S
-        self.deadline = now + max(PREPARE_TIMEOUT_S, 0.0 if self._offered else 2 * self.master_interval)
-        return [Prepare(self._live_master[0])]
+    def _advertise(self, now: float, due_at: float | None = None) -> list[Action]:
+        """Advertise, and schedule the next advertisement.
 
-    def _master_is_alive(self, now: float) -> bool:
-        return self._live_master is not None and now <= self._live_master[1]
+        `due_at` is the time for which the timer had scheduled this one. Counting from it keeps the timer from drifting.
+        """
+        interval = self.settings.interval
+        if due_at is not None and due_at + interval > now:
+            self.deadline = due_at + interval
+        else:
+            self.deadline = now + interval
+        self._advertised_at = now
+        return [Send(self.priority(now))]
+
+    # The transitions.
 
     def _become_master(self, now: float, reason: str) -> list[Action]:
-        self.predecessor = self._preparing[0] if self._preparing else b""
+        self.predecessor = self._pending_takeover.master if self._pending_takeover else None
         self._become(State.MASTER, reason)
         self._claimed_at = now
         self._announced_at = now
@@ -435,66 +645,52 @@ class StateMachine:
         # Claim before advertising, so that this host already serves the VIP when the old master releases it.
         return [Claim(), *self._advertise(now)]
 
-    def _become_backup(
-        self, now: float, reason: str, interval: float | None = None, drain: bool = False
-    ) -> list[Action]:
+    def _become_backup(self, now: float, reason: str, master_interval: float, *, drain: bool = False) -> list[Action]:
         self._become(State.BACKUP, reason)
-        self.master_interval = interval or self.settings.interval
+        self.master_interval = master_interval
         self.deadline = now + self.master_down_interval(now)
         return [ReleaseVip(drain)]
 
-    def _hand_over(self, now: float, to: bytes | None) -> list[Action]:
-        """Advertise priority 0 and wait for a successor. A backup that does not support offers waits its skew time."""
-        self.handing_over = True
-        self._take_until = 0.0
-        offer = self.settings.drain and self.settings.version == 3
-        unit = self.settings.interval if self.settings.version == 3 else 1.0
-        self._offer_until = now + (OFFER_TIMEOUT_S if offer else unit + 0.05)
-        self.deadline = now + self.settings.interval if offer else self._offer_until
-        self._offer = Send(0, to, offer)
-        return [self._offer]
-
-    def _advertise_if_master(self, now: float) -> list[Action]:
-        """Advertise immediately if this router is the master and is not handing over."""
-        return self._advertise(now) if self.state is State.MASTER and not self.handing_over else []
-
-    def _advertise(self, now: float, due: float = 0.0) -> list[Action]:
-        """Advertise, and schedule the next one an interval after `due`, or after `now` if that time has passed."""
-        following = due + self.settings.interval
-        self.deadline = following if following > now else now + self.settings.interval
-        self._sent_at = now
-        return [Send(self.priority(now))]
-
     def _become(self, state: State, reason: str) -> None:
+        """Enter a state. This ends any handover or takeover, and forgets what is known about the master."""
         if state is not self.state:
             self.transitions += 1
         self.state = state
         self.reason = reason
-        self.handing_over = self._grace_used = self._relieving = False
-        self._slow_since = math.inf
-        self._preparing = self._live_master = None
+        self.handing_over = False
+        self._may_extend_timer = True
+        self._relieving = False
+        self._master_slow_since = None
+        self._pending_takeover = None
+        self._live_master = None
 
 
-def _turn(own: int, master: int) -> int:
-    """Return how many backups come before the router with priority `own`, at most _LAST_TURN.
+def _backups_ahead(priority: int, master_priority: int) -> int:
+    """Return how many backups take over before the one with `priority`, at most _MAX_BACKUPS_AHEAD.
 
-    Backups take turns, so that only one of them takes the address. Kubefort gives its routers the priorities 254, 253,
-    and so on, because that makes planned moves fast. Their skew times then differ by 0.4 ms, which is less than it
+    Backups wait in order, so that only one of them takes the address. Kubefort gives its routers the priorities 254,
+    253, and so on, because that makes planned moves fast. Their skew times then differ by 0.4 ms, which is less than it
     takes to claim the address and advertise.
     """
-    return max(0, min(_HIGHEST_IN_TURN - own - (own < master <= _HIGHEST_IN_TURN), _LAST_TURN))
+    ahead = _HIGHEST_ORDERED_PRIORITY - priority
+    if priority < master_priority <= _HIGHEST_ORDERED_PRIORITY:
+        # One of the higher priorities belongs to the master, and not to a backup.
+        ahead -= 1
+    return max(0, min(ahead, _MAX_BACKUPS_AHEAD))
 
 
-def _turn_after_silence(own: int, master: int, interval: float) -> float:
+def _wait_after_silence(priority: int, master_priority: int, interval: float) -> float:
     """Return what to add to the master down interval. The first backup adds nothing, so failover is no slower."""
-    return _turn(own, master) * interval / 10 if own >= _LOWEST_IN_TURN else 0.0
+    if priority < _LOWEST_ORDERED_PRIORITY:
+        return 0.0
+    return _backups_ahead(priority, master_priority) * interval / 10
 
 
-def _turn_after_failed_check(own: int, master: int, interval: float) -> float:
+def _wait_after_failed_check(priority: int, master_priority: int, interval: float) -> float:
     """Return how long to wait, besides the skew time, after a master with this configured priority became unhealthy."""
-    return interval + _turn(own, master) * interval / 4
+    return interval + _backups_ahead(priority, master_priority) * interval / 4
 
 
-def _turn_after_slow_check(own: int, master: int) -> float:
+def _wait_after_slow_check(priority: int, master_priority: int) -> float:
     """Return how long to wait for the earlier backups to relieve a slow master. Each must first set up forwarding."""
-    return _turn(own, master) * 0.2
+    return _backups_ahead(priority, master_priority) * _RELIEF_SPACING_S

@@ -9,6 +9,7 @@ import asyncio
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError
@@ -20,7 +21,7 @@ from kubefort_agent.vip.netlink import Kernel
 from kubefort_agent.vip.ownership import remove_all
 from kubefort_agent.vip.probe import PROBE_DURATION_S, probe
 from kubefort_agent.vip.process import Process
-from kubefort_agent.vip.realtime import log
+from kubefort_agent.vip.realtime import log_error, log_info
 from kubefort_agent.vip.services.announcer import left_over
 from kubefort_agent.vip.services.rules import NftRunner
 
@@ -42,61 +43,103 @@ options:
 """
 
 
+_COMMANDS = ("run", "cleanup", "probe", "metrics")
+_EXIT_FAILURE = 1
+_EXIT_USAGE = 2
+
+
+class _Paths(NamedTuple):
+    """The values of the command-line options."""
+
+    config: Path
+    services: Path
+    run_dir: Path
+    state_dir: Path
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a kubefort-vip command and return its exit code."""
-    argv = list(sys.argv[1:] if arguments is None else arguments)
+    argv = sys.argv[1:] if arguments is None else arguments
+    command = argv[0] if argv else None
+    if command in ("-h", "--help"):
+        print(USAGE, end="")
+        return 0
+    paths = _parse_options(argv[1:])
+    if command not in _COMMANDS or paths is None:
+        print(USAGE, end="", file=sys.stderr)
+        return _EXIT_USAGE
+
+    try:
+        if command == "cleanup":
+            _cleanup(paths)
+        elif command == "probe":
+            _print_probe(paths)
+        elif command == "metrics":
+            _print_metrics(paths)
+        else:
+            Process(paths.config, paths.services, paths.run_dir, paths.state_dir).run()
+    except KubefortError as error:
+        log_error(str(error))
+        return _EXIT_FAILURE
+    except OSError as error:
+        log_error(f"kubefort-vip failed: {error}")
+        return _EXIT_FAILURE
+    return 0
+
+
+def _parse_options(options: Sequence[str]) -> _Paths | None:
+    """Parse pairs such as `--config FILE`. Return None if an option is unknown or has no value."""
     paths = {
         "--config": vip.CONFIG_PATH,
         "--services": vip_services.CONFIG_PATH,
         "--run-dir": vip.SOCKET_PATH.parent,
         "--state-dir": Path("/var/lib/kubefort-vip"),
     }
-    command = argv[0] if argv else ""
-    options = argv[1:]
-    names = options[::2]
-    values = options[1::2]
-    if (
-        command not in ("run", "cleanup", "probe", "metrics")
-        or len(names) != len(values)
-        or not set(names) <= set(paths)
-    ):
-        wants_help = command in ("-h", "--help")
-        print(USAGE, end="", file=sys.stdout if wants_help else sys.stderr)
-        return 0 if wants_help else 2
-    paths.update(zip(names, map(Path, values), strict=True))
+    if len(options) % 2 != 0:
+        return None
+    for name, value in zip(options[::2], options[1::2], strict=True):
+        if name not in paths:
+            return None
+        paths[name] = Path(value)
+    return _Paths(paths["--config"], paths["--services"], paths["--run-dir"], paths["--state-dir"])
+
+
+def _print_probe(paths: _Paths) -> None:
+    result = probe(vip.load(paths.config), PROBE_DURATION_S)
+    print(msgspec.json.encode(result).decode())
+
+
+def _print_metrics(paths: _Paths) -> None:
+    request = vip.VipRequest(command="status")
+    reply = asyncio.run(client.ask(request, paths.run_dir / vip.SOCKET_PATH.name))
+    if reply.status is not None:
+        print(metrics.text(reply.status), end="")
+
+
+def _cleanup(paths: _Paths) -> None:
+    """Remove what a killed process left behind, for the API's virtual IP and for Service addresses."""
     try:
-        if command == "cleanup":
-            try:
-                if paths["--config"].exists() or not paths["--services"].exists():
-                    cleanup(paths["--config"])
-            finally:
-                if paths["--services"].exists():
-                    NftRunner(paths["--run-dir"]).remove(left_over())
-        elif command == "probe":
-            print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_DURATION_S)).decode())
-        elif command == "metrics":
-            request = vip.VipRequest(command="status")
-            reply = asyncio.run(client.ask(request, paths["--run-dir"] / vip.SOCKET_PATH.name))
-            print(metrics.text(reply.status) if reply.status else "", end="")
-        else:
-            Process(paths["--config"], paths["--services"], paths["--run-dir"], paths["--state-dir"]).run()
-    except KubefortError as error:
-        log(3, str(error))
-        return 1
-    except OSError as error:
-        log(3, f"kubefort-vip failed: {error}")
-        return 1
-    return 0
+        # On any other host, a missing vip.json is an error.
+        has_only_services = not paths.config.exists() and paths.services.exists()
+        if not has_only_services:
+            _cleanup_virtual_ip(paths.config)
+    finally:
+        if paths.services.exists():
+            NftRunner(paths.run_dir).remove(still_announced=left_over())
 
 
-def cleanup(path: Path) -> None:
+def _cleanup_virtual_ip(path: Path) -> None:
     """Remove the virtual IP and the connection-draining rules that a killed process left behind, if any."""
-    if isinstance(config := vip.load_any(path), vip.AnycastFile):
-        return  # Its announcement must survive a restart.
+    config = vip.load_any(path)
+    if isinstance(config, vip.AnycastFile):
+        # An announcement over BGP must survive a restart.
+        return
     kernel = Kernel()
     link = kernel.link(config.interface)
-    if link is not None and remove_all(kernel, link.index, config):
-        log(6, f"removed {', '.join(config.addresses)} from {config.interface}")
+    if link is not None:
+        removed_any = remove_all(kernel, link.index, config)
+        if removed_any:
+            log_info(f"removed {', '.join(config.addresses)} from {config.interface}")
     ConnectionDrain(kernel, config).clean()
     kernel.close()
 

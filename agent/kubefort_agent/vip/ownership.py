@@ -12,13 +12,18 @@ from kubefort.model.network.vip import VipFile
 
 from kubefort_agent import raw_netlink
 from kubefort_agent.vip.arp import ArpAnnouncer
-from kubefort_agent.vip.codec import pack
+from kubefort_agent.vip.codec import IPV6_SIZE, pack_address
 from kubefort_agent.vip.netlink import Kernel, NetworkLink, rejected, renewal_requests
-from kubefort_agent.vip.realtime import log, schedule
+from kubefort_agent.vip.realtime import enable_real_time_scheduling, log_warning
 
 # Renewals per lifetime. This allows for one late renewal, and for the kernel's rounding by some hundredths of a second.
 _RENEWALS_PER_LIFETIME = 3.3
 
+_IPV6_ACTIVATION_TIMEOUT_S = 0.1
+_THREAD_STACK_SIZE = 256 * 1024
+
+# The messages between the event loop and the renewal thread.
+_REQUEST = b"r"
 _DONE = b"."
 _FAILED = b"!"
 
@@ -30,86 +35,97 @@ class Ownership:
         self._kernel = kernel
         self._config = config
         self._link = link
-        self._cidrs = (*config.addresses, *config.extra_addresses)
-        self._lifetime = config.lifetime_s or (2 if config.interval_ms >= 1000 else 1)
-        self._renewal: float | None = None
+        self._cidrs = config.all_addresses
+        default_lifetime_s = 2 if config.interval_ms >= 1000 else 1
+        self._lifetime_s = config.lifetime_s or default_lifetime_s
+        self._renew_at: float | None = None
         self.held = False
-        announce = config.announce
-        interval = announce.interval_ms / 1000
-        self._renewing = Renewal(link.index, self._cidrs, self._lifetime)
-        self._announcer = ArpAnnouncer(link.name, link.mac, announce.repeat, interval, announce.refresh_s)
+        self._renewal = Renewal(link.index, self._cidrs, self._lifetime_s)
+        self._announcer = ArpAnnouncer(
+            link.name,
+            link.mac,
+            repeats=config.announce.repeat,
+            interval_s=config.announce.interval_ms / 1000,
+            refresh_s=config.announce.refresh_s,
+        )
 
     @property
     def deadline(self) -> float | None:
-        times = [time for time in (self._renewal, self._announcer.deadline) if time is not None]
-        return min(times) if times else None
+        deadlines = [deadline for deadline in (self._renew_at, self._announcer.deadline) if deadline is not None]
+        return min(deadlines, default=None)
 
     def fileno(self) -> int:
-        """Return a descriptor that becomes readable when a renewal needs attention. Then call `renewed`."""
-        return self._renewing.fileno()
+        """Return a descriptor that becomes readable when a renewal needs attention. Then call `finish_renewal`."""
+        return self._renewal.fileno()
 
-    def renewed(self) -> None:
+    def finish_renewal(self) -> None:
         """Handle a finished renewal. Raises Unavailable if the kernel rejected it."""
         if not self.held:
             # A renewal that was in progress during the release may have added the VIP again.
             remove_all(self._kernel, self._link.index, self._config)
-        self._renewing.finish()
+        self._renewal.finish()
 
     def claim(self, now: float) -> None:
         """Add the addresses and routes, and announce the addresses. Raises Unavailable if the kernel rejects one."""
         self._add_addresses(now)
-        for address in map(pack, self._cidrs):
-            if len(address) == 16:
-                self._kernel.wait_local(address, 0.1)
-        self.held = self._renewing.quiet = True
+        for address in map(pack_address, self._cidrs):
+            if len(address) == IPV6_SIZE:
+                self._kernel.wait_local(address, _IPV6_ACTIVATION_TIMEOUT_S)
+        self.held = True
+        self._renewal.report_success = False
         self.announce(now)
         for route in self._config.routes:
             self._kernel.replace_route(self._link.index, route.destination, route.gateway)
 
     def release(self) -> None:
+        """Remove the addresses and routes, and stop renewing and announcing them."""
         self.held = False
-        self._renewal = None
-        self._renewing.quiet = False
+        self._renew_at = None
+        # A renewal that is in progress would add the addresses again, so `finish_renewal` must learn of it.
+        self._renewal.report_success = True
         self._announcer.stop()
         remove_all(self._kernel, self._link.index, self._config)
 
     def close(self) -> None:
         self.release()
-        self._renewing.close()
+        self._renewal.close()
         self._announcer.close()
 
     def close_for(self, successor: Ownership) -> None:
         """Close after `successor` has claimed its addresses. Remove only those that it does not have."""
-        kept = set(map(pack, successor._cidrs)) if successor._link.index == self._link.index else set()
-        self._renewing.close()
+        self._renewal.close()
         self._announcer.close()
-        for cidr in (each for each in self._cidrs if pack(each) not in kept):
-            with contextlib.suppress(Unavailable):  # it expires without a renewal
-                self._kernel.delete_address(self._link.index, cidr)
+        for cidr in self._cidrs:
+            if not successor.holds(self._link.index, pack_address(cidr)):
+                # If the removal fails, the address expires, because it is no longer renewed.
+                with contextlib.suppress(Unavailable):
+                    self._kernel.delete_address(self._link.index, cidr)
 
     def announce(self, now: float) -> None:
-        self._announcer.start(now, [pack(cidr) for cidr in self._cidrs])
+        self._announcer.start(now, [pack_address(cidr) for cidr in self._cidrs])
 
-    def timer(self, now: float, early: float = 0.0) -> None:
-        """Run the renewal and announcement that are due. Also run a renewal that is due within `early` seconds."""
-        if self._renewal is not None and now + early >= self._renewal:
+    def timer(self, now: float, early_s: float = 0.0) -> None:
+        """Run the renewal and announcement that are due. Also run a renewal that is due within `early_s`."""
+        if self._renew_at is not None and now + early_s >= self._renew_at:
+            interval_s = self._lifetime_s / _RENEWALS_PER_LIFETIME
+            started = self._renewal.start()
             # Retry sooner if the previous renewal is still running.
-            interval = self._lifetime / _RENEWALS_PER_LIFETIME
-            self._renewal = now + (interval if self._renewing.start() else interval / 4)
+            self._renew_at = now + (interval_s if started else interval_s / 4)
         self._announcer.timer(now)
 
-    def restore(self, now: float, index: int, address: bytes) -> bool:
-        """Handle a removed address. If it is a VIP that this host holds, restore and announce it, and return True."""
-        if not self.held or index != self._link.index or address not in map(pack, self._cidrs):
-            return False
+    def holds(self, index: int, address: bytes) -> bool:
+        """Return whether the packed address is a VIP that should now be on the interface with this index."""
+        return self.held and index == self._link.index and any(pack_address(cidr) == address for cidr in self._cidrs)
+
+    def restore(self, now: float) -> None:
+        """Add and announce the addresses again after one was removed. Raises Unavailable if the kernel rejects one."""
         self._add_addresses(now)
         self.announce(now)
-        return True
 
     def _add_addresses(self, now: float) -> None:
         for cidr in self._cidrs:
-            self._kernel.replace_address(self._link.index, cidr, self._lifetime)
-        self._renewal = now + self._lifetime / _RENEWALS_PER_LIFETIME
+            self._kernel.replace_address(self._link.index, cidr, self._lifetime_s)
+        self._renew_at = now + self._lifetime_s / _RENEWALS_PER_LIFETIME
 
 
 class Renewal:
@@ -118,26 +134,26 @@ class Renewal:
     Other processes can hold that lock for a long time. The thread renews only at the request of the event loop. If the
     loop is stopped, starved of CPU or hung, the renewals stop and the kernel removes the VIP.
 
-    Call `finish` when `fileno` is readable: after a failure, or a success unless `quiet`.
+    Call `finish` when `fileno` is readable: after a failure, and after a success if `report_success` is set.
     """
 
     def __init__(self, index: int, cidrs: tuple[str, ...], lifetime_s: int) -> None:
         self._requests = renewal_requests(index, cidrs, lifetime_s)
-        self._loop, self._worker = socket.socketpair()
-        self._loop.setblocking(False)
+        self._loop_socket, self._thread_socket = socket.socketpair()
+        self._loop_socket.setblocking(False)  # noqa: FBT003
         self._netlink = raw_netlink.connect(raw_netlink.ROUTE)
         self.busy = False
-        self.quiet = False
-        self._errno = 0
-        _thread.stack_size(256 * 1024)
-        _thread.start_new_thread(self._work, ())
+        self.report_success = True
+        self._last_errno = 0
+        _thread.stack_size(_THREAD_STACK_SIZE)
+        _thread.start_new_thread(self._run_thread, ())
 
     def fileno(self) -> int:
-        return self._loop.fileno()
+        return self._loop_socket.fileno()
 
     def close(self) -> None:
         """Stop the thread. It exits after it completes the current renewal."""
-        self._loop.close()
+        self._loop_socket.close()
 
     def start(self) -> bool:
         """Request one renewal. Return False if the previous one is still running."""
@@ -145,40 +161,47 @@ class Renewal:
             return False
         self.busy = True
         with contextlib.suppress(OSError):
-            self._loop.send(b"r")
+            self._loop_socket.send(_REQUEST)
         return True
 
     def finish(self) -> None:
         """Read the result of a renewal. Raises Unavailable if the kernel rejected it."""
         try:
-            failed = _FAILED in self._loop.recv(16)
+            failed = _FAILED in self._loop_socket.recv(16)
         except BlockingIOError:
             return
         if failed:
-            raise rejected(self._errno)
+            raise rejected(self._last_errno)
 
-    def _work(self) -> None:
+    def _run_thread(self) -> None:
+        """Renew once for each request from the event loop, until the loop closes its socket."""
         with contextlib.suppress(OSError):
             # Use the same priority as the event loop, because both threads share the GIL.
-            schedule()
-        with self._worker, self._netlink, contextlib.suppress(OSError):
-            while self._worker.recv(1):
-                code = max(raw_netlink.change(self._netlink, request) for request in self._requests)
-                self._errno = code or self._errno
+            enable_real_time_scheduling()
+        with self._thread_socket, self._netlink, contextlib.suppress(OSError):
+            while self._thread_socket.recv(1):
+                # Each request returns its errno, or 0 on success.
+                error_number = max(raw_netlink.change(self._netlink, request) for request in self._requests)
+                if error_number:
+                    self._last_errno = error_number
                 self.busy = False
-                # Read `quiet` after the renewal: if the VIP was released meanwhile, the loop must remove it again.
-                if code or not self.quiet:
-                    self._worker.send(_FAILED if code else _DONE)
+                # Read `report_success` only now: if the VIP was released meanwhile, the loop must remove it again.
+                if error_number:
+                    self._thread_socket.send(_FAILED)
+                elif self.report_success:
+                    self._thread_socket.send(_DONE)
 
 
 def remove_all(kernel: Kernel, index: int, config: VipFile) -> bool:
     """Remove all configured routes and addresses from the interface. Return True if there was any."""
     removals = [partial(kernel.delete_route, index, route.destination, route.gateway) for route in config.routes]
-    removals += [partial(kernel.delete_address, index, cidr) for cidr in (*config.addresses, *config.extra_addresses)]
-    found = False
+    removals += [partial(kernel.delete_address, index, cidr) for cidr in config.all_addresses]
+    removed_any = False
     for remove in removals:
         try:
-            found |= remove()
+            existed = remove()
         except Unavailable as error:
-            log(4, f"cannot remove an address or route of the VIP: {error.message}")
-    return found
+            log_warning(f"cannot remove an address or route of the VIP: {error.message}")
+        else:
+            removed_any = removed_any or existed
+    return removed_any

@@ -16,13 +16,16 @@ from pathlib import Path
 import msgspec
 
 from kubefort_agent.vip import auth, codec
-from kubefort_agent.vip.realtime import log
+from kubefort_agent.vip.realtime import IMMEDIATELY, log_warning
 
 _SAVE_INTERVAL_S = 300.0
+# How far the number on disk is ahead of the last one sent. The upper 32 bits of a sequence number are seconds.
 _AHEAD = int(2 * _SAVE_INTERVAL_S) << 32
+_NUMBER = struct.Struct("=Q")
 
 
 class _Saved(msgspec.Struct, frozen=True):
+    # The file on disk. The keys of `seen` are "ADDRESS/KEY_ID".
     sent: int
     seen: dict[str, int]
 
@@ -33,29 +36,31 @@ class SequenceStore:
     def __init__(self, run_dir: Path, state_dir: Path) -> None:
         run_dir.mkdir(parents=True, exist_ok=True)
         self._path = state_dir / "sequence.json"
-        exact = run_dir / "sequence"
-        with exact.open("a+b") as file:
-            if file.seek(0, 2) != 8:
-                file.truncate(8)
-            self._map = mmap.mmap(file.fileno(), 8)
-        self.deadline = 0.0
-        self._child = 0
+        with (run_dir / "sequence").open("a+b") as file:
+            size = file.seek(0, os.SEEK_END)
+            if size != _NUMBER.size:
+                file.truncate(_NUMBER.size)
+            self._mapped_file = mmap.mmap(file.fileno(), _NUMBER.size)
+        # When `save` is due.
+        self.deadline = IMMEDIATELY
+        self._writer_pid: int | None = None
 
     def restore(self, sequence: auth.Sequence, verifier: auth.Verifier) -> None:
         """Restore the saved state. After a reboot, resume from the advanced number on disk."""
-        sequence.last = struct.unpack("=Q", self._map[:8])[0]
+        (sequence.last,) = _NUMBER.unpack(self._mapped_file[:])
         try:
             saved = msgspec.json.decode(self._path.read_bytes(), type=_Saved)
         except FileNotFoundError:
             return
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
-            log(4, f"cannot load {self._path}, starting the sequence number from the clock: {error}")
+            log_warning(f"cannot load {self._path}, starting the sequence number from the clock: {error}")
             return
-        if not sequence.last:
+        if sequence.last == 0:
+            # The file in /run is new, so the host has rebooted.
             sequence.last = saved.sent
         for name, number in saved.seen.items():
             address, _, key_id = name.rpartition("/")
-            verifier.seen[codec.pack(address), int(key_id)] = number
+            verifier.seen[codec.pack_address(address), int(key_id)] = number
 
     def next(self, sequence: auth.Sequence) -> int:
         """Take the next sequence number and record it."""
@@ -65,18 +70,20 @@ class SequenceStore:
 
     def record(self, sequence: auth.Sequence) -> None:
         """Record the sequence number that was just used."""
-        self._map[:8] = struct.pack("=Q", sequence.last)
+        self._mapped_file[:] = _NUMBER.pack(sequence.last)
 
     def save(self, now: float, sequence: auth.Sequence, verifier: auth.Verifier) -> None:
         """Write the file on disk in a child process. An fsync can take seconds, and advertisements cannot wait."""
         self.deadline = now + _SAVE_INTERVAL_S
         content = self.content(sequence, verifier)
         self.reap()
-        if self._child:
+        if self._writer_pid is not None:
+            # The previous write has not finished.
             return
         # Fork instead of starting a thread, which would compete with the event loop for the GIL.
-        self._child = os.fork()
-        if self._child == 0:
+        self._writer_pid = os.fork()
+        is_child = self._writer_pid == 0
+        if is_child:
             try:
                 self._write(content)
             finally:
@@ -84,12 +91,17 @@ class SequenceStore:
 
     def reap(self) -> None:
         """Reap the child process if it has exited."""
-        if self._child and os.waitpid(self._child, os.WNOHANG)[0]:
-            self._child = 0
+        if self._writer_pid is None:
+            return
+        exited_pid, _ = os.waitpid(self._writer_pid, os.WNOHANG)
+        if exited_pid:
+            self._writer_pid = None
 
     def content(self, sequence: auth.Sequence, verifier: auth.Verifier) -> bytes:
         """Encode the content of the file on disk."""
-        seen = {f"{codec.text(source)}/{key_id}": number for (source, key_id), number in verifier.seen.items()}
+        seen = {
+            f"{codec.format_address(source)}/{key_id}": number for (source, key_id), number in verifier.seen.items()
+        }
         return msgspec.json.encode(_Saved((sequence.last + _AHEAD) % (1 << 64), seen))
 
     def _write(self, content: bytes) -> None:
@@ -99,4 +111,4 @@ class SequenceStore:
         try:
             files.write(self._path, content, mode=0o600)
         except OSError as error:
-            log(4, f"cannot write {self._path}: {error.strerror}")
+            log_warning(f"cannot write {self._path}: {error.strerror}")

@@ -14,6 +14,8 @@ from kubefort.model.network.vip import VipReply, VipRequest
 _MAX_CLIENTS = 16
 _MAX_BYTES = 4096
 _CLIENT_TIMEOUT_S = 5.0
+_REPLY_TIMEOUT_S = 0.05
+_OWNER_ONLY_UMASK = 0o177
 
 Handler = Callable[["StatusConnection", VipRequest], "VipReply | None"]
 
@@ -24,13 +26,17 @@ class StatusConnection:
     def __init__(self, connection: socket.socket, deadline: float) -> None:
         self.connection = connection
         self.deadline = deadline
-        self.line = b""
+        self.received = b""
         self.has_request = False
 
+    @property
+    def closed(self) -> bool:
+        return self.connection.fileno() == -1
+
     def reply(self, reply: msgspec.Struct) -> None:
+        """Send the reply and close the connection. A client that does not read it in time loses it."""
         with contextlib.suppress(OSError):
-            self.connection.setblocking(True)
-            self.connection.settimeout(0.05)
+            self.connection.settimeout(_REPLY_TIMEOUT_S)
             self.connection.sendall(msgspec.json.encode(reply) + b"\n")
         self.connection.close()
 
@@ -43,24 +49,26 @@ class StatusServer:
         self._handler = handler
         self._clients: dict[int, StatusConnection] = {}
         # Listen under a temporary name and then rename, so that a client can connect as soon as the path exists.
-        unready = path.with_name(f".{path.name}.new")
+        temporary_path = path.with_name(f".{path.name}.new")
         with contextlib.suppress(FileNotFoundError):
-            unready.unlink()
+            temporary_path.unlink()
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
-        self._listener.setblocking(False)
-        previous = os.umask(0o177)
+        self._listener.setblocking(False)  # noqa: FBT003
+        previous_umask = os.umask(_OWNER_ONLY_UMASK)
         try:
-            self._listener.bind(str(unready))
+            self._listener.bind(str(temporary_path))
         finally:
-            os.umask(previous)
+            os.umask(previous_umask)
         self._listener.listen(8)
-        unready.rename(path)
+        temporary_path.rename(path)
 
     def filenos(self) -> list[int]:
-        waiting = [
-            n for n, client in self._clients.items() if not client.has_request and client.connection.fileno() == n
-        ]
-        return [self._listener.fileno(), *waiting]
+        """Return the descriptors to read: the listener, and the clients that have not sent their request yet."""
+        descriptors = [self._listener.fileno()]
+        for fd, client in self._clients.items():
+            if not client.has_request and not client.closed:
+                descriptors.append(fd)
+        return descriptors
 
     def close(self) -> None:
         self._listener.close()
@@ -70,42 +78,50 @@ class StatusServer:
             self._path.unlink()
 
     def step(self, now: float, ready: set[int]) -> None:
-        for number, client in list(self._clients.items()):
-            if client.connection.fileno() == -1 or now > client.deadline:
+        for fd, client in list(self._clients.items()):
+            if client.closed or now > client.deadline:
                 client.connection.close()
-                del self._clients[number]
-            elif number in ready and not client.has_request:
-                self._read(client)
+                del self._clients[fd]
+            elif fd in ready and not client.has_request:
+                self._read_request(client)
         if self._listener.fileno() in ready:
             self._accept(now)
 
     def _accept(self, now: float) -> None:
         with contextlib.suppress(OSError):
             connection, _ = self._listener.accept()
-            connection.setblocking(False)
+            connection.setblocking(False)  # noqa: FBT003
             if len(self._clients) >= _MAX_CLIENTS:
                 connection.close()
                 return
-            client = self._clients[connection.fileno()] = StatusConnection(connection, now + _CLIENT_TIMEOUT_S)
-            self._read(client)
+            client = StatusConnection(connection, now + _CLIENT_TIMEOUT_S)
+            self._clients[connection.fileno()] = client
+            self._read_request(client)
 
-    def _read(self, client: StatusConnection) -> None:
+    def _read_request(self, client: StatusConnection) -> None:
+        """Read what the client has sent, and handle its request once the line is complete."""
         try:
             data = client.connection.recv(_MAX_BYTES)
         except BlockingIOError:
             return
         except OSError:
-            data = b""
-        client.line += data
-        if not data or len(client.line) > _MAX_BYTES:
             client.connection.close()
-        elif b"\n" in client.line:
+            return
+        client.received += data
+        if not data or len(client.received) > _MAX_BYTES:
+            client.connection.close()
+            return
+        line, newline, _ = client.received.partition(b"\n")
+        if newline:
             client.has_request = True
-            try:
-                request = msgspec.json.decode(client.line.partition(b"\n")[0], type=VipRequest)
-            except (msgspec.DecodeError, UnicodeDecodeError) as error:
-                client.reply(VipReply(ok=False, message=f"invalid request: {error}"))
-                return
-            reply = self._handler(client, request)
-            if reply is not None:
-                client.reply(reply)
+            self._handle_request(client, line)
+
+    def _handle_request(self, client: StatusConnection, line: bytes) -> None:
+        try:
+            request = msgspec.json.decode(line, type=VipRequest)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            client.reply(VipReply(ok=False, message=f"invalid request: {error}"))
+            return
+        reply = self._handler(client, request)
+        if reply is not None:
+            client.reply(reply)

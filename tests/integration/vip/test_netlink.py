@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from kubefort.errors import Unavailable
 from kubefort_agent import raw_netlink
-from kubefort_agent.vip.codec import pack
+from kubefort_agent.vip.codec import pack_address
 from kubefort_agent.vip.netlink import AddressRemoved, Kernel, LinkEvent, NetworkLink, renewal_requests
 
 INDEX = 10
@@ -59,16 +59,16 @@ def test_address_is_added_with_a_lifetime_renewed_and_removed(kernel: Kernel, ci
         return found
 
     kernel.link("e0")
-    assert not kernel.is_local(pack(cidr))
+    assert not kernel.is_local(pack_address(cidr))
     kernel.replace_address(INDEX, cidr, 100)
-    assert kernel.wait_local(pack(cidr), 30)
+    assert kernel.wait_local(pack_address(cidr), 30)
     assert 0 < shown()["valid_life_time"] <= 100
     with raw_netlink.connect(raw_netlink.ROUTE) as netlink:
         assert [raw_netlink.change(netlink, each) for each in renewal_requests(INDEX, [cidr] * 2, 1000)] == [0, 0]
     assert 100 < shown()["valid_life_time"] <= 1000
     assert shown().get("nodad", False) == shown().get("deprecated", False) == (":" in cidr)
     assert [kernel.delete_address(INDEX, cidr) for _ in range(2)] == [True, False]
-    assert AddressRemoved(INDEX, pack(cidr)) in all_events(kernel)
+    assert AddressRemoved(INDEX, pack_address(cidr)) in all_events(kernel)
     with pytest.raises(Unavailable):
         kernel.replace_address(INDEX + 50, cidr, 100)
 
@@ -129,7 +129,7 @@ def test_requests_do_not_accumulate_memory(kernel: Kernel) -> None:
     def blocks_after_requests() -> int:
         for _ in range(300):
             kernel.link("e0")
-            kernel.is_local(pack("192.0.2.1"))
+            kernel.is_local(pack_address("192.0.2.1"))
             kernel.replace_address(INDEX, "192.0.2.100/32", 100)
             kernel.delete_address(INDEX, "192.0.2.101/32")
         gc.collect()

@@ -19,7 +19,7 @@ def take(router: StateMachine, now: float, hold: float) -> list[Action]:
     """Make a router take over with priority 255 for `hold` seconds, as it does when it relieves a slow master."""
     if router.state is State.INITIALIZE:
         return []
-    router._take_until = now + hold
+    router._take_priority_until = now + hold
     return router._advertise(now) if router.state is State.MASTER else router._take_over(now, "test")
 
 

@@ -6,7 +6,7 @@ import pytest
 from kubefort_agent.vip import bpf_filter
 from kubefort_agent.vip.arp import gratuitous, parse_claim, solicitation
 from kubefort_agent.vip.bpf_filter import Instruction
-from kubefort_agent.vip.codec import checksum, pack
+from kubefort_agent.vip.codec import checksum, pack_address
 
 
 def run(instructions: list[Instruction], packet: bytes) -> bool:
@@ -76,7 +76,7 @@ def test_netlink_filter_drops_new_addresses_and_other_interfaces(kind: int, inde
 
 
 def test_only_neighbour_advertisements_reach_the_detector() -> None:
-    mac, address = b"\x02\0\0\0\0\1", pack("fd99::100")
+    mac, address = b"\x02\0\0\0\0\1", pack_address("fd99::100")
     (advertisement,) = gratuitous(mac, address)
     assert run(bpf_filter.icmpv6(136), advertisement)
     assert parse_claim(advertisement) == (mac, address)
@@ -85,10 +85,10 @@ def test_only_neighbour_advertisements_reach_the_detector() -> None:
 
 
 def test_solicitation_has_the_format_of_duplicate_address_detection() -> None:
-    frame = solicitation(b"\x02\0\0\0\0\1", pack("fd99::1:2:3"))
+    frame = solicitation(b"\x02\0\0\0\0\1", pack_address("fd99::1:2:3"))
     assert frame[:6] == bytes.fromhex("3333ff020003")
     assert frame[22:38] == bytes(16)
-    assert frame[38:54] == pack("ff02::1:ff02:3")
-    assert frame[62:] == pack("fd99::1:2:3")
+    assert frame[38:54] == pack_address("ff02::1:ff02:3")
+    assert frame[62:] == pack_address("fd99::1:2:3")
     # The checksum of the pseudo-header and a message that includes a valid checksum is zero.
     assert checksum(frame[22:54] + struct.pack("!II", 24, 58) + frame[54:]) == 0

@@ -41,7 +41,7 @@ def test_captured_packets_decode_and_are_reproduced(case: dict[str, Any]) -> Non
             case["priority"],
         )
         assert advertisement.interval_ms == round(case["advert_int_s"] * 1000)
-        assert [codec.text(address) for address in advertisement.addresses] == case["virtual_addresses"]
+        assert [codec.format_address(address) for address in advertisement.addresses] == case["virtual_addresses"]
         assert decoded.pseudo_header == (case["vrrp_version"] == 3)
         trailer = b""
         if case["auth"] == "hmac":
@@ -78,7 +78,7 @@ def test_encode_and_decode_round_trip(data: st.DataObject) -> None:
     trailer = data.draw(st.one_of(st.just(b""), st.binary(min_size=28, max_size=28)))
     pseudo_header = data.draw(st.booleans())
     decoded = codec.decode(
-        codec.encode(advertisement, source, destination, trailer, pseudo_header), source, destination
+        codec.encode(advertisement, source, destination, trailer, pseudo_header=pseudo_header), source, destination
     )
     assert decoded.advertisement == advertisement
     assert decoded.trailer == trailer
@@ -158,8 +158,8 @@ def test_a_checksum_of_zero_may_be_sent_as_all_ones() -> None:
     [("10.0.0.100", "0a000064"), ("10.0.0.100/24", "0a000064"), ("fd00::1/64", "fd" + 29 * "0" + "1")],
 )
 def test_addresses_are_packed_without_their_prefix_length(address: str, packed: str) -> None:
-    assert codec.pack(address) == bytes.fromhex(packed)
-    assert codec.text(bytes.fromhex(packed)) == address.partition("/")[0]
+    assert codec.pack_address(address) == bytes.fromhex(packed)
+    assert codec.format_address(bytes.fromhex(packed)) == address.partition("/")[0]
 
 
 def test_checksum_without_a_pseudo_header_is_detected() -> None:

@@ -27,7 +27,7 @@ NOT_READY = (
 def states_after(state: HealthState, results: str) -> str:
     """Return the health state after each of `results`, with + for healthy and - for unhealthy."""
     causes = {
-        "+": HealthCheckResult("", ""),
+        "+": HealthCheckResult(None, ""),
         "-": HealthCheckResult("refused", "", conclusive=True),
         "?": HealthCheckResult("hung", ""),
     }
@@ -78,7 +78,7 @@ def test_parse_response(data: bytes, expected: tuple[int, str, bool] | None) -> 
 
 
 def test_result_explains_the_readyz_response() -> None:
-    assert interpret_response(200, "ok") == HealthCheckResult("", "HTTP 200")
+    assert interpret_response(200, "ok") == HealthCheckResult(None, "HTTP 200")
     assert (
         "etcd"
         in interpret_response(500, "[+]ping ok\n[-]etcd failed: reason withheld\n[-]poststarthook/x failed\n").reason
@@ -124,12 +124,12 @@ def server(handle: Callable[[socket.socket], None]) -> Iterator[int]:
 def check(probe: HealthChecker, now: float) -> HealthCheckResult:
     """Run one check to completion. The clock stays at `now`, so the check cannot time out."""
     probe.deadline = min(probe.deadline, now)
-    result = probe.step(now, False)
+    result = probe.step(now, ready=False)
     while result is None:
-        reads, writes = ([], [probe.fileno()]) if probe.wants_write else ([probe.fileno()], [])
-        if probe.fileno() >= 0:
+        if (fd := probe.fileno()) is not None:
+            reads, writes = ([], [fd]) if probe.wants_write else ([fd], [])
             select.select(reads, writes, [], 10)
-        result = probe.step(now, True)
+        result = probe.step(now, ready=True)
     return result
 
 
@@ -148,7 +148,7 @@ def test_connection_is_reused_until_a_check_fails() -> None:
     with server(handle) as port:
         probe = probe_for(port)
         results = [check(probe, now).cause for now in (0.0, 1.0, 2.0, 3.0)]
-    assert results == ["", "", "http", ""]
+    assert results == [None, None, "http", None]
     assert replies == []
 
 
@@ -159,17 +159,19 @@ def test_closed_idle_connection_is_not_a_failure() -> None:
 
     with server(handle) as port:
         probe = probe_for(port)
-        assert [check(probe, now).cause for now in (0.0, 1.0, 2.0)] == ["", "", ""]
+        assert [check(probe, now).cause for now in (0.0, 1.0, 2.0)] == [None, None, None]
 
 
 def test_refused_connection_and_timeout_have_different_causes() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         hung = probe_for(port)
-        assert hung.step(0.0, False) is None
-        select.select([], [hung.fileno()], [], 10)
-        assert hung.step(0.1, True) is None
-        result = hung.step(5.0, False)
+        assert hung.step(0.0, ready=False) is None
+        fd = hung.fileno()
+        assert fd is not None
+        select.select([], [fd], [], 10)
+        assert hung.step(0.1, ready=True) is None
+        result = hung.step(5.0, ready=False)
     assert result is not None
     assert (result.cause, "response" in result.reason) == ("hung", True)
     assert check(probe_for(port), 0.0).cause == "refused"
@@ -220,9 +222,14 @@ def certificate(directory: Path, name: str) -> tuple[Path, Path]:
 
 @pytest.mark.parametrize(
     ("trusted", "name", "cause"),
-    [("kubernetes", "kubernetes", ""), ("kubernetes", "other", "tls"), ("other", "kubernetes", "tls"), ("", "", "")],
+    [
+        ("kubernetes", "kubernetes", None),
+        ("kubernetes", "other", "tls"),
+        ("other", "kubernetes", "tls"),
+        ("", "", None),
+    ],
 )
-def test_tls_is_verified_with_the_given_ca_and_name(tmp_path: Path, trusted: str, name: str, cause: str) -> None:
+def test_tls_is_verified_with_the_given_ca_and_name(tmp_path: Path, trusted: str, name: str, cause: str | None) -> None:
     own, key = certificate(tmp_path, "kubernetes")
     certificate(tmp_path, "other")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

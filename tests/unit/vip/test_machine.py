@@ -152,7 +152,7 @@ def test_suspended_backup_restarts_its_master_down_timer() -> None:
 
 def test_unhealthy_master_keeps_the_vip_until_a_healthy_router_takes_over() -> None:
     router = master(254)
-    assert router.health(1.0, False) == [Send(154)]
+    assert router.set_health(1.0, healthy=False) == [Send(154)]
     assert router.state is State.MASTER
     assert router.receive(1.05, B, 253, I) == [Send(154), ReleaseVip(drain=False)]
 
@@ -292,7 +292,7 @@ def test_long_preparation_follows_what_happens_meanwhile(news: str) -> None:
     if news == "master offers":
         receive_offer(router, 0.4)
     else:
-        router.health(0.4, False)
+        router.set_health(0.4, healthy=False)
     router.receive(0.6, B, 253, I)
     assert router.timer(0.71) == ([Claim(), Send(254)] if news == "master offers" else [])
     assert router.prepared(0.72) == []

@@ -16,7 +16,7 @@ def master_only_events(router: StateMachine, now: float) -> list[list[Action]]:
     return [
         router.move(now, B),
         router.reconfigure(now, DEFAULTS),
-        router.health(now, not router.healthy),
+        router.set_health(now, healthy=not router.healthy),
     ]
 
 
@@ -53,13 +53,13 @@ def test_rejoining_resets_the_master_interval_to_the_configured_one() -> None:
 @pytest.mark.parametrize(("own", "sick"), [(254, 154), (102, 2), (101, 1), (7, 1)])
 def test_unhealthy_priority_never_drops_to_the_reserved_value_0(own: int, sick: int) -> None:
     router = machine(own)
-    router.health(0.0, False)
+    router.set_health(0.0, healthy=False)
     assert router.priority(0.0) == sick
 
 
 def test_master_advertises_changes_immediately() -> None:
     router = master(254)
-    assert router.health(0.35, True) == []
+    assert router.set_health(0.35, healthy=True) == []
     assert take(router, 0.35, 60.0) == [Send(255)]
     assert (router.priority(60.3), router.priority(60.4)) == (255, 254)
     assert router.reconfigure(61.0, msgspec.structs.replace(DEFAULTS, priority=200, interval=0.2)) == [Send(200)]
@@ -72,7 +72,12 @@ def test_handover_suppresses_extra_advertisements_and_ends_priority_255() -> Non
     take(router, 0.4, 60.0)
     router.move(0.5, B)
     assert router.priority(0.5) == 254
-    assert router.receive(0.51, B, 0, I) == router.health(0.52, False) == router.reconfigure(0.53, DEFAULTS) == []
+    assert (
+        router.receive(0.51, B, 0, I)
+        == router.set_health(0.52, healthy=False)
+        == router.reconfigure(0.53, DEFAULTS)
+        == []
+    )
 
 
 def test_a_handover_disables_preemption_for_the_hold_time() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from kubefort.model.network.vip import VipHealth
-from kubefort_agent.vip.health import ETCD_LAG_S, HealthCheckResult, HealthState, interpret_response
+from kubefort_agent.vip.health import ETCD_LAG_S, FailureCause, HealthCheckResult, HealthState, interpret_response
 from kubefort_agent.vip.machine import (
     LATE_RELIEF_S,
     RELIEF_TAKE_S,
@@ -21,7 +21,7 @@ from kubefort_agent.vip.machine import (
 
 from tests.support.vip.machine import A, B, C, I, machine, master
 
-PASSED, TIMED_OUT = HealthCheckResult("", ""), HealthCheckResult("hung", "")
+PASSED, TIMED_OUT = HealthCheckResult(None, ""), HealthCheckResult("hung", "")
 READY, SLOW, DOWN = 254, 224, 154
 STALL = 100.0
 
@@ -35,7 +35,7 @@ def checked(until: float, stall: tuple[float, float] = (0.0, 0.0), *, running: b
         elif now >= stall[0] + 1.5:
             state.add(now, TIMED_OUT)
             if running:
-                state.responded(now)
+                state.record_sign_of_life(now)
     return state
 
 
@@ -47,17 +47,17 @@ def checked(until: float, stall: tuple[float, float] = (0.0, 0.0), *, running: b
 def test_thresholds(seconds: float, running: bool, slow: bool, hopeless: bool) -> None:
     now = STALL + seconds
     state = checked(now, (STALL, 999), running=running)
-    assert (state.down, state.slow(now), state.hopeless(now)) == (False, slow, hopeless)
+    assert (state.down, state.slow(now), state.is_unresponsive(now)) == (False, slow, hopeless)
 
 
 @pytest.mark.parametrize(("cause", "hopeless"), [("refused", True), ("http", False)])
 def test_connections_are_hopeless_at_once_if_the_server_is_dead_but_not_if_it_shuts_down(
-    cause: str, hopeless: bool
+    cause: FailureCause, hopeless: bool
 ) -> None:
     state = checked(STALL)
     for _ in range(2):
         state.add(STALL, HealthCheckResult(cause, "", conclusive=True))
-    assert (state.down, state.slow(STALL + 5), state.hopeless(STALL)) == (True, False, hopeless)
+    assert (state.down, state.slow(STALL + 5), state.is_unresponsive(STALL)) == (True, False, hopeless)
 
 
 @pytest.mark.parametrize("seconds", [3, 8, 30])
@@ -77,7 +77,7 @@ def test_no_backup_is_better_if_all_stall(
 
 def test_slow_server_stays_slow_until_a_check_passes() -> None:
     state = checked(STALL + 4, (STALL, 999))
-    state.responded(STALL + 4)
+    state.record_sign_of_life(STALL + 4)
     assert state.slow(STALL + 4)
 
 
@@ -93,7 +93,7 @@ def test_slow_server_stays_slow_until_a_check_passes() -> None:
 def test_unready_server_keeps_its_connections_while_it_can_answer(code: int, body: str, hopeless: bool) -> None:
     state = checked(STALL)
     state.add(STALL + 60, interpret_response(code, body))
-    assert (state.slow(STALL + 60), state.hopeless(STALL + 60)) == (True, hopeless)
+    assert (state.slow(STALL + 60), state.is_unresponsive(STALL + 60)) == (True, hopeless)
 
 
 def test_backup_that_was_paused_must_prove_itself_again() -> None:
@@ -161,26 +161,26 @@ def test_nothing_is_forwarded_if_the_slow_master_fails_meanwhile(heard: tuple[in
     assert router.deadline is not None
     assert router.deadline < 3.2 * I
     assert router.timer(router.deadline) == [Claim(), Send(253)]
-    assert router.predecessor == b""
+    assert router.predecessor is None
 
 
 def test_slow_backup_takes_over_from_a_master_that_is_down() -> None:
     router = backup(takeover_delay=None)
-    router.health(0.0, True, slow=True)
+    router.set_health(0.0, healthy=True, slow=True)
     assert hear(router, DOWN, DOWN, DOWN)[0] == (2, Claim())
 
 
 def test_slow_master_drains() -> None:
     router = master(READY)
-    assert router.health(0.35, True, slow=True) == [Send(SLOW)]
+    assert router.set_health(0.35, healthy=True, slow=True) == [Send(SLOW)]
     assert router.receive(0.44, B, 253, I) == [Send(SLOW), ReleaseVip(drain=True)]
 
 
 def recovered(seconds: float) -> tuple[StateMachine, float]:
     """Return a master whose server was slow until some seconds ago, and the time."""
     router = master(READY)
-    router.health(0.35, True, slow=True)
-    router.health(0.36, True)
+    router.set_health(0.35, healthy=True, slow=True)
+    router.set_health(0.36, healthy=True)
     while router.deadline is not None and router.deadline < 0.36 + seconds:
         router.timer(router.deadline)
     return router, 0.36 + seconds

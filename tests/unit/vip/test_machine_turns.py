@@ -16,7 +16,7 @@ def deadline(own: int, holder: int, *, unhealthy: bool = False, own_health: bool
     """Return when a backup takes over, if the holder's last healthy advertisement came at time 0."""
     router: StateMachine = machine(own)
     router.startup(0.0)
-    router.health(0.0, own_health)
+    router.set_health(0.0, healthy=own_health)
     router.receive(0.0, B, holder, I)
     for step in range(2 if unhealthy else 0):
         router.receive(0.09 + step * I, B, holder - HEALTH_PENALTY, I)

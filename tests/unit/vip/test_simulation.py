@@ -90,7 +90,7 @@ class Simulation:
         if not source:
             return machine.prepared(self.now)
         machine.takeover_delay = 0.0 if machine.healthy and not machine.slow else None
-        return machine.receive(self.now, source, sent.priority, INTERVAL, sent.offer)
+        return machine.receive(self.now, source, sent.priority, INTERVAL, offer=sent.offer)
 
     def masters(self) -> list[bytes]:
         return [a for a, h in self.hosts.items() if h.alive and not h.frozen and h.machine.state is State.MASTER]
@@ -137,8 +137,8 @@ class Simulation:
             self.partitions.clear()
         elif host.alive and not host.frozen:
             acts = (
-                lambda: machine.health(self.now, not machine.healthy),
-                lambda: machine.health(self.now, True, not machine.slow),
+                lambda: machine.set_health(self.now, healthy=not machine.healthy),
+                lambda: machine.set_health(self.now, healthy=True, slow=not machine.slow),
                 lambda: machine.move(self.now, self.random.choice((None, other if other != address else None))),
                 lambda: take(machine, self.now, 2.0),
             )

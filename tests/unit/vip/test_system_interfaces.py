@@ -17,7 +17,7 @@ from kubefort_agent.vip.sequence_store import SequenceStore
 from kubefort_agent.vip.sockets import Packet
 from kubefort_agent.vip.status import StatusConnection, StatusServer
 
-A, B, GROUP = codec.pack("10.0.0.1"), codec.pack("10.0.0.2"), codec.pack("224.0.0.18")
+A, B, GROUP = codec.pack_address("10.0.0.1"), codec.pack_address("10.0.0.2"), codec.pack_address("224.0.0.18")
 MAC = bytes.fromhex("020000000001")
 
 
@@ -27,7 +27,7 @@ def config(**overrides: Any) -> VipFile:
 
 
 def packet(sender: Group, priority: int = 200, ttl: int = 255, offer: bool = False) -> Packet:
-    advertisement, trailer = sender.next_advertisement(priority, offer)
+    advertisement, trailer = sender.next_advertisement(priority, offer=offer)
     return Packet(sender.source, GROUP, ttl, codec.encode(advertisement, sender.source, GROUP, trailer), False)
 
 
@@ -95,7 +95,7 @@ def test_gratuitous_arp_maps_the_address_to_the_mac() -> None:
 
 
 def test_neighbour_advertisement_has_the_override_flag_and_a_valid_checksum() -> None:
-    address = codec.pack("fd00::100")
+    address = codec.pack_address("fd00::100")
     (frame,) = arp.gratuitous(MAC, address)
     header, body = frame[14:54], frame[54:]
     assert frame[:6] == bytes.fromhex("333300000001")
@@ -109,7 +109,7 @@ def test_neighbour_advertisement_has_the_override_flag_and_a_valid_checksum() ->
 def test_forwarding_rules_contain_the_vip_and_the_old_master(source: str, family: str) -> None:
     address = "10.0.0.100/32" if family == "ip" else "fd00::100/128"
     old_master = "10.0.0.2" if family == "ip" else "fd00::2"
-    rules = drain.ruleset(config(source=source, addresses=(address,)), "eth0", codec.pack(old_master))
+    rules = drain.ruleset(config(source=source, addresses=(address,)), "eth0", codec.pack_address(old_master))
     assert f"table {family} kubefort_vip" in rules
     assert f"dup to {old_master}" in rules
     assert address.partition("/")[0] in rules
@@ -134,7 +134,7 @@ def test_drain_resumes_after_a_restart_without_removing_the_address() -> None:
             self.changes.append(f"drop {cidr} from {index}")
 
     settings = config(source="fd00::1", addresses=("fd00::100/64",))
-    for local, changes, state in ((True, ["put fd00::100/128 on 1"], "serving"), (False, [], "")):
+    for local, changes, state in ((True, ["put fd00::100/128 on 1"], "serving"), (False, [], None)):
         kernel = Recorder(local)
         resumed = drain.ConnectionDrain(cast(netlink.Kernel, kernel), settings)
         resumed.resume(5.0, "eth0")

@@ -74,6 +74,11 @@ class VipAuth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         if self.mode in ("permissive", "enforce"):
             _require(self.send_key_id is not None, f"authentication mode {self.mode} needs send_key_id")
 
+    @property
+    def signing_key_id(self) -> int | None:
+        """Return the ID of the key that signs what this host sends, or None if the mode sends unsigned."""
+        return self.send_key_id if self.mode in ("permissive", "enforce") else None
+
 
 class VipHealth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The health check that makes this host eligible for the virtual IP: an HTTP GET that must return 200.
@@ -213,6 +218,11 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     def vrids(self) -> tuple[int, ...]:
         """Return the VRIDs that are accepted."""
         return (self.vrid, *self.other_vrids)
+
+    @property
+    def all_addresses(self) -> tuple[str, ...]:
+        """Return all CIDRs that move with the virtual IP, whether they are advertised or not."""
+        return (*self.addresses, *self.extra_addresses)
 
 
 class AnycastFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

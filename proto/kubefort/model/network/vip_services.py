@@ -94,12 +94,21 @@ class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         if any((":" in node) != (":" in self.source) for node in nodes):
             raise ValueError("source, candidates and draining must not mix IPv4 and IPv6")
 
+    @property
+    def announced_addresses(self) -> tuple[AnnouncedAddress, ...]:
+        """Return the addresses of BGP pools, also if the file leaves `announced` out."""
+        return self.announced or ()
+
 
 class Forwarding(msgspec.Struct, frozen=True, kw_only=True):
     """The addresses whose traffic this host can forward. `unsure` ones had a local endpoint when it was last known."""
 
     ready: frozenset[str] = frozenset()
     unsure: frozenset[str] = frozenset()
+
+    def can_forward(self, address: str) -> bool:
+        """Return whether the address is ready or unsure."""
+        return address in self.ready or address in self.unsure
 
 
 class ServicesStatus(msgspec.Struct, frozen=True, kw_only=True):

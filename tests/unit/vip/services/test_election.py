@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kubefort.model.network.vip import VipAuth, VipKey
 from kubefort.model.network.vip_services import ServicesFile, SharedAddress
 from kubefort_agent.vip.auth import trailer
-from kubefort_agent.vip.codec import Advertisement, CodecError, encode, pack
+from kubefort_agent.vip.codec import Advertisement, CodecError, encode, pack_address
 from kubefort_agent.vip.services.election import Election
 from kubefort_agent.vip.services.group import ServiceGroup
 from kubefort_agent.vip.services.wire import HOLDS, Peer, identifier
@@ -39,10 +39,10 @@ class Network:
 
     def able(self, node: str, able: bool = True, sure: bool = True) -> None:
         election = self.nodes[node]
-        election.set_ability(self.now, election.entries[pack(ADDRESS)], able=able, sure=sure)
+        election.set_ability(self.now, election.entries[pack_address(ADDRESS)], able=able, sure=sure)
 
     def holders(self) -> list[str]:
-        return [node for node, election in self.nodes.items() if election.entries[pack(ADDRESS)].held]
+        return [node for node, election in self.nodes.items() if election.entries[pack_address(ADDRESS)].held]
 
     def run(self, seconds: float) -> list[list[str]]:
         """Return the holders after each step."""
@@ -50,11 +50,14 @@ class Network:
         for _ in range(round(seconds * 10)):
             self.now += 0.1
             for node, election in self.nodes.items():
-                election.decide(self.now, {address: entry.previous for address, entry in election.entries.items()})
+                entries = election.entries.values()
+                election.decide(
+                    self.now, {entry.address: entry.former_holder for entry in entries if entry.former_holder}
+                )
                 for other in set(NODES) - {node}:
-                    receiver = self.nodes[other].peers[pack(node)]
-                    receiver.expires = self.now + 1
-                    for packet in election.peers[pack(other)].outgoing():
+                    receiver = self.nodes[other].peers[pack_address(node)]
+                    receiver.expires_at = self.now + 1
+                    for packet in election.peers[pack_address(other)].outgoing():
                         receiver.receive(packet)
                 seen.append(self.holders())
         return seen
@@ -127,44 +130,44 @@ def test_an_address_without_candidates_is_released() -> None:
 
 @pytest.mark.parametrize("addresses", [(A, B), ("fd00::1", "fd00::2")])
 def test_many_claims_fit_the_mtu_survive_loss_and_then_cost_one_header(addresses: tuple[str, str]) -> None:
-    one, two = map(pack, addresses)
+    one, two = map(pack_address, addresses)
     sender, receiver = Peer(two, one), Peer(one, two)
     claims = {identifier(number.to_bytes(4)): HOLDS | number % 3 for number in range(4095)}
-    sender.tell(pack("192.0.2.1"), claims)
+    sender.set_local_claims(pack_address("192.0.2.1"), claims)
     packets = sender.outgoing()
     assert max(len(b"".join(packet)) for packet in packets) <= 1280 - 40 - 8 - 28
     assert max(map(len, packets)) <= 255
     assert not any(receiver.receive(packet) for packet in packets[1:])
     assert receiver.receive(sender.outgoing()[0])
     assert claims.items() <= receiver.claims.items()
-    assert receiver.second_address == pack("192.0.2.1")
-    receiver.tell(b"", {})
+    assert receiver.second_address == pack_address("192.0.2.1")
+    receiver.set_local_claims(None, {})
     sender.receive(*receiver.outgoing())
     assert [len(b"".join(packet)) for packet in sender.outgoing()] == [16]
 
 
 def test_an_advertisement_for_another_node_is_rejected() -> None:
-    sender = Peer(pack(B), pack(A))
-    sender.tell(b"", {})
+    sender = Peer(pack_address(B), pack_address(A))
+    sender.set_local_claims(None, {})
     with pytest.raises(CodecError) as caught:
-        Peer(pack(A), pack(C)).receive(*sender.outgoing())
+        Peer(pack_address(A), pack_address(C)).receive(*sender.outgoing())
     assert caught.value.cause == "wrong-receiver"
 
 
 def test_a_peer_cannot_send_more_claims_than_any_pool_has() -> None:
-    sender = Peer(pack(B), pack(A))
-    sender.tell(b"", {identifier(number.to_bytes(4)): 0 for number in range(5 * 4096)})
+    sender = Peer(pack_address(B), pack_address(A))
+    sender.set_local_claims(None, {identifier(number.to_bytes(4)): 0 for number in range(5 * 4096)})
     with pytest.raises(CodecError) as caught:
-        Peer(pack(A), pack(B)).receive(sender.outgoing()[0])
+        Peer(pack_address(A), pack_address(B)).receive(sender.outgoing()[0])
     assert caught.value.cause == "length"
 
 
 def test_a_flood_of_forged_advertisements_takes_less_cpu_time_than_an_interval(tmp_path: Path) -> None:
-    group, own, source = ServiceGroup(tmp_path, tmp_path), config(A, NODES), pack(B)
+    group, own, source = ServiceGroup(tmp_path, tmp_path), config(A, NODES), pack_address(B)
     group.configure(own, Election(own).peers)
     advertisement = Advertisement(3, own.vrid, 100, 100, (bytes(4),) * 244)
-    forged = encode(advertisement, source, pack(A), trailer(1, b"wrong", 1, advertisement, source))
-    flood = itertools.repeat(Packet(source, pack(A), 255, forged, False), 100_000)
+    forged = encode(advertisement, source, pack_address(A), trailer(1, b"wrong", 1, advertisement, source))
+    flood = itertools.repeat(Packet(source, pack_address(A), 255, forged, False), 100_000)
     begin = time.thread_time()
     assert not group.receive(mock.Mock(receive=lambda _: flood), 1.0)
     assert time.thread_time() - begin < 0.1
