@@ -22,7 +22,7 @@ async def clashes(peers: Sequence[BgpPeer], own: Collection[int], root: Path) ->
     A router accepts one session from an address. Two daemons can bind BFD's port, but only one gets the packets.
     """
     addresses = {canonical(peer.address) for peer in peers}
-    ports = {peer.bfd_port for peer in peers if peer.bfd}
+    ports = {peer.bfd_port for peer in peers if peer.bfd_port is not None}
 
     def find() -> list[tuple[str, str]]:
         found = []

@@ -74,9 +74,11 @@ class BgpPeer(Document, frozen=True):
     """Most hops to a router that is in no subnet of the host, from 1 to 255. If 0, the router must be in one."""
 
     @property
-    def bfd_port(self) -> int:
-        """Return the UDP port on which the host receives BFD from this peer, or 0 without BFD."""
-        return 0 if not self.bfd else MULTIHOP_BFD_PORT if self.multihop else BFD_PORT
+    def bfd_port(self) -> int | None:
+        """Return the UDP port on which the host receives BFD from this peer, or None without BFD."""
+        if not self.bfd:
+            return None
+        return MULTIHOP_BFD_PORT if self.multihop else BFD_PORT
 
     @property
     def protocol(self) -> str:
@@ -122,17 +124,21 @@ class Bgp(Document, frozen=True):
 
     def peers_of(self, host: BgpHost) -> tuple[BgpPeer, ...]:
         """Return the peers of a host. If several entries for the host have the same address, the first one counts."""
-        found: dict[str, BgpPeer] = {}
+        # `protocol` is the same for all spellings of one address.
+        peers_by_protocol: dict[str, BgpPeer] = {}
         for peer in self.peers:
-            if (not peer.hosts or host.name in peer.hosts) and peer.host_selector.items() <= host.labels.items():
-                found.setdefault(peer.protocol, peer)
-        return tuple(found.values())
+            matches_name = not peer.hosts or host.name in peer.hosts
+            if matches_name and peer.host_selector.items() <= host.labels.items():
+                peers_by_protocol.setdefault(peer.protocol, peer)
+        return tuple(peers_by_protocol.values())
 
 
 def of_host(settings: Bgp | None, host: BgpHost) -> Bgp | None:
     """Return the settings that a host gets. They have only its peers, so that it can fetch no other password."""
-    peers = (replace(each, hosts=(), host_selector={}) for each in peers_of(settings, host))
-    return settings and replace(settings, peers=tuple(peers))
+    if settings is None:
+        return None
+    peers = tuple(replace(peer, hosts=(), host_selector={}) for peer in settings.peers_of(host))
+    return replace(settings, peers=peers)
 
 
 def peers_of(settings: Bgp | None, host: BgpHost) -> tuple[BgpPeer, ...]:
@@ -142,19 +148,23 @@ def peers_of(settings: Bgp | None, host: BgpHost) -> tuple[BgpPeer, ...]:
 
 def passwords_of(settings: Bgp | None, host: BgpHost) -> set[str]:
     """Return the password files that a host gets."""
-    return {each.password_file for each in peers_of(settings, host) if each.password_file}
+    return {peer.password_file for peer in peers_of(settings, host) if peer.password_file}
 
 
 def reveals_password(settings: Bgp | None, key: str, value: str | None) -> bool:
-    """Return whether setting a label, or removing it with None, can help any host to get a peer's password.
-
-    A host that no longer matches one entry gets the next one with the same address, so a removal can do that too.
-    """
-    peers = settings.peers if settings else ()
-    return any(
-        peer.password_file
-        if peer.host_selector[key] == value
-        else any(later.password_file and later.protocol == peer.protocol for later in peers[index + 1 :])
-        for index, peer in enumerate(peers)
-        if key in peer.host_selector
-    )
+    """Return whether setting a label, or removing it with None, can help any host to get a peer's password."""
+    if settings is None:
+        return False
+    for index, peer in enumerate(settings.peers):
+        if key not in peer.host_selector:
+            continue
+        if peer.host_selector[key] == value:
+            # The label can make a host match this entry.
+            if peer.password_file:
+                return True
+        else:
+            # A host that no longer matches this entry gets a later one with the same address.
+            later_peers = settings.peers[index + 1 :]
+            if any(later.password_file and later.protocol == peer.protocol for later in later_peers):
+                return True
+    return False

@@ -49,7 +49,9 @@ def digest_of(routes: dict[str, str]) -> str:
 
 def difference(old: dict[str, str], new: dict[str, str]) -> dict[str, str]:
     """Return the `RouteUpdate.routes` that turn `old` into `new`."""
-    return dict.fromkeys(old.keys() - new.keys(), "") | {cidr: via for cidr, via in new.items() if old.get(cidr) != via}
+    removed = dict.fromkeys(old.keys() - new.keys(), "")
+    added_or_changed = {cidr: via for cidr, via in new.items() if old.get(cidr) != via}
+    return removed | added_or_changed
 
 
 def encode_update(update: RouteUpdate) -> bytes:
@@ -68,17 +70,24 @@ def decode_update(data: bytes) -> RouteUpdate:
         raise InvalidInput(f"the pod routes are truncated or have more than {MAX_BYTES} bytes")
     update = decode(text, RouteUpdate, "the pod routes")
     for cidr, via in update.routes.items():
-        pack_route(cidr, via) if via else pack_network(cidr)
+        # Pack each entry only to validate it. A route that is removed has no gateway.
+        if via:
+            pack_route(cidr, via)
+        else:
+            pack_network(cidr)
     return update
 
 
 def updated(table: RouteTable | None, update: RouteUpdate) -> RouteTable:
     """Return the table after an update. Raises InvalidInput if the result is not the table that the sender has."""
-    before = table.routes if table is not None and update.base else {}
-    routes = {cidr: via for cidr, via in (before | update.routes).items() if via}
-    if (found := digest_of(routes)) != update.digest:
-        raise InvalidInput(f"the updated pod routes have the digest {found}, expected {printable(update.digest, 64)}")
-    return RouteTable(update.version, found, routes)
+    # An update without a base is a whole table.
+    base_routes = table.routes if table is not None and update.base else {}
+    merged = base_routes | update.routes
+    routes = {cidr: via for cidr, via in merged.items() if via}
+    digest = digest_of(routes)
+    if digest != update.digest:
+        raise InvalidInput(f"the updated pod routes have the digest {digest}, expected {printable(update.digest, 64)}")
+    return RouteTable(update.version, digest, routes)
 
 
 def pack_network(cidr: str) -> bytes:
@@ -86,26 +95,42 @@ def pack_network(cidr: str) -> bytes:
 
     The module ipaddress takes ten times as long, which matters for thousands of routes.
     """
-    text, _, length = cidr.partition("/")
-    address = _pack(text)
-    prefix = int(length) if length.isascii() and length.isdigit() and len(length) <= 3 else 0
-    bits = 8 * len(address)
-    if not 0 < prefix <= bits or int.from_bytes(address, "big") % (1 << bits - prefix):
+    address_text, _, length_text = cidr.partition("/")
+    address = _pack_address(address_text)
+    prefix_length = _parse_prefix_length(length_text)
+    if address is None or prefix_length is None or not _is_subnet(address, prefix_length):
         raise InvalidInput(f'the destination of a pod route is "{printable(cidr, 80)}", expected a subnet')
-    return address + bytes((prefix,))
+    return address + bytes((prefix_length,))
 
 
 def pack_route(cidr: str, via: str) -> tuple[bytes, bytes]:
     """Return a route's destination (see `pack_network`) and gateway. Raises InvalidInput."""
     destination = pack_network(cidr)
-    gateway = _pack(via)
-    if len(gateway) != len(destination) - 1:
+    gateway = _pack_address(via)
+    # The destination has one more byte, for its prefix length.
+    if gateway is None or len(gateway) != len(destination) - 1:
         raise InvalidInput(f'the gateway for {cidr} is "{printable(via, 80)}", expected an address of the same family')
     return destination, gateway
 
 
-def _pack(address: str) -> bytes:
+def _pack_address(address: str) -> bytes | None:
+    """Convert an IP address to 4 or 16 bytes, or return None if it is invalid."""
     try:
         return socket.inet_pton(socket.AF_INET6 if ":" in address else socket.AF_INET, address)
     except (OSError, ValueError):
-        return b""
+        return None
+
+
+def _parse_prefix_length(text: str) -> int | None:
+    if text.isascii() and text.isdigit() and len(text) <= 3:
+        return int(text)
+    return None
+
+
+def _is_subnet(address: bytes, prefix_length: int) -> bool:
+    """Return whether the prefix length is valid and not 0, and all bits of the address after the prefix are 0."""
+    address_bits = 8 * len(address)
+    if not 0 < prefix_length <= address_bits:
+        return False
+    host_mask = (1 << (address_bits - prefix_length)) - 1
+    return (int.from_bytes(address, "big") & host_mask) == 0

@@ -67,24 +67,39 @@ class ServiceLoadBalancer(Document, frozen=True):
 
     @property
     def all_pools(self) -> tuple[AddressPool, ...]:
-        short = AddressPool(DEFAULT_POOL, self.addresses, interface=self.interface)
-        return (short, *self.pools) if self.addresses else self.pools
+        """Return the pools in the order of their use: the default pool that `addresses` stands for, then `pools`."""
+        if not self.addresses:
+            return self.pools
+        default_pool = AddressPool(DEFAULT_POOL, self.addresses, interface=self.interface)
+        return (default_pool, *self.pools)
 
     @property
-    def named_interface(self) -> str:
-        """The first interface that a pool names, or "". VRRP uses it on a host whose own address is on no link."""
-        return next(filter(None, (self.interface, *(pool.interface for pool in self.pools))), "")
+    def named_interface(self) -> str | None:
+        """Return the first interface that a pool names, if any. VRRP uses it if a host's own address is on no link."""
+        if self.interface:
+            return self.interface
+        for pool in self.pools:
+            if pool.interface:
+                return pool.interface
+        return None
 
-    def ranges(self, mode: str = "") -> tuple[str, ...]:
+    def ranges(self, mode: AddressMode | None = None) -> tuple[str, ...]:
         """Return the entries of all pools, or of those with this mode."""
-        return tuple(text for pool in self.all_pools if mode in ("", pool.mode) for text in pool.addresses)
+        entries: list[str] = []
+        for pool in self.all_pools:
+            if mode is None or pool.mode == mode:
+                entries += pool.addresses
+        return tuple(entries)
 
     def with_layer2(self, addresses: tuple[str, ...]) -> ServiceLoadBalancer:
         """Return the settings with these addresses in the first layer 2 pool, which is added if there is none."""
-        first = next((pool for pool in self.pools if pool.mode == "layer2"), None)
-        if self.addresses or first is None:
+        layer2_pools = [pool for pool in self.pools if pool.mode == "layer2"]
+        if self.addresses or not layer2_pools:
+            # The default pool comes before all others.
             return replace(self, addresses=addresses)
-        return replace(self, pools=tuple(replace(p, addresses=addresses) if p is first else p for p in self.pools))
+        pools = list(self.pools)
+        pools[pools.index(layer2_pools[0])] = replace(layer2_pools[0], addresses=addresses)
+        return replace(self, pools=tuple(pools))
 
 
 class ServiceAddress(Document, frozen=True):
@@ -149,6 +164,7 @@ def parse_address(text: str) -> Address:
 def parse_range(text: str) -> AddressRange:
     """Parse a range, a CIDR or a single address. A CIDR stands for all of its addresses. Raises ValueError."""
     if "/" in text:
+        # Parse the address only to reject a zone or an IPv4-mapped address, which ip_network accepts.
         parse_address(text.partition("/")[0])
         network = ipaddress.ip_network(text.strip())
         return AddressRange(network[0], network[-1])
@@ -163,7 +179,7 @@ def parse_range(text: str) -> AddressRange:
 
 
 @functools.lru_cache(maxsize=128)
-def _ranges(texts: tuple[str, ...]) -> tuple[AddressRange, ...]:
+def _parse_ranges(texts: tuple[str, ...]) -> tuple[AddressRange, ...]:
     return tuple(map(parse_range, texts))
 
 
@@ -172,7 +188,10 @@ def pool_of(settings: ServiceLoadBalancer | None, address: str) -> AddressPool |
     if settings is None:
         return None
     parsed = ipaddress.ip_address(address)
-    return next((pool for pool in settings.all_pools if any(r.includes(parsed) for r in _ranges(pool.addresses))), None)
+    for pool in settings.all_pools:
+        if any(address_range.includes(parsed) for address_range in _parse_ranges(pool.addresses)):
+            return pool
+    return None
 
 
 def in_pool(settings: ServiceLoadBalancer | None, address: str) -> bool:
@@ -182,11 +201,18 @@ def in_pool(settings: ServiceLoadBalancer | None, address: str) -> bool:
 
 @functools.lru_cache(maxsize=128)
 def usable_addresses(texts: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the addresses of a valid pool in order, without those that may be a network or broadcast address.
+    """Return the addresses of a valid pool in order, without those that may be a network or broadcast address."""
+    usable = []
+    for address_range in _parse_ranges(texts):
+        for offset in range(address_range.size):
+            address = address_range.first + offset
+            if not _may_be_reserved(address):
+                usable.append(str(address))
+    return tuple(usable)
 
-    Those end in .0 or .255, or for IPv6 in 64 zero bits (RFC 4291, 2.6.1).
-    """
-    found = (each.first + step for each in _ranges(texts) for step in range(each.size))
-    return tuple(
-        str(each) for each in found if (int(each) % 256 not in (0, 255) if each.version == 4 else int(each) % 2**64)
-    )
+
+def _may_be_reserved(address: Address) -> bool:
+    """Return whether an address ends in .0 or .255, or for IPv6 in 64 zero bits (RFC 4291, 2.6.1)."""
+    if address.version == 4:
+        return address.packed[-1] in (0, 255)
+    return address.packed[-8:] == bytes(8)

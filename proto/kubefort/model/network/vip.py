@@ -28,9 +28,23 @@ CONNECTIONS_PORT = 7445
 AuthMode = Literal["off", "receive-only", "permissive", "enforce"]
 
 
-def _require(condition: bool, message: str) -> None:
-    if not condition:
-        raise ValueError(message)
+_MAX_ADDRESSES = 20
+_MAX_INTERFACE_NAME_LENGTH = 15
+
+
+def _require_between(subject: str, value: float, low: int, high: int) -> None:
+    if not low <= value <= high:
+        raise ValueError(f"{subject} must be between {low} and {high}")
+
+
+def _require_interface_name(name: str) -> None:
+    if not 0 < len(name) <= _MAX_INTERFACE_NAME_LENGTH or "/" in name:
+        raise ValueError(f"invalid interface name {name!r}")
+
+
+def _require_address_count(addresses: tuple[str, ...]) -> None:
+    if not 1 <= len(addresses) <= _MAX_ADDRESSES:
+        raise ValueError(f"addresses needs 1 to {_MAX_ADDRESSES} entries")
 
 
 class VipKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -40,12 +54,13 @@ class VipKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     secret: str
 
     def __post_init__(self) -> None:
-        _require(1 <= self.id <= 255, f"key id {self.id} must be between 1 and 255")
+        _require_between(f"key id {self.id}", self.id, 1, 255)
         try:
             size = len(bytes.fromhex(self.secret))
         except ValueError:
             raise ValueError(f"the secret of key {self.id} is not hexadecimal") from None
-        _require(16 <= size <= 64, f"the secret of key {self.id} has {size} bytes (expected 16 to 64)")
+        if not 16 <= size <= 64:
+            raise ValueError(f"the secret of key {self.id} has {size} bytes (expected 16 to 64)")
 
 
 class VipAuth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -65,14 +80,15 @@ class VipAuth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     send_key_id: int | None = None
 
     def __post_init__(self) -> None:
-        ids = [key.id for key in self.keys]
-        _require(len(set(ids)) == len(ids), "two keys have the same id")
-        _require(self.mode == "off" or bool(ids), f"authentication mode {self.mode} needs a key")
-        _require(
-            self.send_key_id is None or self.send_key_id in ids, f"send_key_id {self.send_key_id} is not among the keys"
-        )
-        if self.mode in ("permissive", "enforce"):
-            _require(self.send_key_id is not None, f"authentication mode {self.mode} needs send_key_id")
+        key_ids = [key.id for key in self.keys]
+        if len(set(key_ids)) != len(key_ids):
+            raise ValueError("two keys have the same id")
+        if self.mode != "off" and not key_ids:
+            raise ValueError(f"authentication mode {self.mode} needs a key")
+        if self.send_key_id is not None and self.send_key_id not in key_ids:
+            raise ValueError(f"send_key_id {self.send_key_id} is not among the keys")
+        if self.mode in ("permissive", "enforce") and self.send_key_id is None:
+            raise ValueError(f"authentication mode {self.mode} needs send_key_id")
 
     @property
     def signing_key_id(self) -> int | None:
@@ -109,17 +125,20 @@ class VipHealth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     etcd: tuple[str, int] | None = None
 
     def __post_init__(self) -> None:
-        _require(
-            self.url.startswith(("https://", "http://")), f"health url {self.url!r} is neither https:// nor http://"
-        )
-        _require(50 <= self.interval_ms <= 60_000, "health interval_ms must be between 50 and 60000")
-        _require(50 <= self.timeout_ms <= 60_000, "health timeout_ms must be between 50 and 60000")
-        _require(50 <= self.retry_timeout_ms <= 60_000, "health retry_timeout_ms must be between 50 and 60000")
-        _require(0 < self.move_after_s <= self.reset_after_s, "health move_after_s must be between 0 and reset_after_s")
+        if not self.url.startswith(("https://", "http://")):
+            raise ValueError(f"health url {self.url!r} is neither https:// nor http://")
+        _require_between("health interval_ms", self.interval_ms, 50, 60_000)
+        _require_between("health timeout_ms", self.timeout_ms, 50, 60_000)
+        _require_between("health retry_timeout_ms", self.retry_timeout_ms, 50, 60_000)
+        if not 0 < self.move_after_s <= self.reset_after_s:
+            raise ValueError("health move_after_s must be between 0 and reset_after_s")
         if self.etcd is not None:
-            ipaddress.ip_address(self.etcd[0])
-            _require(1 <= self.etcd[1] <= 65535, "the port of health etcd must be between 1 and 65535")
-        _require(1 <= self.rise <= 100 and 1 <= self.fall <= 100, "health rise and fall must be between 1 and 100")
+            etcd_address, etcd_port = self.etcd
+            # This raises ValueError for an invalid address.
+            ipaddress.ip_address(etcd_address)
+            _require_between("the port of health etcd", etcd_port, 1, 65535)
+        for count in (self.rise, self.fall):
+            _require_between("health rise and fall", count, 1, 100)
 
 
 class VipAnnounce(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -130,9 +149,10 @@ class VipAnnounce(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     refresh_s: int = 60
 
     def __post_init__(self) -> None:
-        _require(0 <= self.repeat <= 100, "announce repeat must be between 0 and 100")
-        _require(10 <= self.interval_ms <= 60_000, "announce interval_ms must be between 10 and 60000")
-        _require(0 <= self.refresh_s <= 86_400, "announce refresh_s must be between 0 (disabled) and 86400")
+        _require_between("announce repeat", self.repeat, 0, 100)
+        _require_between("announce interval_ms", self.interval_ms, 10, 60_000)
+        if not 0 <= self.refresh_s <= 86_400:
+            raise ValueError("announce refresh_s must be between 0 (disabled) and 86400")
 
 
 class VipRoute(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -142,6 +162,7 @@ class VipRoute(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     gateway: str = ""
 
     def __post_init__(self) -> None:
+        # These raise ValueError for an invalid value.
         ipaddress.ip_network(self.destination)
         if self.gateway:
             ipaddress.ip_address(self.gateway)
@@ -187,32 +208,40 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     other_vrids: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
-        for name in (self.interface, self.vrrp_interface or self.interface):
-            _require(0 < len(name) <= 15 and "/" not in name, f"invalid interface name {name!r}")
-        _require(1 <= len(self.addresses) <= 20, "addresses needs 1 to 20 entries")
-        families = {ipaddress.ip_interface(address).version for address in self.addresses}
-        families |= {ipaddress.ip_address(address).version for address in (self.source, *self.peers)}
-        _require(len(families) == 1, "addresses, source and peers must not mix IPv4 and IPv6")
-        for address in self.extra_addresses:
-            ipaddress.ip_interface(address)
-        _require(self.source not in self.peers, f"peers contains this host's own address {self.source}")
+        _require_interface_name(self.interface)
+        if self.vrrp_interface:
+            _require_interface_name(self.vrrp_interface)
+        self._validate_addresses()
         for vrid in self.vrids:
-            _require(1 <= vrid <= 255, f"vrid {vrid} must be between 1 and 255")
-        _require(1 <= self.priority <= 254, f"priority {self.priority} must be between 1 and 254")
-        _require(0 <= self.preempt_delay_s <= 3600, "preempt_delay_s must be between 0 and 3600")
-        _require(0 <= self.lifetime_s <= 60, "lifetime_s must be between 0 and 60")
-        _require(0 <= self.hold_s <= 86_400, "hold_s must be between 0 and 86400")
-        _require(0 <= self.drain_s <= 3600, "drain_s must be between 0 and 3600")
+            _require_between(f"vrid {vrid}", vrid, 1, 255)
+        _require_between(f"priority {self.priority}", self.priority, 1, 254)
+        _require_between("preempt_delay_s", self.preempt_delay_s, 0, 3600)
+        _require_between("lifetime_s", self.lifetime_s, 0, 60)
+        _require_between("hold_s", self.hold_s, 0, 86_400)
+        _require_between("drain_s", self.drain_s, 0, 3600)
+        self._validate_version_limits()
+
+    def _validate_addresses(self) -> None:
+        _require_address_count(self.addresses)
+        ip_versions = {ipaddress.ip_interface(address).version for address in self.addresses}
+        ip_versions |= {ipaddress.ip_address(address).version for address in (self.source, *self.peers)}
+        if len(ip_versions) != 1:
+            raise ValueError("addresses, source and peers must not mix IPv4 and IPv6")
+        for address in self.extra_addresses:
+            # This raises ValueError for an invalid address. Any IP family is allowed.
+            ipaddress.ip_interface(address)
+        if self.source in self.peers:
+            raise ValueError(f"peers contains this host's own address {self.source}")
+
+    def _validate_version_limits(self) -> None:
+        """Require what fits in a packet: the interval has 8 bits of seconds (version 2) or 12 bits of centiseconds."""
         if self.version == 2:
-            _require(families == {4}, "VRRP version 2 supports IPv4 only")
-            _require(
-                self.interval_ms % 1000 == 0 and 1000 <= self.interval_ms <= 255_000, "version 2 needs whole seconds"
-            )
-        else:
-            _require(
-                self.interval_ms % 10 == 0 and 10 <= self.interval_ms <= 40_950,
-                f"interval_ms {self.interval_ms} must be a multiple of 10 between 10 and 40950",
-            )
+            if ipaddress.ip_address(self.source).version != 4:
+                raise ValueError("VRRP version 2 supports IPv4 only")
+            if self.interval_ms % 1000 != 0 or not 1000 <= self.interval_ms <= 255_000:
+                raise ValueError("version 2 needs whole seconds")
+        elif self.interval_ms % 10 != 0 or not 10 <= self.interval_ms <= 40_950:
+            raise ValueError(f"interval_ms {self.interval_ms} must be a multiple of 10 between 10 and 40950")
 
     @property
     def vrids(self) -> tuple[int, ...]:
@@ -244,12 +273,17 @@ class AnycastFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     leaving: bool = False
 
     def __post_init__(self) -> None:
-        _require(1 <= len(self.addresses) <= 20, "addresses needs 1 to 20 entries")
-        every = (*self.addresses, self.source, *self.peers)
-        _require(all(str(ipaddress.ip_address(each)) == each and "%" not in each for each in every), "invalid address")
-        _require(len({":" in each for each in every}) == 1, "addresses, source and peers must not mix IPv4 and IPv6")
+        _require_address_count(self.addresses)
+        addresses = (*self.addresses, self.source, *self.peers)
+        for address in addresses:
+            is_canonical = str(ipaddress.ip_address(address)) == address
+            has_zone = "%" in address
+            if not is_canonical or has_zone:
+                raise ValueError("invalid address")
+        if len({ipaddress.ip_address(address).version for address in addresses}) != 1:
+            raise ValueError("addresses, source and peers must not mix IPv4 and IPv6")
         for name in self.interfaces:
-            _require(0 < len(name) <= 15 and "/" not in name, f"invalid interface name {name!r}")
+            _require_interface_name(name)
 
 
 class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -420,9 +454,10 @@ def encode(document: VipFile | AnycastFile) -> bytes:
 
 def load(path: Path) -> VipFile:
     """Read and validate the file of a layer 2 address. Raises InvalidInput if it is invalid or unreadable."""
-    if isinstance(found := load_any(path), AnycastFile):
+    config = load_any(path)
+    if isinstance(config, AnycastFile):
         raise InvalidInput(f"{path} is for an address that is announced over BGP, not for VRRP")
-    return found
+    return config
 
 
 def load_any(path: Path) -> VipFile | AnycastFile:
@@ -432,7 +467,9 @@ def load_any(path: Path) -> VipFile | AnycastFile:
     except OSError as error:
         raise InvalidInput(f"cannot read {path}: {error.strerror}") from error
     try:
-        if "mode" in msgspec.json.decode(content, type=dict[str, msgspec.Raw]):
+        fields = msgspec.json.decode(content, type=dict[str, msgspec.Raw])
+        # Only an AnycastFile has this field.
+        if "mode" in fields:
             return msgspec.json.decode(content, type=AnycastFile)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(f"{path} is not a valid virtual IP file: {error}") from error
@@ -444,8 +481,8 @@ def status_of(document: Mapping[str, object]) -> VipStatus | None:
 
     NodeStatus.vip is decoded leniently, because hosts can run a different version.
     """
-    known = {name: value for name, value in document.items() if name in VipStatus.__struct_fields__}
+    known_fields = {name: value for name, value in document.items() if name in VipStatus.__struct_fields__}
     try:
-        return msgspec.convert(known, VipStatus)
+        return msgspec.convert(known_fields, VipStatus)
     except msgspec.ValidationError:
         return None

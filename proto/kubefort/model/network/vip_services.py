@@ -38,7 +38,8 @@ class SharedAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 
     def __post_init__(self) -> None:
         _require_addresses(self.address, *self.candidates, *self.draining)
-        _require_interface(self.interface or "none")
+        if self.interface:
+            _require_interface(self.interface)
 
 
 class AnnouncedAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=True):
@@ -83,16 +84,22 @@ class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     def __post_init__(self) -> None:
         _require_interface(self.interface)
-        _require_addresses(self.source, self.second_address or self.source)
+        _require_addresses(self.source)
+        if self.second_address:
+            _require_addresses(self.second_address)
         if self.auth.mode != "enforce":
             raise ValueError(f"the authentication mode is {self.auth.mode}, expected enforce")
         if not 1 <= self.vrid <= 255:
             raise ValueError(f"vrid {self.vrid} must be between 1 and 255")
-        if self.interval_ms % 10 or not 10 <= self.interval_ms <= 1000:
+        if self.interval_ms % 10 != 0 or not 10 <= self.interval_ms <= 1000:
             raise ValueError(f"interval_ms {self.interval_ms} must be a multiple of 10 between 10 and 1000")
-        nodes = {node for address in self.addresses for node in (*address.candidates, *address.draining)}
-        if any((":" in node) != (":" in self.source) for node in nodes):
-            raise ValueError("source, candidates and draining must not mix IPv4 and IPv6")
+
+        source_is_ipv6 = ":" in self.source
+        for shared in self.addresses:
+            for node in (*shared.candidates, *shared.draining):
+                node_is_ipv6 = ":" in node
+                if node_is_ipv6 != source_is_ipv6:
+                    raise ValueError("source, candidates and draining must not mix IPv4 and IPv6")
 
     @property
     def announced_addresses(self) -> tuple[AnnouncedAddress, ...]:
@@ -154,7 +161,8 @@ def _is_canonical(address: str) -> bool:
 
 
 def _require_interface(name: str) -> None:
-    if not 0 < len(name) <= 15 or not name.isprintable() or set(name) & set('/ "\\'):
+    has_forbidden_character = not name.isprintable() or any(character in name for character in '/ "\\')
+    if not 0 < len(name) <= 15 or has_forbidden_character:
         raise ValueError(f"invalid interface name {name!r}")
 
 
