@@ -26,7 +26,7 @@ ALLOWED = {
     "namespaces ",
     "has expired",
     "not yet valid",
-    "xcessive work",
+    "excessive work",
     "hook input .*policy drop",
     "Error wait",
     "created package:",
