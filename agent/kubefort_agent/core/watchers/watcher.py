@@ -17,7 +17,7 @@ from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.system import Host
 from kubefort_agent.system.loop_thread import LoopThread
 
-Found = Iterable[Check] | None
+FindingsUpdate = Iterable[Check] | None
 """A watcher's findings, which replace those of its last check. None keeps them."""
 
 
@@ -57,7 +57,7 @@ class HostWatcher(Watcher):
         self._clock = scope.clock
         self.thread = LoopThread(self.name)
 
-    async def check(self) -> Found:
+    async def check(self) -> FindingsUpdate:
         """Check once, and return the findings. Give other results to `report.publish`, and reset them in `forget`."""
         raise NotImplementedError
 

@@ -17,7 +17,7 @@ from kubefort.model.text import quoted
 from kubefort.system.retry import within
 
 from kubefort_agent.core.reconcile.report import is_paused
-from kubefort_agent.core.watchers.watcher import Found, HostWatcher, Scope
+from kubefort_agent.core.watchers.watcher import FindingsUpdate, HostWatcher, Scope
 from kubefort_agent.features.healing import containerd_damage, rebuildable
 from kubefort_agent.features.healing.image_repair import MAX_SECONDS, ImageRepair, name_of
 from kubefort_agent.features.healing.runtime_state import docker_state
@@ -74,7 +74,7 @@ class DockerWatcher(HostWatcher):
     deadline_s = 600.0
     repairs = True
 
-    async def check(self) -> Found:
+    async def check(self) -> FindingsUpdate:
         host = self._host
         spec = self._spec_to_heal()
         if spec is None or not spec.reaches("node"):
@@ -122,7 +122,7 @@ class ContainerdWatcher(HostWatcher):
         # The IDs of the running containers that containerd had no record of at the last check.
         self._unknown_containers: set[str] = set()
 
-    async def check(self) -> Found:
+    async def check(self) -> FindingsUpdate:
         host = self._host
         spec = self._spec_to_heal()
         if spec is None or not spec.reaches("prepared"):

@@ -16,7 +16,7 @@ from kubefort.model.hosts.status import Check
 from kubefort.system.paths import ETCD_DATA, KUBELET, STATE
 
 from kubefort_agent.core.resources import old_etcd_data
-from kubefort_agent.core.watchers.watcher import Found, HostWatcher
+from kubefort_agent.core.watchers.watcher import FindingsUpdate, HostWatcher
 from kubefort_agent.system.kubelet import eviction
 from kubefort_agent.system.runtimes.containerd_config import locations
 
@@ -106,7 +106,7 @@ class DiskWatcher(HostWatcher):
     name = "disks"
     interval_s = 30.0
 
-    async def check(self) -> Found:
+    async def check(self) -> FindingsUpdate:
         host = self._host
         directories = {KUBELET: "nodefs", ETCD_DATA: "", Path(locations(host.root).root): "imagefs"}
         disks = [(each, name, _disk(host.path(each))) for each, name in directories.items() if host.path(each).is_dir()]
@@ -126,7 +126,7 @@ class EtcdDataWatcher(HostWatcher):
     name = findings.ETCD_DATA_WATCHER
     interval_s = 30.0
 
-    async def check(self) -> Found:
+    async def check(self) -> FindingsUpdate:
         kept = old_data({path.name: _size(path) for path in old_etcd_data.copies(self._host.path(ETCD_DATA))})
         return (_FOUNDER, *kept) if etcd_can_found(self._host.root) else kept
 

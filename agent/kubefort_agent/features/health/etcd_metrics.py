@@ -12,7 +12,7 @@ from kubefort.model.hosts.status import Check
 
 from kubefort_agent.core.components.probes import health_address
 from kubefort_agent.core.watchers.probes import read_metrics
-from kubefort_agent.core.watchers.watcher import Found, HostWatcher, Scope
+from kubefort_agent.core.watchers.watcher import FindingsUpdate, HostWatcher, Scope
 
 SAMPLES = 10
 SLOW_S = 0.512
@@ -73,7 +73,7 @@ class EtcdMetricsWatcher(HostWatcher):
         super().__init__(scope)
         self._seen: deque[Metrics] = deque(maxlen=SAMPLES)
 
-    async def check(self) -> Found:
+    async def check(self) -> FindingsUpdate:
         spec = self._spec()
         if spec is None or spec.etcd is None:
             self._seen.clear()

@@ -7,7 +7,7 @@ from kubefort.model.hosts.status import RuntimeStatus
 from kubefort.model.releases.runtimes import version_of
 
 from kubefort_agent.core.components.bundled_runtime import from_bundle
-from kubefort_agent.core.watchers.watcher import Found, HostWatcher
+from kubefort_agent.core.watchers.watcher import FindingsUpdate, HostWatcher
 from kubefort_agent.system.fingerprint import fingerprint
 from kubefort_agent.system.runtimes import installations
 
@@ -20,7 +20,7 @@ class RuntimeWatcher(HostWatcher):
 
     _own: tuple[object, str] = (None, "")
 
-    async def check(self) -> Found:
+    async def check(self) -> FindingsUpdate:
         """Check once. containerd is run only if its binary has changed."""
         binary = installations.own_binary("containerd")
         token = binary and fingerprint(binary)

@@ -16,7 +16,7 @@ from kubefort.model.network import vip_services
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.network.vip_services import ServicesStatus
 
-from kubefort_agent.core.watchers.watcher import Found, HostWatcher, Scope
+from kubefort_agent.core.watchers.watcher import FindingsUpdate, HostWatcher, Scope
 from kubefort_agent.features.service_addresses.resources import usable_networks
 from kubefort_agent.system.network.conntrack import destinations_in_use
 from kubefort_agent.vip import client
@@ -91,7 +91,7 @@ class ServiceAddressWatcher(HostWatcher):
     def forget(self) -> None:
         self._report.publish(service_addresses=None)
 
-    async def check(self) -> Found:
+    async def check(self) -> FindingsUpdate:
         spec = self._spec()
         self._report_networks(spec.cluster.service_load_balancer if spec else None)
         status = None
