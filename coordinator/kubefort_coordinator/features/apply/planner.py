@@ -37,6 +37,8 @@ from kubefort_coordinator.features.apply import version
 from kubefort_coordinator.features.nodes import blockers
 from kubefort_coordinator.features.power import settings as power_settings
 from kubefort_coordinator.features.reconfigure import convert, load_balancer, settings
+from kubefort_coordinator.features.reconfigure.core_components import turned_off
+from kubefort_coordinator.features.reconfigure.validation import check_settings
 from kubefort_coordinator.features.replication import store
 from kubefort_coordinator.features.service_addresses import pool as service_pool
 
@@ -146,7 +148,7 @@ def _place_of_addons(operations: list[tuple[str, Document]], installed: list[Add
     """
     cluster = coordinator.records.require_cluster().cluster
     for index, (_, step) in enumerate(operations):
-        deleted = settings.turned_off(cluster, step.fields) if isinstance(step, ConfigureArguments) else ()
+        deleted = turned_off(cluster, step.fields) if isinstance(step, ConfigureArguments) else ()
         if deleted and installed and not any(core.displaces(coordinator, each, deleted) for each in installed):
             return index
     return len(operations)
@@ -165,7 +167,7 @@ def _check(operations: list[tuple[str, Document]], coordinator: Coordinator, tar
             converted |= dict.fromkeys(arguments.components, arguments.to)
         elif isinstance(arguments, ConfigureArguments):
             arguments = msgspec.structs.replace(arguments, run_modes=converted | arguments.run_modes)
-            settings.check(arguments, coordinator, target)
+            check_settings(arguments, coordinator, target)
             configured = arguments
             continue
         elif isinstance(arguments, LoadBalancerArguments):

@@ -20,6 +20,8 @@ from kubefort_coordinator.core.operations.upgrade import cluster as upgrade
 from kubefort_coordinator.core.operations.upgrade.node_phases import has_switched
 from kubefort_coordinator.features.component_upgrade import multi_minor
 from kubefort_coordinator.features.reconfigure import settings
+from kubefort_coordinator.features.reconfigure.core_components import turned_off
+from kubefort_coordinator.features.reconfigure.validation import check_settings
 
 Step = tuple[str, Document]
 
@@ -68,7 +70,7 @@ def with_upgrades(
     found, change_first = _upgrades(arguments, wanted, change, coordinator)
     later: tuple[str, ...] = ("configure", "addons")
     if change and change_first:
-        later = () if settings.turned_off(coordinator.records.require_cluster().cluster, change.fields) else ("addons",)
+        later = () if turned_off(coordinator.records.require_cluster().cluster, change.fields) else ("addons",)
     return [
         *(step for step in steps if step[0] not in later),
         *found.operations,
@@ -115,7 +117,7 @@ def _is_valid_now(change: ConfigureArguments, coordinator: Coordinator) -> bool:
     record = coordinator.records.require_cluster()
     oldest = min((parse(version_of(record, host)) for host in coordinator.hosts.members()), key=sort_key)
     try:
-        settings.check(settings.resolve(change, coordinator), coordinator, str(oldest))
+        check_settings(settings.resolve(change, coordinator), coordinator, str(oldest))
     except (InvalidInput, Refused):
         return False
     return True

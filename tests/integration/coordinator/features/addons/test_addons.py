@@ -23,7 +23,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import MERGE, Kubernete
 from kubefort_coordinator.features.addons import charts, drift, phases, releases
 from kubefort_coordinator.features.addons.helm import WORKSPACE, Helm
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, HelmRelease
-from kubefort_coordinator.features.reconfigure.settings import RemoveCoreComponents
+from kubefort_coordinator.features.reconfigure.core_components import RemoveCoreComponents
 from msgspec.structs import replace
 
 from tests.lab import artifacts

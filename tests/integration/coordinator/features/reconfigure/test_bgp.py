@@ -17,7 +17,7 @@ from kubefort_coordinator.core.checks import startup
 from kubefort_coordinator.core.engine.planner import Steps
 from kubefort_coordinator.features.apply import planner, view
 from kubefort_coordinator.features.nodes import labels
-from kubefort_coordinator.features.reconfigure import settings
+from kubefort_coordinator.features.reconfigure import host_settings
 from msgspec.structs import replace
 
 from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
@@ -40,7 +40,7 @@ def with_sessions(spec: NodeSpec, status: NodeStatus) -> NodeStatus:
 
 @pytest.fixture
 async def cluster(running: Running, monkeypatch: pytest.MonkeyPatch) -> Running:
-    monkeypatch.setattr(settings, "SESSIONS_STABLE_S", 0.0)
+    monkeypatch.setattr(host_settings, "SESSIONS_STABLE_S", 0.0)
     await running.bootstrap()
     for host in running.world.hosts:
         host.fault = with_sessions

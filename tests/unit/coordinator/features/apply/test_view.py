@@ -41,8 +41,7 @@ from kubefort_coordinator.core.state.records.documents import ClusterRecord, Hos
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.apply import planner, version, view
-from kubefort_coordinator.features.reconfigure import load_balancer
-from kubefort_coordinator.features.reconfigure import settings as configure
+from kubefort_coordinator.features.reconfigure import effects, load_balancer
 from kubefort_coordinator.features.registry import with_features
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
@@ -457,7 +456,7 @@ def outcome(coordinator: Coordinator, steps: Steps, wanted: Cluster) -> Cluster:
     for kind, step in steps.operations:
         match step:
             case ConfigureArguments():
-                cluster = configure._changed(step, cluster)
+                cluster = effects.requested(step, cluster)
             case ConvertArguments() if step.cluster_wide:
                 cluster = with_run_modes(cluster, dict.fromkeys(step.components, step.to))
             case LoadBalancerArguments():
