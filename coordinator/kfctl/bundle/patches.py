@@ -42,7 +42,7 @@ class Patches:
         why = ""
         try:
             if published := self.published(minor):
-                version = newest_patch(wanted, filter(None, (published, own)))
+                version = newest_patch(wanted, filter(None, (published, own))) or published
                 self.note(f"the newest patch release of v1.{minor} is {version}")
                 return version
         except KubefortError as error:

@@ -31,132 +31,193 @@ C = TypeVar("C", bound=Cluster)
 MAX_TOTAL_BYTES = 8 << 20
 """For all add-ons together. Their files are part of the coordinator state."""
 _MAX_UNPACKED_BYTES = 32 << 20
+_GZIP_MAGIC = b"\x1f\x8b"
+_ALWAYS_IGNORED = (".git/", "templates/.?*")
+"""The rules that apply in addition to those of a chart's .helmignore."""
 _HINT = "check the path; a relative path starts at cluster.yaml's directory"
+
+
+_Replacement = Callable[[str, Callable[[], bytes]], str]
+"""Given a file's name, such as "add-on web: manifests[0]", and a function that reads it, returns its new path."""
 
 
 def read(cluster: Cluster, directory: Path) -> dict[str, bytes]:
     """Return the contents to store, by the names that `with_stored` expects. Raises InvalidInput."""
-    found: dict[str, bytes] = {}
+    contents: dict[str, bytes] = {}
 
-    def note(name: str, content: Callable[[], bytes]) -> str:
-        try:
-            found[name] = content()
-        except OSError as error:
-            raise InvalidInput(f"{name}: cannot read {error.filename}: {error.strerror}", _HINT) from error
-        except InvalidInput as error:
-            raise InvalidInput(f"{name}: {error.message}", error.hint) from error
-        if len(found[name]) > MAX_BYTES:
-            raise InvalidInput(
-                f"{name} is larger than {MAX_BYTES} bytes", "split it, or remove files that it does not need"
-            )
+    def collect(name: str, read_content: Callable[[], bytes]) -> str:
+        contents[name] = _read_checked(name, read_content)
         return name
 
-    _replace_files(cluster, directory, note)
-    if (total := sum(map(len, found.values()))) > MAX_TOTAL_BYTES:
+    # Only the visit of each file matters here, and not the changed add-on.
+    for addon in cluster.addons:
+        _replace_files(addon, directory, collect)
+
+    total = sum(len(content) for content in contents.values())
+    if total > MAX_TOTAL_BYTES:
         hint = "install applications with helm or kubectl instead"
         raise InvalidInput(f"the add-ons have {total} compressed bytes (expected at most {MAX_TOTAL_BYTES})", hint)
-    return found
+    return contents
+
+
+def _read_checked(name: str, read_content: Callable[[], bytes]) -> bytes:
+    """Return a file's content. Raises InvalidInput, starting with `name`, if it is unreadable, invalid or too large."""
+    try:
+        content = read_content()
+    except OSError as error:
+        raise InvalidInput(f"{name}: cannot read {error.filename}: {error.strerror}", _HINT) from error
+    except InvalidInput as error:
+        raise InvalidInput(f"{name}: {error.message}", error.hint) from error
+    if len(content) > MAX_BYTES:
+        raise InvalidInput(
+            f"{name} is larger than {MAX_BYTES} bytes", "split it, or remove files that it does not need"
+        )
+    return content
 
 
 def with_stored(cluster: C, stored: Mapping[str, str]) -> C:
     """Return the cluster with references in place of the add-ons' files and values, and with pinned versions.
 
-    `stored` maps names to the references.
+    `stored` maps the names that `read` returned to the references of the stored files.
     """
-    return _replace_files(cluster, Path(), lambda name, _: stored.get(name, name))
+
+    def look_up_reference(name: str, _read_content: Callable[[], bytes]) -> str:
+        return stored.get(name, name)
+
+    addons = tuple(_replace_files(addon, Path(), look_up_reference) for addon in cluster.addons)
+    return replace(cluster, addons=addons)
 
 
-def _replace_files(cluster: C, directory: Path, change: Callable[[str, Callable[[], bytes]], str]) -> C:
-    """Replace each file with the result of `change` for its name and for a function that reads it."""
+def _replace_files(addon: Addon, directory: Path, replacement: _Replacement) -> Addon:
+    """Return the add-on, pinned, with what `replacement` returns in place of each file that is not stored yet.
 
-    def one(name: str, path: str, reader: Callable[[Path], bytes]) -> str:
-        return path if is_stored(path) else change(name, lambda: reader(directory / path))
+    Inline values count as a file too, and become the last values file.
+    """
+    prefix = f"add-on {addon.name}:"
 
-    def each(name: str, paths: tuple[str, ...], reader: Callable[[Path], bytes]) -> tuple[str, ...]:
-        return tuple(one(f"{name}[{number}]", path, reader) for number, path in enumerate(paths))
+    def new_path(field: str, path: str, read_file: Callable[[Path], bytes]) -> str:
+        if is_stored(path):
+            return path
+        return replacement(f"{prefix} {field}", lambda: read_file(directory / path))
 
-    def addon(given: Addon) -> Addon:
-        name = f"add-on {given.name}:"
-        chart = given.chart
-        inline = (change(f"{name} values", lambda: document.encode(given.values)),) if given.values else ()
-        return replace(
-            pinned(given),
-            manifests=each(f"{name} manifests", given.manifests, _manifests),
-            chart=replace(chart, path=one(f"{name} chart", chart.path, _chart)) if chart and chart.path else chart,
-            values={},
-            values_files=each(f"{name} valuesFiles", given.values_files, _values) + inline,
-        )
+    inline_values: list[str] = []
+    if addon.values:
+        inline_values.append(replacement(f"{prefix} values", lambda: document.encode(addon.values)))
+    manifest_paths = tuple(
+        new_path(f"manifests[{index}]", path, _read_manifests) for index, path in enumerate(addon.manifests)
+    )
+    chart = addon.chart
+    if chart and chart.path:
+        chart = replace(chart, path=new_path("chart", chart.path, _read_chart))
+    values_paths = [
+        new_path(f"valuesFiles[{index}]", path, _read_values) for index, path in enumerate(addon.values_files)
+    ]
+    return replace(
+        pinned(addon), manifests=manifest_paths, chart=chart, values={}, values_files=(*values_paths, *inline_values)
+    )
 
-    return replace(cluster, addons=tuple(map(addon, cluster.addons)))
 
-
-def _manifests(path: Path) -> bytes:
+def _read_manifests(path: Path) -> bytes:
     """Pack a file, or the manifests in a directory in the order of their names, as `kubectl apply -f` reads them."""
-    if not (paths := manifests.files(path)):
+    files = manifests.files(path)
+    if not files:
         raise InvalidInput(f"{path} has no .yaml, .yml or .json files", _HINT)
-    return pack(found for each in paths for found in manifests.load(each))
+    return pack(api_object for file in files for api_object in manifests.load(file))
 
 
 def pack(objects: Iterable[document.Object]) -> bytes:
     """Return objects in the form of a stored entry of `manifests`."""
-    return gzip.compress(b"".join(document.encode(each) + b"\n" for each in objects), mtime=0)
+    return gzip.compress(b"".join(document.encode(api_object) + b"\n" for api_object in objects), mtime=0)
 
 
-def _values(path: Path) -> bytes:
-    content = _bytes(path)
+def _read_values(path: Path) -> bytes:
+    """Return a values file as it is. Raises InvalidInput unless each of its documents is a mapping or empty."""
+    content = _read_limited(path)
     try:
         documents = kubectl_yaml.documents(content.decode())
     except ValueError as error:
         raise InvalidInput(f"{path} is not valid YAML: {error}", "fix the file") from error
-    if not all(document is None or isinstance(document, dict) for document in documents):
+    if not all(values is None or isinstance(values, dict) for values in documents):
         raise InvalidInput(f"{path} is not a mapping of values", "write the values as key: value")
     return content
 
 
-def _bytes(path: Path, limit: int = MAX_BYTES) -> bytes:
+def _read_limited(path: Path, limit: int = MAX_BYTES) -> bytes:
+    """Read at most one byte more than `limit`, which is enough to tell that the file is too large."""
     with path.open("rb") as stream:
         return stream.read(limit + 1)
 
 
-def _chart(path: Path) -> bytes:
-    if not path.is_dir():
-        if not (content := _bytes(path)).startswith(b"\x1f\x8b"):
-            raise InvalidInput(f"{path} is not a chart archive", "name a chart's directory, or its .tgz file")
-        return content
-    if not (path / "Chart.yaml").is_file():
-        raise InvalidInput(f"{path} is not a chart: it has no Chart.yaml", _HINT)
+def _read_chart(path: Path) -> bytes:
+    """Return the archive of a chart that is given as a directory or as a .tgz file."""
+    if path.is_dir():
+        return _archive_chart(path)
+    content = _read_limited(path)
+    if not content.startswith(_GZIP_MAGIC):
+        raise InvalidInput(f"{path} is not a chart archive", "name a chart's directory, or its .tgz file")
+    return content
+
+
+def _archive_chart(directory: Path) -> bytes:
+    """Pack a chart's directory without times or owners, so that the same files always give the same bytes."""
+    if not (directory / "Chart.yaml").is_file():
+        raise InvalidInput(f"{directory} is not a chart: it has no Chart.yaml", _HINT)
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
-        for file in _chart_files(path):
-            content = _bytes(file, _MAX_UNPACKED_BYTES)
-            info = tarfile.TarInfo(f"chart/{file.relative_to(path)}")
+        for file in _chart_files(directory):
+            content = _read_limited(file, _MAX_UNPACKED_BYTES)
+            info = tarfile.TarInfo(f"chart/{file.relative_to(directory)}")
             info.size = len(content)
             tar.addfile(info, io.BytesIO(content))
             if archive.tell() > _MAX_UNPACKED_BYTES:
                 hint = "list the files that the chart does not need in .helmignore"
-                raise InvalidInput(f"{path} is larger than {_MAX_UNPACKED_BYTES} bytes", hint)
+                raise InvalidInput(f"{directory} is larger than {_MAX_UNPACKED_BYTES} bytes", hint)
     return gzip.compress(archive.getvalue(), mtime=0)
 
 
 def _chart_files(root: Path) -> Iterator[Path]:
     """Yield a chart's files, without those that its .helmignore matches. Helm does not apply that to an archive."""
-    ignore = root / ".helmignore"
-    lines = map(str.strip, ignore.read_text(errors="replace").splitlines() if ignore.is_file() else ())
-    rules = [".git/", "templates/.?*", *(line for line in lines if line and line[0] not in "#!")]
+    rules = _read_ignore_rules(root)
 
     def is_ignored(path: Path) -> bool:
-        parts = path.relative_to(root).parts
-        for rule in rules:
-            pattern = rule.strip("/").split("/")
-            subject = parts if "/" in rule.rstrip("/") else parts[-1:]
-            matches = len(subject) == len(pattern) and all(map(fnmatchcase, subject, pattern))
-            if matches and (path.is_dir() or not rule.endswith("/")):
-                return True
-        return False
+        return any(_matches_rule(path, root, rule) for rule in rules)
 
-    def fail(error: OSError) -> None:
+    def raise_error(error: OSError) -> None:
         raise error
 
-    for parent, directories, names in os.walk(root, onerror=fail, followlinks=True):
+    for parent, directories, names in os.walk(root, onerror=raise_error, followlinks=True):
+        # os.walk enters only the directories that remain in this list.
         directories[:] = sorted(name for name in directories if not is_ignored(Path(parent, name)))
-        yield from (file for name in sorted(names) if (file := Path(parent, name)).is_file() and not is_ignored(file))
+        for name in sorted(names):
+            file = Path(parent, name)
+            if file.is_file() and not is_ignored(file):
+                yield file
+
+
+def _read_ignore_rules(root: Path) -> list[str]:
+    """Return the default rules and those of the chart's .helmignore, without comments (#) and negations (!)."""
+    rules = list(_ALWAYS_IGNORED)
+    helmignore = root / ".helmignore"
+    if helmignore.is_file():
+        for line in helmignore.read_text(errors="replace").splitlines():
+            rule = line.strip()
+            if rule and not rule.startswith(("#", "!")):
+                rules.append(rule)
+    return rules
+
+
+def _matches_rule(path: Path, root: Path, rule: str) -> bool:
+    """Return whether a rule of .helmignore matches a file or directory of the chart at `root`.
+
+    A rule with a leading or inner slash matches the path from `root`, and any other rule matches only the name. A
+    trailing slash limits the rule to directories.
+    """
+    parts = path.relative_to(root).parts
+    if "/" not in rule.rstrip("/"):
+        parts = parts[-1:]
+    patterns = rule.strip("/").split("/")
+    if len(parts) != len(patterns):
+        return False
+    if not all(fnmatchcase(part, pattern) for part, pattern in zip(parts, patterns, strict=True)):
+        return False
+    return path.is_dir() or not rule.endswith("/")

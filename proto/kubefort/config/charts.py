@@ -21,10 +21,14 @@ TIMEOUT_S = 300
 def pull_arguments(chart: Chart, directory: Path, mirrors: Mapping[str, str] = {}) -> list[str]:
     """Return helm's arguments to download a chart. `mirrors` maps the hosts of oci:// repositories to other URLs."""
     url = urlsplit(chart.repository.rstrip("/"))
-    source = [chart.name, f"--repo={url.geturl()}"]
     if url.scheme == "oci":
-        scheme, _, host = mirrors.get(url.netloc, f"https://{url.netloc}").partition("://")
-        source = [f"oci://{host}{url.path}/{chart.name}", *(["--plain-http"] if scheme == "http" else [])]
+        registry_url = mirrors.get(url.netloc, f"https://{url.netloc}")
+        scheme, _, host = registry_url.partition("://")
+        source = [f"oci://{host}{url.path}/{chart.name}"]
+        if scheme == "http":
+            source.append("--plain-http")
+    else:
+        source = [chart.name, f"--repo={url.geturl()}"]
     return ["pull", *source, f"--version={chart.version}", f"--destination={directory}"]
 
 
@@ -34,16 +38,16 @@ async def pull(helm: Path, chart: Chart, target: Path, mirrors: Mapping[str, str
     Raises Unavailable.
     """
     target.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=target.parent, prefix=".pull-") as work:
+    with tempfile.TemporaryDirectory(dir=target.parent, prefix=".pull-") as staging:
         try:
-            await run(str(helm), *pull_arguments(chart, Path(work), mirrors), timeout=TIMEOUT_S)
+            await run(str(helm), *pull_arguments(chart, Path(staging), mirrors), timeout=TIMEOUT_S)
         except CommandFailed as error:
             raise Unavailable(
                 f"cannot download the chart {chart.name} {chart.version} from {chart.repository}: "
                 f"{error.stderr.strip()[-1000:] or error.message}",
                 "check the repository, the name, the version and the proxy (https_proxy)",
             ) from error
-        archive = next(Path(work).iterdir())
+        archive = next(Path(staging).iterdir())
         os.replace(archive, target / archive.name if target.is_dir() else target)
 
 
@@ -54,31 +58,42 @@ async def add_dependencies(helm: Path, directory: Path, mirrors: Mapping[str, st
     """
     if not directory.is_dir():
         return []
-    rows = (await run(str(helm), "dependency", "list", str(directory))).stdout.splitlines()
-    missing = {row.split()[0] for row in rows if row.split()[-1:] == ["missing"]}
+    missing = await _missing_dependencies(helm, directory)
     if not missing:
         return []
-    locked = {
-        dependency.name: dependency.version
-        for dependency in _dependencies(directory, "Chart.lock", "requirements.lock")
-    }
-    wanted = {dependency.name: dependency for dependency in _dependencies(directory, "Chart.yaml", "requirements.yaml")}
-    for name, each in wanted.items():
+    locked = _read_dependencies(directory, "Chart.lock", "requirements.lock")
+    declared = _read_dependencies(directory, "Chart.yaml", "requirements.yaml")
+    charts_directory = directory / "charts"
+    for name, dependency in declared.items():
         if name not in missing:
             continue
-        if each.repository.startswith("file://"):
-            source = directory / each.repository.removeprefix("file://")
+        if dependency.repository.startswith("file://"):
+            source = directory / dependency.repository.removeprefix("file://")
             await add_dependencies(helm, source, mirrors)
-            await run(str(helm), "package", str(source), f"--destination={directory / 'charts'}")
-        elif "://" in each.repository and "/" not in name:
-            chart = Chart(repository=each.repository, name=name, version=locked.get(name, each.version))
-            (directory / "charts").mkdir(exist_ok=True)
-            await pull(helm, chart, directory / "charts", mirrors)
+            await run(str(helm), "package", str(source), f"--destination={charts_directory}")
+        elif "://" in dependency.repository and "/" not in name:
+            version = locked.get(name, dependency).version
+            charts_directory.mkdir(exist_ok=True)
+            await pull(
+                helm, Chart(repository=dependency.repository, name=name, version=version), charts_directory, mirrors
+            )
         else:
             raise InvalidInput(
                 f"the chart {directory} lacks its dependency {name}", f"run `helm dependency build {directory}`"
             )
     return sorted(missing)
+
+
+async def _missing_dependencies(helm: Path, directory: Path) -> set[str]:
+    """Return the names of the dependencies whose status in `helm dependency list` is "missing"."""
+    listing = await run(str(helm), "dependency", "list", str(directory))
+    missing: set[str] = set()
+    for row in listing.stdout.splitlines():
+        # NAME VERSION REPOSITORY STATUS
+        columns = row.split()
+        if columns and columns[-1] == "missing":
+            missing.add(columns[0])
+    return missing
 
 
 class _Dependency(msgspec.Struct):
@@ -87,8 +102,15 @@ class _Dependency(msgspec.Struct):
     repository: str = ""
 
 
-def _dependencies(directory: Path, *names: str) -> list[_Dependency]:
-    """Return the dependencies that these files list. helm has already validated the files."""
-    paths = (path for name in names if (path := directory / name).is_file())
-    documents = (yaml.load(path.read_bytes(), yaml.BaseLoader) or {} for path in paths)  # noqa: S506 - strings only
-    return [msgspec.convert(each, _Dependency) for found in documents for each in found.get("dependencies") or ()]
+def _read_dependencies(directory: Path, *file_names: str) -> dict[str, _Dependency]:
+    """Return the dependencies that those of the files list that exist, by name. helm has validated the files."""
+    dependencies: dict[str, _Dependency] = {}
+    for file_name in file_names:
+        path = directory / file_name
+        if not path.is_file():
+            continue
+        document = yaml.load(path.read_bytes(), yaml.BaseLoader) or {}  # noqa: S506 - strings only
+        for entry in document.get("dependencies") or ():
+            dependency = msgspec.convert(entry, _Dependency)
+            dependencies[dependency.name] = dependency
+    return dependencies

@@ -20,36 +20,52 @@ from kubefort.model.text import is_number
 
 
 class SettingRule(NamedTuple):
-    """A condition on the values of a setting. There are no values if it is not set."""
+    """A condition on the values of a setting.
+
+    A setting that is not set has no values. A repeated flag has several, of which most flags use only the last.
+    """
 
     text: str
     holds: Callable[[Sequence[str]], bool]
 
 
 class BenchmarkCheck(NamedTuple):
-    """A rule for each of the space-separated `flags`. `field` is the same setting in the configuration file."""
+    """A rule for each of the space-separated `flags`. `field` is the same setting in a configuration file, if any."""
 
     id: str
     component: str
     flags: str
     rule: SettingRule
-    field: str = ""
+    field: str | None = None
 
     @property
     def requirement(self) -> str:
         names = [self.field] if self.field else self.flags.split()
-        return f"{' and '.join(f'`{name}`' for name in names)} must {self.rule.text}"
+        subject = " and ".join(f"`{name}`" for name in names)
+        return f"{subject} must {self.rule.text}"
 
     def failing(self, given: Mapping[str, FlagValue], config: Mapping[str, object]) -> list[str]:
         """Return the flags for which a component with these flags and this configuration file fails the check."""
-        in_file = _field(config, self.field) if self.field else ()
-        return [flag for flag in self.flags.split() if not self.rule.holds(flag_values(given.get(flag)) or in_file)]
+        values_in_file = _field_values(config, self.field) if self.field else ()
+        failing_flags = []
+        for flag in self.flags.split():
+            # A flag overrides the configuration file.
+            values = flag_values(given.get(flag)) or values_in_file
+            if not self.rule.holds(values):
+                failing_flags.append(flag)
+        return failing_flags
 
 
-def _field(config: object, path: str) -> tuple[str, ...]:
+def _field_values(config: object, path: str) -> tuple[str, ...]:
+    """Return the field at a path such as `a.b` in the form of a flag's values: none, one, or the items of a list."""
+    value = config
     for key in path.split("."):
-        config = config.get(key) if isinstance(config, Mapping) else None
-    return () if config is None else tuple(map(str, config if isinstance(config, list) else [config]))
+        value = value.get(key) if isinstance(value, Mapping) else None
+    if value is None:
+        return ()
+    if isinstance(value, list):
+        return tuple(str(item) for item in value)
+    return (str(value),)
 
 
 def _items(values: Sequence[str]) -> set[str]:
@@ -64,29 +80,54 @@ def _excludes(item: str) -> SettingRule:
     return SettingRule(f"not include {item}", lambda values: item not in _items(values))
 
 
-def _at_least(least: int) -> SettingRule:
-    return SettingRule(f"be at least {least}", lambda v: bool(v) and is_number(v[-1]) and int(v[-1]) >= least)
+def _at_least(minimum: int) -> SettingRule:
+    def holds(values: Sequence[str]) -> bool:
+        return bool(values) and is_number(values[-1]) and int(values[-1]) >= minimum
+
+    return SettingRule(f"be at least {minimum}", holds)
 
 
-_SET = SettingRule("be set", lambda v: bool(v and v[-1]))
-_UNSET = SettingRule("not be set", lambda v: not (v and v[-1]))
-_FALSE = SettingRule("be false", lambda v: bool(v) and v[-1] in FALSE)
-_TRUE = SettingRule("be true", lambda v: bool(v) and v[-1] not in FALSE)
-_NOT_FALSE = SettingRule("not be false", lambda v: not v or v[-1] not in FALSE)
-_NOT_TRUE = SettingRule("not be true", lambda v: not v or v[-1] in FALSE)
-_NO_PORT = SettingRule("be 0 or not set", lambda v: not v or v[-1] == "0")
-_NOT_ZERO = SettingRule("not be 0", lambda v: not v or seconds(v[-1]) != 0)
-_LOOPBACK = SettingRule("be a loopback address", lambda v: bool(v) and v[-1] in flags.LOOPBACKS)
-_LOCAL = SettingRule(
-    "be a loopback address or not set",
-    lambda v: not (v and v[-1]) or bool(re.fullmatch(r"(127\.0\.0\.1|\[::1\])(:\d+)?|::1", v[-1])),
-)
-_STRONG = {
+def _is_set(values: Sequence[str]) -> bool:
+    return bool(values) and values[-1] != ""
+
+
+def _is_false(values: Sequence[str]) -> bool:
+    return bool(values) and values[-1] in FALSE
+
+
+def _is_true(values: Sequence[str]) -> bool:
+    return bool(values) and values[-1] not in FALSE
+
+
+def _is_loopback_or_unset(values: Sequence[str]) -> bool:
+    return not _is_set(values) or re.fullmatch(r"(127\.0\.0\.1|\[::1\])(:\d+)?|::1", values[-1]) is not None
+
+
+def _has_only_strong_ciphers(values: Sequence[str]) -> bool:
+    suites = _items(values)
+    return bool(suites) and suites <= _STRONG_CIPHERS
+
+
+_STRONG_CIPHERS = {
     *hardening.CIPHER_SUITES,
-    *(f"TLS_ECDHE_{key}_WITH_CHACHA20_POLY1305_SHA256" for key in ("ECDSA", "RSA")),
-    *("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"),
+    "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+    "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
+    "TLS_AES_128_GCM_SHA256",
+    "TLS_AES_256_GCM_SHA384",
+    "TLS_CHACHA20_POLY1305_SHA256",
 }
-_CIPHERS = SettingRule("list only strong cipher suites", lambda v: bool(_items(v)) and _items(v) <= _STRONG)
+
+_SET = SettingRule("be set", _is_set)
+_UNSET = SettingRule("not be set", lambda values: not _is_set(values))
+_FALSE = SettingRule("be false", _is_false)
+_TRUE = SettingRule("be true", _is_true)
+_NOT_FALSE = SettingRule("not be false", lambda values: not _is_false(values))
+_NOT_TRUE = SettingRule("not be true", lambda values: not _is_true(values))
+_NO_PORT = SettingRule("be 0 or not set", lambda values: not values or values[-1] == "0")
+_NOT_ZERO = SettingRule("not be 0", lambda values: not values or seconds(values[-1]) != 0)
+_LOOPBACK = SettingRule("be a loopback address", lambda values: bool(values) and values[-1] in flags.LOOPBACKS)
+_LOCAL = SettingRule("be a loopback address or not set", _is_loopback_or_unset)
+_CIPHERS = SettingRule("list only strong cipher suites", _has_only_strong_ciphers)
 
 _API = "kube-apiserver"
 _MANAGER = "kube-controller-manager"
@@ -153,39 +194,73 @@ _CAUSES = {"1.2.5": "kubeletServingCertificates", "1.2.27": "encryptionAtRest", 
 def broken(cluster: Cluster, hosts: Sequence[HostEntry] = ()) -> Iterator[tuple[BenchmarkCheck, str]]:
     """Yield each check that valid settings break, with the cluster.yaml path of the cause."""
     for check in CHECKS:
-        name = check.component
-        extra = cluster.component(check.component).extra_args
-        if (name == "etcd" and cluster.external_etcd) or (name == PROXY and proxy_mode(cluster) == "none"):
+        if not _runs_component(cluster, check.component):
             continue
-        failing = check.failing(*_settings(name, cluster))
-        for flag in failing:
-            section = "kubeProxy" if name == PROXY else name
-            if flag in extra:
-                yield check, f"components.{name}.extraArgs.{flag}"
-            elif check.field and (check.id not in _CAUSES or check.field in cluster.kubelet):
-                yield check, f"{section}.{check.field}"
+        failing_flags = _failing_flags(check, cluster)
+        for flag in failing_flags:
+            yield check, _cause_path(check, flag, cluster)
+        # A check that the cluster's settings break is not reported again for each host.
+        if check.component == "kubelet" and not failing_flags:
+            for path in _host_cause_paths(check, cluster, hosts):
+                yield check, path
+
+
+def _runs_component(cluster: Cluster, component: str) -> bool:
+    if component == "etcd":
+        return not cluster.external_etcd
+    if component == PROXY:
+        return proxy_mode(cluster) != "none"
+    return True
+
+
+def _cause_path(check: BenchmarkCheck, flag: str, cluster: Cluster) -> str:
+    """Return the cluster.yaml path of the setting because of which `flag` fails the check."""
+    component = check.component
+    if flag in cluster.component(component).extra_args:
+        return f"components.{component}.extraArgs.{flag}"
+    sets_field = check.field is not None and check.field in cluster.kubelet
+    if check.id in _CAUSES and not sets_field:
+        return _CAUSES[check.id]
+    if check.field:
+        section = "kubeProxy" if component == PROXY else component
+        return f"{section}.{check.field}"
+    return f"components.{component}"
+
+
+def _host_cause_paths(check: BenchmarkCheck, cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[str]:
+    """Yield the cluster.yaml path of each host's own kubelet setting that breaks the check."""
+    for index, host in enumerate(hosts):
+        for flag in _failing_flags(check, kubelet.for_host(cluster, host.own_kubelet)):
+            if flag in host.kubelet_extra_args:
+                yield f"hosts[{index}].kubeletExtraArgs.{flag}"
             else:
-                yield check, _CAUSES.get(check.id, f"components.{name}")
-        for number, host in enumerate(hosts if name == "kubelet" and not failing else ()):
-            for flag in check.failing(*_settings(name, kubelet.for_host(cluster, host.own_kubelet))):
-                own = f"kubeletExtraArgs.{flag}" if flag in host.kubelet_extra_args else f"kubelet.{check.field}"
-                yield check, f"hosts[{number}].{own}"
+                yield f"hosts[{index}].kubelet.{check.field}"
 
 
-def _settings(name: str, cluster: Cluster) -> tuple[Mapping[str, FlagValue], Mapping[str, object]]:
-    """Return the flags and the configuration file that a component gets, as far as the checks read them."""
-    settings = cluster.component(name)
-    if name == PROXY:
-        return settings.extra_args, cluster.kube_proxy
-    if name == "kubelet":
-        own = {"rotateCertificates": "kubernetes" not in cluster.external_cas}
-        return settings.extra_args, kubelet.configuration(cluster, own)
-    defaults = flags.default_flags(name, cluster, "NAME", "ADDRESS") | hardening.flags(name, cluster)
-    if name == _API and cluster.kubelet_serving_certificates == "verified":
+def _failing_flags(check: BenchmarkCheck, cluster: Cluster) -> list[str]:
+    """Run a check on the flags and the configuration file that its component gets from these settings."""
+    extra_args = cluster.component(check.component).extra_args
+    if check.component == PROXY:
+        return check.failing(extra_args, cluster.kube_proxy)
+    if check.component == "kubelet":
+        host_defaults = {"rotateCertificates": "kubernetes" not in cluster.external_cas}
+        return check.failing(extra_args, kubelet.configuration(cluster, host_defaults))
+    return check.failing(_control_plane_flags(check.component, cluster), config={})
+
+
+def _control_plane_flags(component: str, cluster: Cluster) -> dict[str, FlagValue]:
+    """Return the flags of a control-plane component, with placeholders for the values that no check reads."""
+    settings = cluster.component(component)
+    defaults = flags.default_flags(component, cluster, "NAME", "ADDRESS") | hardening.flags(component, cluster)
+    if component == _API and cluster.kubelet_serving_certificates == "verified":
         defaults["kubelet-certificate-authority"] = "set"
-    variables = settings.extra_envs if name == "etcd" else {}
-    defaults |= {key[5:].lower().replace("_", "-"): value for key, value in variables.items() if key[:5] == "ETCD_"}
-    return flags.combine(name, defaults, settings.extra_args), {}
+    if component == "etcd":
+        # etcd reads the variable ETCD_AUTO_TLS like the flag --auto-tls.
+        for variable, value in settings.extra_envs.items():
+            if variable.startswith("ETCD_"):
+                flag = variable.removeprefix("ETCD_").lower().replace("_", "-")
+                defaults[flag] = value
+    return flags.combine(component, defaults, settings.extra_args)
 
 
 def problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigProblem]:
@@ -195,12 +270,12 @@ def problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigPro
     for check, path in broken(cluster, hosts):
         message = f"breaks CIS check {check.id} of {check.component}: {check.requirement.replace('`', '')}"
         yield ConfigProblem(path, message, "warning")
-    extra = cluster.component(_API).extra_args
+    extra_args = cluster.component(_API).extra_args
     path = f"components.{_API}.extraArgs"
-    if "PodSecurity" in flags.items(extra.get("disable-admission-plugins")):
+    if "PodSecurity" in flags.items(extra_args.get("disable-admission-plugins")):
         yield ConfigProblem(
             f"{path}.disable-admission-plugins", "turns off the profile's Pod Security admission", "warning"
         )
-    elif "admission-control-config-file" in extra:
+    elif "admission-control-config-file" in extra_args:
         message = "replaces the profile's Pod Security defaults; configure the PodSecurity plugin in this file"
         yield ConfigProblem(f"{path}.admission-control-config-file", message, "warning")

@@ -7,9 +7,9 @@ file as JSON data that matches the schema, and the settings of the running clust
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import PurePosixPath
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -17,112 +17,172 @@ from kubefort.model.document import Object
 from kubefort.model.settings.cluster import KEEPS_KEYS, SETTINGS, Cluster, ComponentSettings, HostEntry, flag_values
 from kubefort.system.paths import ETCD_DATA
 
-Kept = Iterator[tuple[str, str]]
-"""The path of each setting that stays although the file omits it, and why."""
 
-_DATA = "it says where data is stored"
-_KEYS = "it names keys that are in use"
-_ALL = "to remove all, write []"
+class KeptSetting(NamedTuple):
+    """A setting that stays although the file omits it."""
+
+    path: str
+    reason: str
+
+
+_LOCATES_DATA = "it says where data is stored"
+_NAMES_KEYS = "it names keys that are in use"
+_HOW_TO_EMPTY = "to remove all, write []"
 KEPT_FLAGS = {
     "kube-apiserver": {
         "encryption-provider-config": "Secrets cannot be read without its keys",
-        **dict.fromkeys(("service-account-key-file", "service-account-signing-key-file"), _KEYS),
+        **dict.fromkeys(("service-account-key-file", "service-account-signing-key-file"), _NAMES_KEYS),
         "service-account-issuer": "the tokens that are in use name it",
-        **dict.fromkeys(("etcd-prefix", "etcd-servers", "etcd-servers-overrides"), _DATA),
+        **dict.fromkeys(("etcd-prefix", "etcd-servers", "etcd-servers-overrides"), _LOCATES_DATA),
     },
     "etcd": {"quota-backend-bytes": "the database may be larger than the default"},
     "kubelet": {"cgroup-driver": "it cannot change"},
 }
 """Component → flag → why it stays."""
 KEPT_KUBELET_FIELDS = {"cgroupDriver": "it cannot change"}
-_USE_A_FRAGMENT = "to remove it, apply a file without `complete`"
+_HOW_TO_REMOVE = "to remove it, apply a file without `complete`"
 
 
-def with_kept(data: Object, current: Cluster, default: Cluster) -> tuple[Object, list[tuple[str, str]]]:
-    """Return the file with the current values of what it may not omit, and their paths with the reasons."""
+def with_kept(data: Object, current: Cluster, default: Cluster) -> tuple[Object, list[KeptSetting]]:
+    """Return a copy of the file with the current values of the settings that it may not omit, and those settings."""
     filled = copy.deepcopy(data)
-    return filled, [*_keep_settings(filled, current, default), *_keep_flags(filled, current)]
+    kept = _keep_settings(filled, current, default)
+    kept += _keep_flags(filled, current)
+    etcd_data_reason = f"{_LOCATES_DATA}; {_HOW_TO_REMOVE}"
+    kept += _keep_access(filled, current, "etcd", PurePosixPath(ETCD_DATA), etcd_data_reason)
+    return filled, kept
 
 
 def everything(data: Mapping[str, Any], current: Cluster) -> Object:
     """Return the keys that the file sets if every omitted setting counts as written. The values mean nothing."""
-    components = dict.fromkeys((*current.components, *(data.get("components") or ())), _keys(ComponentSettings))
-    return _keys(Cluster) | {"components": components, "hosts": [_keys(HostEntry) for _ in data.get("hosts") or ()]}
+    component_names = (*current.components, *(data.get("components") or ()))
+    keys = _keys_of(Cluster)
+    keys["components"] = dict.fromkeys(component_names, _keys_of(ComponentSettings))
+    keys["hosts"] = [_keys_of(HostEntry) for _ in data.get("hosts") or ()]
+    return keys
 
 
-def _keys(kind: type[msgspec.Struct]) -> Object:
+def _keys_of(kind: type[msgspec.Struct]) -> Object:
     return dict.fromkeys(kind.__struct_encode_fields__)
 
 
-def _fill(data: Object, path: str, value: object) -> bool:
-    """Set the value at a path such as `a.b`, unless the file has one. Return whether it had none."""
+def _set_if_omitted(data: Object, path: str, value: object) -> bool:
+    """Set the value at a path such as `a.b`, unless the file has one. Return whether it was omitted."""
     *parents, key = path.split(".")
+    section = data
     for parent in parents:
-        data = data.setdefault(parent, {})
-    if key in data:
+        section = section.setdefault(parent, {})
+    if key in section:
         return False
-    data[key] = msgspec.to_builtins(value)
+    section[key] = msgspec.to_builtins(value)
     return True
 
 
-def _value(settings: object, path: str) -> object:
+def _value_at(cluster: Cluster, path: str) -> object:
+    """Return the setting at a cluster.yaml path such as `etcdSnapshots.retention`."""
+    value: object = cluster
     for key in path.split("."):
-        assert isinstance(settings, msgspec.Struct)
-        settings = getattr(settings, settings.__struct_fields__[settings.__struct_encode_fields__.index(key)])
-    return settings
+        assert isinstance(value, msgspec.Struct)
+        field_index = value.__struct_encode_fields__.index(key)
+        value = getattr(value, value.__struct_fields__[field_index])
+    return value
 
 
-def _keep_settings(data: Object, current: Cluster, default: Cluster) -> Kept:
-    if not data.get("kubernetesVersion"):  # it stays empty, so that it does not continue an upgrade either
-        yield "kubernetesVersion", "an omission changes no version"
+def _protected_settings(current: Cluster, default: Cluster) -> dict[str, str]:
+    """Return path → reason for each setting that an omission must not reset to its default."""
     fields = msgspec.structs.fields(Cluster)
     reasons = {field.encode_name: "it cannot change" for field in fields if SETTINGS[field.name].change == "never"}
-    reasons |= {field.encode_name: f"{why}; {_ALL}" for field in fields if (why := SETTINGS[field.name].kept)}
-    reasons["etcdSnapshots.recipients"] = f"{KEEPS_KEYS}; {_ALL}"
+    for field in fields:
+        if reason := SETTINGS[field.name].kept:
+            reasons[field.encode_name] = f"{reason}; {_HOW_TO_EMPTY}"
+    reasons["etcdSnapshots.recipients"] = f"{KEEPS_KEYS}; {_HOW_TO_EMPTY}"
     if current.etcd_snapshots.retention > default.etcd_snapshots.retention:
         reasons["etcdSnapshots.retention"] = "the default would delete snapshots"
     if current.container_runtime.source == "bundle":
         reasons["containerRuntime.source"] = "the hosts' own containerd may be older"
-    for path, why in reasons.items():
-        if _value(current, path) != _value(default, path) and _fill(data, path, _value(current, path)):
-            yield path, why
-    for name, why in KEPT_KUBELET_FIELDS.items():
-        if name in current.kubelet and _fill(data, f"kubelet.{name}", current.kubelet[name]):
-            yield f"kubelet.{name}", why
+    return reasons
 
 
-def _keep_flags(data: Object, current: Cluster) -> Kept:
-    for component, flags in KEPT_FLAGS.items():
+def _keep_settings(data: Object, current: Cluster, default: Cluster) -> list[KeptSetting]:
+    """Write the current values of the protected settings that `data` omits into it, and return those settings."""
+    kept: list[KeptSetting] = []
+    if not data.get("kubernetesVersion"):
+        # The version is not filled in, so that the file does not continue an unfinished upgrade either.
+        kept.append(KeptSetting("kubernetesVersion", "an omission changes no version"))
+
+    for path, reason in _protected_settings(current, default).items():
+        value = _value_at(current, path)
+        if value == _value_at(default, path):
+            continue
+        was_omitted = _set_if_omitted(data, path, value)
+        if was_omitted:
+            kept.append(KeptSetting(path, reason))
+
+    for field, reason in KEPT_KUBELET_FIELDS.items():
+        if field not in current.kubelet:
+            continue
+        was_omitted = _set_if_omitted(data, f"kubelet.{field}", current.kubelet[field])
+        if was_omitted:
+            kept.append(KeptSetting(f"kubelet.{field}", reason))
+    return kept
+
+
+def _keep_flags(data: Object, current: Cluster) -> list[KeptSetting]:
+    """Write the cluster's flags of KEPT_FLAGS, and what they need, into `data`. Return what it had omitted."""
+    kept: list[KeptSetting] = []
+    for component, reasons in KEPT_FLAGS.items():
         for flag, value in current.component(component).extra_args.items():
-            if flag not in flags or value is None:
-                continue
-            path = f"components.{component}.extraArgs.{flag}"
-            if is_omitted := _fill(data, path, value):
-                yield path, f"{flags[flag]}; {_USE_A_FRAGMENT}"
-            if flag == "encryption-provider-config" and (
-                is_omitted or "extraVolumes" not in data["components"][component]
-            ):
-                for volume in current.component(component).extra_volumes:  # any of them may have a KMS plugin's socket
-                    yield from _keep_path(
-                        data, current, component, PurePosixPath(volume.mount_path), f"--{flag} may need it"
-                    )
-            given = data["components"][component]["extraArgs"][flag]
-            for used in (each for each in flag_values(value) if each in flag_values(given)):
-                yield from _keep_path(data, current, component, PurePosixPath(used), f"--{flag} needs it")
-    yield from _keep_path(data, current, "etcd", PurePosixPath(ETCD_DATA), f"{_DATA}; {_USE_A_FRAGMENT}")
+            if flag in reasons and value is not None:
+                kept += _keep_flag(data, current, component, flag)
+    return kept
 
 
-def _keep_path(data: Object, current: Cluster, component: str, path: PurePosixPath, why: str) -> Kept:
-    """Keep the volumes and the entry of `files` that give a component what it finds at `path`."""
-    on_host = {path}
-    for volume in (each for each in current.component(component).extra_volumes if path.is_relative_to(each.mount_path)):
-        on_host.add(volume.host_path / path.relative_to(volume.mount_path))
-        _fill(data, f"components.{component}.extraVolumes", [])
-        given = data["components"][component]["extraVolumes"]
-        if not any(each["name"] == volume.name or path.is_relative_to(each["mountPath"]) for each in given):
-            given.append(msgspec.to_builtins(volume))
-            yield f"components.{component}.extraVolumes.{volume.name}", why
-    for file in (each for each in current.files if PurePosixPath(each.path) in on_host):
-        if all(each["path"] != file.path for each in data["files"]):
+def _keep_flag(data: Object, current: Cluster, component: str, flag: str) -> list[KeptSetting]:
+    """Write a flag, and the volumes and files that it needs, into `data`. Return what it had omitted."""
+    kept: list[KeptSetting] = []
+    running = current.component(component)
+    path = f"components.{component}.extraArgs.{flag}"
+    was_omitted = _set_if_omitted(data, path, running.extra_args[flag])
+    if was_omitted:
+        kept.append(KeptSetting(path, f"{KEPT_FLAGS[component][flag]}; {_HOW_TO_REMOVE}"))
+
+    written = data["components"][component]
+    if flag == "encryption-provider-config" and (was_omitted or "extraVolumes" not in written):
+        # Any of the volumes may hold the socket of a KMS plugin.
+        for volume in running.extra_volumes:
+            kept += _keep_access(data, current, component, PurePosixPath(volume.mount_path), f"--{flag} may need it")
+
+    # A value that stays may be the path of a file.
+    new_values = flag_values(written["extraArgs"][flag])
+    for value in flag_values(running.extra_args[flag]):
+        if value in new_values:
+            kept += _keep_access(data, current, component, PurePosixPath(value), f"--{flag} needs it")
+    return kept
+
+
+def _keep_access(data: Object, current: Cluster, component: str, path: PurePosixPath, reason: str) -> list[KeptSetting]:
+    """Write the volumes and `files` through which a component sees `path` into `data`. Return what it had omitted."""
+    kept: list[KeptSetting] = []
+    paths_on_host = {path}
+    volumes_path = f"components.{component}.extraVolumes"
+    for volume in current.component(component).extra_volumes:
+        if not path.is_relative_to(volume.mount_path):
+            continue
+        paths_on_host.add(volume.host_path / path.relative_to(volume.mount_path))
+        _set_if_omitted(data, volumes_path, [])
+        written_volumes = data["components"][component]["extraVolumes"]
+        has_replacement = any(
+            written["name"] == volume.name or path.is_relative_to(written["mountPath"]) for written in written_volumes
+        )
+        if not has_replacement:
+            written_volumes.append(msgspec.to_builtins(volume))
+            kept.append(KeptSetting(f"{volumes_path}.{volume.name}", reason))
+
+    for file in current.files:
+        if PurePosixPath(file.path) not in paths_on_host:
+            continue
+        # `data` has "files" here, because _keep_settings has filled it in if it was omitted.
+        if all(written["path"] != file.path for written in data["files"]):
             data["files"] = [*data["files"], msgspec.to_builtins(file)]
-            yield f"files.{file.path}", why
+            kept.append(KeptSetting(f"files.{file.path}", reason))
+    return kept

@@ -4,54 +4,71 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from kubefort.config.pod_patch import patch_problems, patched_volumes
 from kubefort.config.problem import ConfigProblem
-from kubefort.config.strict_yaml import child, parse
+from kubefort.config.strict_yaml import flag_path, parse
 from kubefort.config.volumes import default_volumes, file_problems, named_files, volume_problems
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm import flags, hardening
+from kubefort.kubeadm.addresses import MAX_PORT, ip_version
 from kubefort.kubeadm.flags import ANY_ADDRESS, HOST_ADDRESS, LOOPBACKS, items
-from kubefort.kubeadm.names import PORTS
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.bounds import is_address
-from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, FlagValue, HostEntry, NodeCidrMaskSize, flag_values
+from kubefort.model.settings.cluster import (
+    CONTROL_PLANE,
+    Cluster,
+    ComponentSettings,
+    FlagValue,
+    HostEntry,
+    NodeCidrMaskSize,
+    flag_values,
+)
 from kubefort.model.text import is_number
 
 Flags = Mapping[str, FlagValue]
-Finding = tuple[str, str]
-"""A flag, and what is wrong with it."""
+
+
+class FlagProblem(NamedTuple):
+    """A flag, and what is wrong with it."""
+
+    flag: str
+    message: str
+
 
 HEALTH_PATHS = ("/livez", "/readyz")
 FALSE = ("false", "False", "FALSE", "f", "F", "0")
+"""The spellings of false that a Go flag accepts."""
 
 _SOME_ADDRESS = "192.0.2.1"
-_DATA = "snapshots, restores and reset use /var/lib/etcd; to use another disk, mount it there"
-_CERTIFICATE = "health checks verify the certificate that Kubefort issues; use certSans or tls-sni-cert-key"
-_MEMBERSHIP = "Kubefort manages the etcd members"
+_DATA_REASON = "snapshots, restores and reset use /var/lib/etcd; to use another disk, mount it there"
+_CERTIFICATE_REASON = "health checks verify the certificate that Kubefort issues; use certSans or tls-sni-cert-key"
+_MEMBERSHIP_REASON = "Kubefort manages the etcd members"
 FIXED: Mapping[str, Mapping[str, str]] = {
     # component → flag → why it cannot differ from the default
     "etcd": {
-        "data-dir": _DATA,
-        "wal-dir": _DATA,
+        "data-dir": _DATA_REASON,
+        "wal-dir": _DATA_REASON,
         "config-file": "etcd would ignore all of its flags",
         "force-new-cluster": "each member would leave the cluster at every start; use `kfctl restore`",
-        **dict.fromkeys(("name", "advertise-client-urls", "initial-advertise-peer-urls"), _MEMBERSHIP),
-        **dict.fromkeys(("initial-cluster", "initial-cluster-state", "discovery", "discovery-srv"), _MEMBERSHIP),
+        **dict.fromkeys(("name", "advertise-client-urls", "initial-advertise-peer-urls"), _MEMBERSHIP_REASON),
+        **dict.fromkeys(("initial-cluster", "initial-cluster-state", "discovery", "discovery-srv"), _MEMBERSHIP_REASON),
     },
     "kube-apiserver": {
         "secure-port": "hosts reach each API server at port 6443; for another port, use loadBalancerPort",
         "advertise-address": "each API server advertises the address of its host; set hosts[].address",
         "service-cluster-ip-range": "certificates and DNS depend on it; set serviceSubnets",
-        "tls-cert-file": _CERTIFICATE,
-        "tls-private-key-file": _CERTIFICATE,
+        "tls-cert-file": _CERTIFICATE_REASON,
+        "tls-private-key-file": _CERTIFICATE_REASON,
     },
     "kube-controller-manager": {
         "cluster-cidr": "kube-proxy and the pod network depend on it; set podSubnets",
         "service-cluster-ip-range": "it must match the API server's; set serviceSubnets",
     },
 }
-_REQUIRED = {
-    # component → the default flags without which it does not start, or rejects Kubefort's credentials
+_REQUIRED_FLAGS = {
+    # component → the default flags (space-separated) without which it does not start, or rejects Kubefort's credentials
     "etcd": "cert-file key-file peer-cert-file peer-key-file peer-trusted-ca-file listen-client-urls listen-peer-urls "
     "listen-metrics-urls",
     "kube-apiserver": "client-ca-file etcd-cafile etcd-certfile etcd-keyfile etcd-servers service-account-issuer "
@@ -59,13 +76,13 @@ _REQUIRED = {
     "kube-controller-manager": "kubeconfig",
     "kube-scheduler": "kubeconfig",
 }
-_NEEDS = (
+_FLAG_DEPENDENCIES = (
     # A flag of the API server, and another one without which it exits.
     ("oidc-issuer-url", "oidc-client-id"),
     ("oidc-client-id", "oidc-issuer-url"),
     ("encryption-provider-config-automatic-reload", "encryption-provider-config"),
 )
-_LISTED = {
+_LIST_DEFAULTS = {
     # (component, flag) → the items of its default, and what is lost without them
     ("kube-apiserver", "enable-admission-plugins"): ("NodeRestriction", "a kubelet can change other nodes and pods"),
     ("kube-apiserver", "requestheader-allowed-names"): ("front-proxy-client", "APIs such as metrics-server's fail"),
@@ -73,258 +90,456 @@ _LISTED = {
     ("etcd", "feature-gates"): ("InitialCorruptCheck", "a member with corrupt data can start"),
 }
 _SIGNERS = ("kubelet-client", "kubelet-serving", "kube-apiserver-client", "legacy-unknown")
-_AUTHORIZERS = {"Webhook": "authorization-webhook-config-file", "ABAC": "authorization-policy-file"}
-_MODES = ("AlwaysAllow", "AlwaysDeny", "Node", "RBAC", *_AUTHORIZERS)
-_AUTHENTICATION_SINCE = {"apiserver.config.k8s.io/v1beta1": 30, "apiserver.config.k8s.io/v1": 34}
-_MASKS = {"node-cidr-mask-size": "", "node-cidr-mask-size-ipv4": "24", "node-cidr-mask-size-ipv6": "64"}
+_AUTHORIZER_FILE_FLAGS = {"Webhook": "authorization-webhook-config-file", "ABAC": "authorization-policy-file"}
+_AUTHORIZATION_MODES = ("AlwaysAllow", "AlwaysDeny", "Node", "RBAC", *_AUTHORIZER_FILE_FLAGS)
+_AUTHENTICATION_BETA = "apiserver.config.k8s.io/v1beta1"
+_AUTHENTICATION_SINCE = {_AUTHENTICATION_BETA: 30, "apiserver.config.k8s.io/v1": 34}
+"""The apiVersion of an authentication configuration → the first minor version of Kubernetes that reads it."""
+_MASK_FLAGS = ("node-cidr-mask-size", "node-cidr-mask-size-ipv4", "node-cidr-mask-size-ipv6")
 
 
 def component_problems(
-    cluster: Cluster, hosts: Sequence[HostEntry], reserved: Collection[int]
+    cluster: Cluster, hosts: Sequence[HostEntry], reserved_ports: Collection[int]
 ) -> Iterator[ConfigProblem]:
-    """Yield the problems of all components' settings. `reserved` are the default ports of everything on a host."""
+    """Yield the problems of all components' settings. `reserved_ports` are the default ports in use on a host."""
     for name, settings in cluster.components.items():
-        path = f"components.{name}"
-        found = list(volume_problems(f"{path}.extraVolumes", settings.extra_volumes))
-        for flag, value in settings.extra_args.items():
-            if not re.fullmatch(r"[a-z0-9][\w-]*", flag, re.ASCII):
-                found.append(ConfigProblem(f"{path}.extraArgs", f'"{flag}" must be a flag without leading dashes'))
-            elif any("\0" in each for each in flag_values(value)):
-                found.append(ConfigProblem(child(f"{path}.extraArgs", flag), "must not contain a null character"))
-            elif name not in PORTS and any(HOST_ADDRESS in each for each in flag_values(value)):
-                message = f"{HOST_ADDRESS} applies only to {', '.join(PORTS)}"
-                found.append(ConfigProblem(child(f"{path}.extraArgs", flag), message))
-        for variable in settings.extra_envs:
-            if not re.fullmatch(r"[A-Za-z_]\w*", variable, re.ASCII):
-                found.append(
-                    ConfigProblem(f"{path}.extraEnvs", f'"{variable}" is not the name of an environment variable')
-                )
-        if settings.extra_envs and name not in PORTS:
-            found.append(ConfigProblem(f"{path}.extraEnvs", f"applies only to {', '.join(PORTS)}"))
-        yield from found
-        if name in PORTS and not found:
-            yield from _control_plane(name, cluster, hosts, reserved)
+        malformed = list(_syntax_problems(name, settings))
+        yield from malformed
+        if name in CONTROL_PLANE_COMPONENTS and not malformed:
+            yield from _etcd_variable_problems(name, cluster)
+            yield from _flag_problems(name, cluster, reserved_ports)
+            yield from _patch_and_file_problems(name, cluster, hosts)
     yield from address_problems(cluster, [host.address for host in hosts if host.role == CONTROL_PLANE])
+
+
+def _syntax_problems(name: str, settings: ComponentSettings) -> Iterator[ConfigProblem]:
+    """Yield the volumes, flags and environment variables that are malformed, whatever they mean."""
+    path = f"components.{name}"
+    is_control_plane = name in CONTROL_PLANE_COMPONENTS
+    only_control_plane = f"applies only to {', '.join(CONTROL_PLANE_COMPONENTS)}"
+    yield from volume_problems(f"{path}.extraVolumes", settings.extra_volumes)
+    for flag, value in settings.extra_args.items():
+        values = flag_values(value)
+        if not re.fullmatch(r"[a-z0-9][\w-]*", flag, re.ASCII):
+            yield ConfigProblem(f"{path}.extraArgs", f'"{flag}" must be a flag without leading dashes')
+        elif any("\0" in text for text in values):
+            yield ConfigProblem(flag_path(name, flag), "must not contain a null character")
+        elif not is_control_plane and any(HOST_ADDRESS in text for text in values):
+            yield ConfigProblem(flag_path(name, flag), f"{HOST_ADDRESS} {only_control_plane}")
+    for variable in settings.extra_envs:
+        if not re.fullmatch(r"[A-Za-z_]\w*", variable, re.ASCII):
+            yield ConfigProblem(f"{path}.extraEnvs", f'"{variable}" is not the name of an environment variable')
+    if settings.extra_envs and not is_control_plane:
+        yield ConfigProblem(f"{path}.extraEnvs", only_control_plane)
 
 
 def address_problems(cluster: Cluster, control_planes: Sequence[str]) -> Iterator[ConfigProblem]:
     """Yield a problem for each flag that listens on one fixed address. `control_planes` are the hosts' addresses."""
     for name, flag, address in flags.fixed_addresses(cluster):
-        path = child(f"components.{name}.extraArgs", flag)
-        instead = f"for each host's own address, write {HOST_ADDRESS}"
+        path = flag_path(name, flag)
+        advice = f"for each host's own address, write {HOST_ADDRESS}"
         if address in control_planes and len(control_planes) > 1:
-            yield ConfigProblem(path, f"only one of the control-plane hosts has the address {address}; {instead}")
+            yield ConfigProblem(path, f"only one of the control-plane hosts has the address {address}; {advice}")
         elif is_address(address):
             yield ConfigProblem(
-                path, f"{name} starts only on a host that has the address {address}; {instead}", "warning"
+                path, f"{name} starts only on a host that has the address {address}; {advice}", "warning"
             )
 
 
-def _control_plane(
-    name: str, cluster: Cluster, hosts: Sequence[HostEntry], reserved: Collection[int]
-) -> Iterator[ConfigProblem]:
-    settings = cluster.component(name)
-    path = f"components.{name}"
-    extra = settings.extra_args
-    defaults = flags.default_flags(name, cluster, "NAME", HOST_ADDRESS)
-    combined = flags.combine(name, defaults, extra)
-    errors = [*_general(name, extra, defaults, combined), *_port(name, cluster, reserved)]
-    warnings = [*_unmanaged(extra, defaults), *_dropped(name, extra, defaults)]
-    if name == "etcd":
-        errors += _etcd(cluster)
-        variables = {f"ETCD_{flag.upper().replace('-', '_')}": flag for flag in (*combined, *FIXED[name])}
-        for variable in sorted(settings.extra_envs.keys() & variables):
-            yield ConfigProblem(f"{path}.extraEnvs.{variable}", f"conflicts with the flag --{variables[variable]}")
-    elif name == "kube-apiserver":
-        errors += [*_api_server(cluster, combined), *_authorization(combined)]
-        warnings += _weak_authorization(combined)
-    elif name == "kube-controller-manager":
-        errors += _controller_manager(cluster, combined)
-    yield from (ConfigProblem(child(f"{path}.extraArgs", flag), message) for flag, message in errors)
-    if not errors:
-        yield from (ConfigProblem(child(f"{path}.extraArgs", flag), message, "warning") for flag, message in warnings)
-
-    modes = {settings.run_mode, *(host.run_modes[name] for host in hosts if name in host.run_modes)}
-    names = [each.name for each in (*default_volumes(name), *hardening.volumes(name, cluster), *settings.extra_volumes)]
-    invalid = patch_problems(name, settings.patch, names) if "static-pod" in modes else []
-    yield from invalid
-    if not invalid:
-        patched = patched_volumes(name, settings.patch) if modes == {"static-pod"} else []
-        kept = {flag: value for flag, value in defaults.items() if combined.get(flag) == value}
-        kept |= {flag: value for flag, value in hardening.flags(name, cluster).items() if flag not in extra}
-        yield from file_problems(name, cluster, kept, patched, set(modes))
+def _default_flags(name: str, cluster: Cluster) -> dict[str, str]:
+    """Return a control-plane component's default flags, with placeholders for the host's name and address."""
+    return flags.default_flags(name, cluster, "NAME", HOST_ADDRESS)
 
 
-def _general(name: str, extra: Flags, defaults: Mapping[str, str], combined: Flags) -> Iterator[Finding]:
-    for flag, value in extra.items():
-        values = flag_values(value)
-        reason = FIXED.get(name, {}).get(flag)
-        unused = name == "kube-controller-manager" and not values  # see _controller_manager
-        if reason and not unused and values != flag_values(defaults.get(flag)):
-            yield flag, f"cannot be changed: {reason}"
-        elif flag in _REQUIRED[name].split() and not any(values) and not _replaced(name, flag, defaults, combined):
-            yield flag, f"cannot be removed: {name} needs it"
-    for one, other in flags.conflicts(name, extra, extra):
-        if one < other:
-            yield other, f"cannot be combined with {one}; remove one of them"
+def _effective_flags(name: str, cluster: Cluster) -> Flags:
+    """Return a control-plane component's default flags, combined with the operator's."""
+    return flags.combine(name, _default_flags(name, cluster), cluster.component(name).extra_args)
 
 
-def _replaced(name: str, flag: str, defaults: Mapping[str, str], combined: Flags) -> bool:
-    by_file = (name, flag) == ("kube-scheduler", "kubeconfig") and "config" in combined
-    return by_file or bool(flags.conflicts(name, {flag: defaults[flag]}, combined))
-
-
-def _unmanaged(extra: Flags, defaults: Mapping[str, str]) -> Iterator[Finding]:
-    for flag, file in named_files(defaults):
-        if (values := flag_values(extra.get(flag))) and file not in values:
-            yield flag, f"Kubefort renews and rotates only {file}; you must keep this file up to date"
-
-
-def _dropped(name: str, extra: Flags, defaults: Mapping[str, str]) -> Iterator[Finding]:
-    """Yield the flags that seem to add something, but also take a default away. Turning an item off is a decision."""
-    disabled = items(extra.get("disable-admission-plugins"))
-    for (component, flag), (usual, effect) in _LISTED.items():
-        if component == name and (given := items(extra.get(flag))):
-            named = {each.lstrip("-").partition("=")[0] for each in (*given, *disabled)}
-            named |= {each.removesuffix("-controller").replace("-", "") for each in named}  # each has two names
-            if lost := ",".join(each for each in items(usual) if each not in named):
-                yield flag, f"replaces the default, so {effect}; add {lost} to the list"
-    signers = {f"cluster-signing-{signer}-cert-file" for signer in _SIGNERS}
-    given_signers = {flag for flag in signers if any(flag_values(extra.get(flag)))}
-    if given_signers and given_signers != signers and defaults.get("cluster-signing-cert-file"):
-        others = ", ".join(sorted(signers - given_signers))
-        yield min(given_signers), f"turns off the other signers; also set {others}, each with its key file"
-
-
-def _port(name: str, cluster: Cluster, reserved: Collection[int]) -> Iterator[Finding]:
-    flag = "listen-metrics-urls" if name == "etcd" else "secure-port"
-    port = flags.ports(name, cluster)[-1]
-    others = [each for other in PORTS if other != name for each in flags.ports(other, cluster)]
-    if port == PORTS[name][-1]:
+def _etcd_variable_problems(name: str, cluster: Cluster) -> Iterator[ConfigProblem]:
+    """If the component is etcd, yield each variable such as ETCD_DATA_DIR whose flag is set or fixed."""
+    if name != "etcd":
         return
-    if not 0 < port < 65536:
-        yield flag, "must be a port between 1 and 65535, because the health checks use it"
-    elif port in (*reserved, *others, cluster.load_balancer_port):
-        yield flag, f"port {port} is used by another component"
+    taken_flags = (*_effective_flags(name, cluster), *FIXED[name])
+    flag_by_variable = {f"ETCD_{flag.upper().replace('-', '_')}": flag for flag in taken_flags}
+    for variable in sorted(cluster.component(name).extra_envs):
+        if variable in flag_by_variable:
+            message = f"conflicts with the flag --{flag_by_variable[variable]}"
+            yield ConfigProblem(f"components.{name}.extraEnvs.{variable}", message)
 
 
-def _etcd(cluster: Cluster) -> Iterator[Finding]:
+def _flag_problems(name: str, cluster: Cluster, reserved_ports: Collection[int]) -> Iterator[ConfigProblem]:
+    """Yield the errors in a control-plane component's flags or, if there are none, the warnings."""
+    extra_args = cluster.component(name).extra_args
+    defaults = _default_flags(name, cluster)
+    effective = _effective_flags(name, cluster)
+    errors = [
+        *_protected_flag_errors(name, extra_args, defaults, effective),
+        *_conflict_errors(name, extra_args),
+        *_health_port_errors(name, cluster, reserved_ports),
+    ]
+    warnings = [
+        *_unmanaged_file_warnings(extra_args, defaults),
+        *_dropped_item_warnings(name, extra_args),
+        *_dropped_signer_warnings(extra_args, defaults),
+    ]
+    if name == "etcd":
+        errors += _etcd_listener_errors(cluster)
+        errors += _etcd_timing_errors(cluster)
+    elif name == "kube-apiserver":
+        errors += _api_server_errors(cluster, effective)
+        warnings += _authorization_warnings(effective)
+    elif name == "kube-controller-manager":
+        errors += _pod_range_errors(cluster, effective)
+
+    for error in errors:
+        yield ConfigProblem(flag_path(name, error.flag), error.message)
+    if not errors:
+        for warning in warnings:
+            yield ConfigProblem(flag_path(name, warning.flag), warning.message, "warning")
+
+
+def _patch_and_file_problems(name: str, cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigProblem]:
+    """Yield the problems of a control-plane component's patch or, if it has none, the files that it cannot reach."""
+    settings = cluster.component(name)
+    run_modes: set[str] = {host.run_modes[name] for host in hosts if name in host.run_modes}
+    run_modes.add(settings.run_mode)
+
+    # A patch applies only to a static pod.
+    if "static-pod" in run_modes:
+        volumes = (*default_volumes(name), *hardening.volumes(name, cluster), *settings.extra_volumes)
+        problems = patch_problems(name, settings.patch, [volume.name for volume in volumes])
+        if problems:
+            yield from problems
+            return
+    volumes_of_patch = patched_volumes(name, settings.patch) if run_modes == {"static-pod"} else []
+    yield from file_problems(name, cluster, _unchanged_defaults(name, cluster), volumes_of_patch, run_modes)
+
+
+def _unchanged_defaults(name: str, cluster: Cluster) -> dict[str, str]:
+    """Return the flags from kubeadm and from hardening that the operator's flags neither change nor remove."""
+    effective = _effective_flags(name, cluster)
+    unchanged = {flag: value for flag, value in _default_flags(name, cluster).items() if effective.get(flag) == value}
+    for flag, value in hardening.flags(name, cluster).items():
+        if flag not in cluster.component(name).extra_args:
+            unchanged[flag] = value
+    return unchanged
+
+
+def _protected_flag_errors(
+    name: str, extra_args: Flags, defaults: Mapping[str, str], effective: Flags
+) -> Iterator[FlagProblem]:
+    """Yield the fixed flags that the operator changes, and the required ones that the operator removes."""
+    for flag, value in extra_args.items():
+        values = flag_values(value)
+        fixed_reason = FIXED.get(name, {}).get(flag)
+        is_changed = values != flag_values(defaults.get(flag))
+        # The controller manager needs its subnets only to allocate pod ranges, which _pod_range_errors checks.
+        is_allowed_removal = name == "kube-controller-manager" and not values
+        is_required = flag in _REQUIRED_FLAGS[name].split()
+        if fixed_reason and is_changed and not is_allowed_removal:
+            yield FlagProblem(flag, f"cannot be changed: {fixed_reason}")
+        elif is_required and not any(values) and not _has_substitute(name, flag, defaults, effective):
+            yield FlagProblem(flag, f"cannot be removed: {name} needs it")
+
+
+def _conflict_errors(name: str, extra_args: Flags) -> Iterator[FlagProblem]:
+    for flag, conflicting_flag in flags.conflicts(name, extra_args, extra_args):
+        # Each pair is listed in both orders, and is reported once.
+        if flag < conflicting_flag:
+            yield FlagProblem(conflicting_flag, f"cannot be combined with {flag}; remove one of them")
+
+
+def _has_substitute(name: str, flag: str, defaults: Mapping[str, str], effective: Flags) -> bool:
+    """Return whether a required flag may be left out, because a flag that takes its place is set."""
+    if name == "kube-scheduler" and flag == "kubeconfig" and "config" in effective:
+        return True
+    return bool(flags.conflicts(name, {flag: defaults[flag]}, effective))
+
+
+def _unmanaged_file_warnings(extra_args: Flags, defaults: Mapping[str, str]) -> Iterator[FlagProblem]:
+    """Yield the flags that name the operator's file instead of one that Kubefort manages."""
+    for flag, managed_file in named_files(defaults):
+        values = flag_values(extra_args.get(flag))
+        if values and managed_file not in values:
+            yield FlagProblem(
+                flag, f"Kubefort renews and rotates only {managed_file}; you must keep this file up to date"
+            )
+
+
+def _dropped_item_warnings(name: str, extra_args: Flags) -> Iterator[FlagProblem]:
+    """Yield the list flags that replace a default list and do not mention one of its items.
+
+    An item that the operator turns off explicitly (-name, name=false, disable-admission-plugins) counts as mentioned.
+    """
+    disabled_plugins = items(extra_args.get("disable-admission-plugins"))
+    for (component, flag), (default, consequence) in _LIST_DEFAULTS.items():
+        given = items(extra_args.get(flag))
+        if component != name or not given:
+            continue
+        mentioned = {item.lstrip("-").partition("=")[0] for item in (*given, *disabled_plugins)}
+        # A controller has two names, such as token-cleaner-controller and tokencleaner.
+        mentioned |= {item.removesuffix("-controller").replace("-", "") for item in mentioned}
+        dropped = [item for item in items(default) if item not in mentioned]
+        if dropped:
+            yield FlagProblem(flag, f"replaces the default, so {consequence}; add {','.join(dropped)} to the list")
+
+
+def _dropped_signer_warnings(extra_args: Flags, defaults: Mapping[str, str]) -> Iterator[FlagProblem]:
+    """Warn if only some signers get their own CA. That removes the default CA, which all signers share."""
+    signer_flags = {f"cluster-signing-{signer}-cert-file" for signer in _SIGNERS}
+    given = {flag for flag in signer_flags if any(flag_values(extra_args.get(flag)))}
+    missing = signer_flags - given
+    if given and missing and defaults.get("cluster-signing-cert-file"):
+        message = f"turns off the other signers; also set {', '.join(sorted(missing))}, each with its key file"
+        yield FlagProblem(min(given), message)
+
+
+def _health_port_errors(name: str, cluster: Cluster, reserved_ports: Collection[int]) -> Iterator[FlagProblem]:
+    """Check the port on which a component answers health checks, if the operator has changed it."""
+    port = flags.health_port(name, cluster)
+    if port == flags.default_health_port(name):
+        return
+    taken = {*reserved_ports, cluster.load_balancer_port}
+    for component in CONTROL_PLANE_COMPONENTS:
+        if component != name:
+            taken.update(flags.ports(component, cluster))
+
+    flag = "listen-metrics-urls" if name == "etcd" else "secure-port"
+    if not 1 <= port <= MAX_PORT:
+        yield FlagProblem(flag, "must be a port between 1 and 65535, because the health checks use it")
+    elif port in taken:
+        yield FlagProblem(flag, f"port {port} is used by another component")
+
+
+def _etcd_listener_errors(cluster: Cluster) -> Iterator[FlagProblem]:
+    """Check that other hosts and the health checks can still reach etcd with the operator's listen-*-urls."""
     settings = flags.on_host(cluster.component("etcd"), _SOME_ADDRESS)
     for flag, port in (("listen-client-urls", flags.CLIENT_PORT), ("listen-peer-urls", flags.PEER_PORT)):
-        if urls := settings.flag(flag):
-            hosts = [listener.host for listener in flags.listeners(urls, "https") if listener.port == port]
-            if not any(is_address(host) and host not in LOOPBACKS for host in hosts):
-                yield flag, f"other hosts could not connect; add https://{HOST_ADDRESS}:{port}"
-            elif len(hosts) > 1 and set(hosts) & set(ANY_ADDRESS):
-                yield flag, f"a URL with all addresses must be the only one with port {port}"
-    if (urls := settings.flag("listen-metrics-urls")) and not flags.local_metrics(urls):
-        yield "listen-metrics-urls", "the health checks need a URL such as http://127.0.0.1:2381 or http://0.0.0.0:2381"
-    heartbeat = settings.flag("heartbeat-interval", "100")
-    election = settings.flag("election-timeout", "1000")
-    if is_number(heartbeat) and is_number(election) and not 0 < 5 * int(heartbeat) <= int(election) <= 50_000:
+        urls = settings.flag(flag)
+        if not urls:
+            continue
+        hosts = [listener.host for listener in flags.listeners(urls, "https") if listener.port == port]
+        is_reachable = any(is_address(host) and host not in LOOPBACKS for host in hosts)
+        listens_on_all = any(host in ANY_ADDRESS for host in hosts)
+        if not is_reachable:
+            yield FlagProblem(flag, f"other hosts could not connect; add https://{HOST_ADDRESS}:{port}")
+        elif listens_on_all and len(hosts) > 1:
+            yield FlagProblem(flag, f"a URL with all addresses must be the only one with port {port}")
+
+    metrics_urls = settings.flag("listen-metrics-urls")
+    if metrics_urls and not flags.local_metrics(metrics_urls):
+        message = "the health checks need a URL such as http://127.0.0.1:2381 or http://0.0.0.0:2381"
+        yield FlagProblem("listen-metrics-urls", message)
+
+
+def _etcd_timing_errors(cluster: Cluster) -> Iterator[FlagProblem]:
+    """Apply etcd's own limits to its heartbeat interval and election timeout."""
+    settings = cluster.component("etcd")
+    heartbeat_ms = settings.flag("heartbeat-interval", default="100")
+    election_ms = settings.flag("election-timeout", default="1000")
+    if not is_number(heartbeat_ms) or not is_number(election_ms):
+        # kubefort.config.flag_check reports a malformed value.
+        return
+    shortest_election_ms = 5 * int(heartbeat_ms)
+    if int(heartbeat_ms) == 0 or not shortest_election_ms <= int(election_ms) <= 50_000:
         flag = "election-timeout" if settings.flag("election-timeout") else "heartbeat-interval"
-        yield flag, f"election-timeout ({election}) must be at least 5 times heartbeat-interval, and at most 50000"
+        message = f"election-timeout ({election_ms}) must be at least 5 times heartbeat-interval, and at most 50000"
+        yield FlagProblem(flag, message)
 
 
-def _api_server(cluster: Cluster, combined: Flags) -> Iterator[Finding]:
+def _api_server_errors(cluster: Cluster, effective: Flags) -> Iterator[FlagProblem]:
     settings = cluster.component("kube-apiserver")
-    bound = settings.flag("bind-address") or "::"
-    if bound not in ANY_ADDRESS and (cluster.vip or cluster.load_balancer == "local"):
-        also = "the virtual IP" if cluster.vip else "127.0.0.1, because loadBalancer is local"
-        yield "bind-address", f"must be 0.0.0.0 or ::, to include {also}"
-    elif bound in LOOPBACKS:
-        yield "bind-address", f"other hosts could not connect; use 0.0.0.0, :: or {HOST_ADDRESS}"
+    yield from _bind_address_errors(cluster)
+    yield from _authentication_errors(cluster)
+    yield from _flag_dependency_errors(cluster, effective)
+    yield from _issuer_errors(settings, effective)
+
+    enabled_plugins = set(items(effective.get("enable-admission-plugins")))
+    disabled_plugins = set(items(effective.get("disable-admission-plugins")))
+    if in_both := sorted(enabled_plugins & disabled_plugins):
+        yield FlagProblem("disable-admission-plugins", f"{', '.join(in_both)} is also in enable-admission-plugins")
+
+    node_ports = settings.flag("service-node-port-range")
+    if node_ports and not _is_port_range(node_ports):
+        yield FlagProblem("service-node-port-range", f'"{node_ports}" must be a range of ports such as 30000-32767')
+    yield from _authorization_errors(effective)
+
+
+def _bind_address_errors(cluster: Cluster) -> Iterator[FlagProblem]:
+    bind_address = cluster.component("kube-apiserver").flag("bind-address")
+    if not bind_address or bind_address in ANY_ADDRESS:
+        return
+    if cluster.vip:
+        yield FlagProblem("bind-address", "must be 0.0.0.0 or ::, to include the virtual IP")
+    elif cluster.load_balancer == "local":
+        yield FlagProblem("bind-address", "must be 0.0.0.0 or ::, to include 127.0.0.1, because loadBalancer is local")
+    elif bind_address in LOOPBACKS:
+        yield FlagProblem("bind-address", f"other hosts could not connect; use 0.0.0.0, :: or {HOST_ADDRESS}")
+
+
+def _authentication_errors(cluster: Cluster) -> Iterator[FlagProblem]:
+    """Check --anonymous-auth, and the file in --authentication-config if cluster.yaml has its content."""
+    settings = cluster.component("kube-apiserver")
     if settings.flag("anonymous-auth") in FALSE:
         reason = "the probes, the load balancer and the virtual IP check /livez and /readyz without credentials"
-        yield "anonymous-auth", f"{reason}; use authentication-config to allow anonymous requests to only these paths"
+        advice = "use authentication-config to allow anonymous requests to only these paths"
+        yield FlagProblem("anonymous-auth", f"{reason}; {advice}")
     path = settings.flag("authentication-config")
-    for content in (file.content for file in cluster.files if file.path == path and file.content is not None):
-        yield from authentication_findings(cluster, path, content)
+    for file in cluster.files:
+        if file.path == path and file.content is not None:
+            yield from authentication_config_errors(cluster, path, file.content)
+
+
+def _flag_dependency_errors(cluster: Cluster, effective: Flags) -> Iterator[FlagProblem]:
+    """Yield the API server's flags that lack a flag which they need, or that encryptionAtRest already sets."""
+    settings = cluster.component("kube-apiserver")
+    present = {flag for flag, value in effective.items() if value}
     if cluster.encryption_at_rest:
         if "encryption-provider-config" in settings.extra_args:
-            yield "encryption-provider-config", "cannot be combined with encryptionAtRest, which sets this flag"
-        combined = {**combined, "encryption-provider-config": "set"}
-    for flag, needed in _NEEDS:
-        if settings.flag(flag) not in ("", *FALSE) and not combined.get(needed):
-            yield flag, f"requires {needed}"
-    if (issuer := settings.flag("oidc-issuer-url")) and not issuer.startswith("https://"):
-        yield "oidc-issuer-url", "must start with https://"
-    issuers = flag_values(combined.get("service-account-issuer"))
+            message = "cannot be combined with encryptionAtRest, which sets this flag"
+            yield FlagProblem("encryption-provider-config", message)
+        present.add("encryption-provider-config")
+    for flag, needed_flag in _FLAG_DEPENDENCIES:
+        is_on = settings.flag(flag) not in ("", *FALSE)
+        if is_on and needed_flag not in present:
+            yield FlagProblem(flag, f"requires {needed_flag}")
+
+
+def _issuer_errors(settings: ComponentSettings, effective: Flags) -> Iterator[FlagProblem]:
+    oidc_issuer = settings.flag("oidc-issuer-url")
+    if oidc_issuer and not oidc_issuer.startswith("https://"):
+        yield FlagProblem("oidc-issuer-url", "must start with https://")
+    issuers = flag_values(effective.get("service-account-issuer"))
     if len(issuers) != len(set(issuers)):
-        yield "service-account-issuer", "lists an issuer twice"
-    enabled, disabled = (items(combined.get(f"{each}-admission-plugins")) for each in ("enable", "disable"))
-    if both := sorted(set(enabled) & set(disabled)):
-        yield "disable-admission-plugins", f"{', '.join(both)} is also in enable-admission-plugins"
-    if ports := settings.flag("service-node-port-range"):
-        match = re.fullmatch(r"(\d{1,5})(?:-(\d{1,5})|\+\d{1,5})?", ports)
-        if not match or not int(match[1]) <= int(match[2] or match[1]) < 65536:
-            yield "service-node-port-range", f'"{ports}" must be a range of ports such as 30000-32767'
+        yield FlagProblem("service-account-issuer", "lists an issuer twice")
 
 
-def authentication_findings(cluster: Cluster, path: str, content: bytes | str) -> Iterator[Finding]:
+def _is_port_range(text: str) -> bool:
+    """Return whether `text` is FIRST-LAST, FIRST+OFFSET or a single port."""
+    match = re.fullmatch(r"(?P<first>\d{1,5})(?:-(?P<last>\d{1,5})|\+\d{1,5})?", text)
+    if not match:
+        return False
+    first = int(match["first"])
+    last = int(match["last"] or first)
+    return first <= last <= MAX_PORT
+
+
+def authentication_config_errors(cluster: Cluster, path: str, content: bytes | str) -> Iterator[FlagProblem]:
     """Check the authentication configuration at `path` for common mistakes that make the API server exit or fail."""
     try:
         document = parse(content, path).data
     except InvalidInput:
-        return  # the API server accepts more of YAML, such as aliases
+        # The API server accepts more of YAML than this parser, such as aliases.
+        return
     if not isinstance(document, dict):
         return
-    since = _AUTHENTICATION_SINCE.get(str(document.get("apiVersion")), 0)
-    if (version := re.match(r"v1\.(\d{1,3})\b", cluster.kubernetes_version)) and int(version[1]) < since:
-        instead = "write apiserver.config.k8s.io/v1beta1" if int(version[1]) >= 30 else "use the oidc-* flags"
-        yield "authentication-config", f"{document['apiVersion']} requires Kubernetes v1.{since} or newer; {instead}"
-    for number, each in enumerate(jwt if isinstance(jwt := document.get("jwt"), list) else ()):
-        if isinstance(each, dict) and isinstance(issuer := each.get("issuer"), dict):
-            if not str(issuer.get("url")).startswith("https://"):
-                yield "authentication-config", f"jwt[{number}].issuer.url must start with https://"
-            if (ca := issuer.get("certificateAuthority")) and "-----END CERTIFICATE-----" not in str(ca):
-                yield "authentication-config", f"jwt[{number}].issuer.certificateAuthority must be a PEM certificate"
-    anonymous = document.get("anonymous")
-    if not isinstance(anonymous, dict):
-        return
-    conditions = anonymous.get("conditions") or [{"path": each} for each in HEALTH_PATHS]
-    allowed = isinstance(conditions, list) and all({"path": each} in conditions for each in HEALTH_PATHS)
-    if anonymous.get("enabled") is not True or not allowed:
-        yield "authentication-config", f"must allow anonymous requests to {' and '.join(HEALTH_PATHS)}"
-    if cluster.component("kube-apiserver").flag("anonymous-auth"):
-        yield "anonymous-auth", f"cannot be combined with the field anonymous in {path}"
+    yield from _api_version_errors(str(document.get("apiVersion")), cluster.kubernetes_version)
+    if isinstance(document.get("jwt"), list):
+        yield from _jwt_errors(document["jwt"])
+    if isinstance(document.get("anonymous"), dict):
+        if not _allows_anonymous_health_checks(document["anonymous"]):
+            yield FlagProblem("authentication-config", f"must allow anonymous requests to {' and '.join(HEALTH_PATHS)}")
+        if cluster.component("kube-apiserver").flag("anonymous-auth"):
+            yield FlagProblem("anonymous-auth", f"cannot be combined with the field anonymous in {path}")
 
 
-def _authorization(combined: Flags) -> Iterator[Finding]:
-    if combined.get("authorization-config"):
+def _api_version_errors(api_version: str, kubernetes_version: str) -> Iterator[FlagProblem]:
+    """Yield an error if the API server is too old for the apiVersion of its authentication configuration."""
+    first_minor = _AUTHENTICATION_SINCE.get(api_version)
+    match = re.match(r"v1\.(\d{1,3})\b", kubernetes_version)
+    if first_minor is None or match is None:
         return
-    modes = items(combined.get("authorization-mode"))
-    if not set(modes) <= set(_MODES) or len(modes) != len(set(modes)):
-        yield "authorization-mode", f"must list each mode at most once, out of {', '.join(_MODES)}"
+    minor = int(match[1])
+    if minor < first_minor:
+        has_beta = minor >= _AUTHENTICATION_SINCE[_AUTHENTICATION_BETA]
+        advice = f"write {_AUTHENTICATION_BETA}" if has_beta else "use the oidc-* flags"
+        message = f"{api_version} requires Kubernetes v1.{first_minor} or newer; {advice}"
+        yield FlagProblem("authentication-config", message)
+
+
+def _jwt_errors(authenticators: Sequence[object]) -> Iterator[FlagProblem]:
+    for index, authenticator in enumerate(authenticators):
+        issuer = authenticator.get("issuer") if isinstance(authenticator, dict) else None
+        if not isinstance(issuer, dict):
+            continue
+        if not str(issuer.get("url")).startswith("https://"):
+            yield FlagProblem("authentication-config", f"jwt[{index}].issuer.url must start with https://")
+        ca = issuer.get("certificateAuthority")
+        if ca and "-----END CERTIFICATE-----" not in str(ca):
+            message = f"jwt[{index}].issuer.certificateAuthority must be a PEM certificate"
+            yield FlagProblem("authentication-config", message)
+
+
+def _allows_anonymous_health_checks(anonymous: Mapping[str, Any]) -> bool:
+    if anonymous.get("enabled") is not True:
+        return False
+    conditions = anonymous.get("conditions")
+    if not conditions:
+        # Without conditions, every path is allowed.
+        return True
+    return isinstance(conditions, list) and all({"path": path} in conditions for path in HEALTH_PATHS)
+
+
+def _authorization_errors(effective: Flags) -> Iterator[FlagProblem]:
+    """Check --authorization-mode and the files of its modes, unless --authorization-config replaces them."""
+    if effective.get("authorization-config"):
+        return
+    modes = items(effective.get("authorization-mode"))
+    has_unknown_mode = any(mode not in _AUTHORIZATION_MODES for mode in modes)
+    has_duplicate = len(modes) != len(set(modes))
+    can_authorize_components = any(mode in ("RBAC", "Webhook", "ABAC") for mode in modes)
+    if has_unknown_mode or has_duplicate:
+        message = f"must list each mode at most once, out of {', '.join(_AUTHORIZATION_MODES)}"
+        yield FlagProblem("authorization-mode", message)
     elif not modes or "AlwaysAllow" in modes:
-        yield "authorization-mode", "AlwaysAllow, the default without this flag, turns off the anonymous health checks"
-    elif not set(modes) & {"RBAC", *_AUTHORIZERS}:
-        yield "authorization-mode", "must include RBAC, or the other components are denied access"
-    for mode, flag in _AUTHORIZERS.items():
-        if mode in modes and not combined.get(flag):
-            yield "authorization-mode", f"{mode} requires {flag}"
-        elif mode not in modes and combined.get(flag):
-            yield flag, f"requires {mode} in authorization-mode, as in Node,RBAC,{mode}"
+        message = "AlwaysAllow, the default without this flag, turns off the anonymous health checks"
+        yield FlagProblem("authorization-mode", message)
+    elif not can_authorize_components:
+        yield FlagProblem("authorization-mode", "must include RBAC, or the other components are denied access")
+
+    for mode, file_flag in _AUTHORIZER_FILE_FLAGS.items():
+        if mode in modes and not effective.get(file_flag):
+            yield FlagProblem("authorization-mode", f"{mode} requires {file_flag}")
+        elif mode not in modes and effective.get(file_flag):
+            yield FlagProblem(file_flag, f"requires {mode} in authorization-mode, as in Node,RBAC,{mode}")
 
 
-def _weak_authorization(combined: Flags) -> Iterator[Finding]:
-    if (modes := items(combined.get("authorization-mode"))) and not {"Node", "RBAC"} <= set(modes):
-        yield "authorization-mode", "replaces the default, Node,RBAC; the other modes must authorize the components"
+def _authorization_warnings(effective: Flags) -> Iterator[FlagProblem]:
+    modes = items(effective.get("authorization-mode"))
+    if modes and ("Node" not in modes or "RBAC" not in modes):
+        message = "replaces the default, Node,RBAC; the other modes must authorize the components"
+        yield FlagProblem("authorization-mode", message)
 
 
-def _controller_manager(cluster: Cluster, combined: Flags) -> Iterator[Finding]:
+def _pod_range_errors(cluster: Cluster, effective: Flags) -> Iterator[FlagProblem]:
+    """Check the flags with which the controller manager gives each node a range of the pod subnets."""
     settings = cluster.component("kube-controller-manager")
-    allocates = ("false", *flag_values(combined.get("allocate-node-cidrs")))[-1] not in FALSE
-    masks = [flag for flag in _MASKS if settings.flag(flag)]
-    if masks and cluster.node_cidr_mask_size != NodeCidrMaskSize():
-        yield masks[0], "cannot be combined with nodeCidrMaskSize; remove the flag"
+    allocate_values = flag_values(effective.get("allocate-node-cidrs"))
+    allocates = bool(allocate_values) and allocate_values[-1] not in FALSE
+    mask_flags = [flag for flag in _MASK_FLAGS if settings.flag(flag)]
+    # The flag without an IP family cannot be used with dual-stack, or next to a flag with one.
+    needs_family_flags = len(mask_flags) > 1 or len(cluster.pod_subnets) > 1
+
+    if mask_flags and cluster.node_cidr_mask_size != NodeCidrMaskSize():
+        yield FlagProblem(mask_flags[0], "cannot be combined with nodeCidrMaskSize; remove the flag")
     elif cluster.pod_network == "routed":
         reason = "with podNetwork: routed, Kubefort gives each host a pod range of the size in nodeCidrMaskSize"
-        usual = _MASKS | {"node-cidr-mask-size": "64" if ":" in "".join(cluster.pod_subnets) else "24"}
-        yield from ((flag, f"cannot be changed: {reason}") for flag in masks if settings.flag(flag) != usual[flag])
+        for flag in mask_flags:
+            if settings.flag(flag) != _default_mask_size(flag, cluster):
+                yield FlagProblem(flag, f"cannot be changed: {reason}")
         if allocates:
-            yield "allocate-node-cidrs", f"cannot be changed: {reason}"
-    elif allocates and not combined.get("cluster-cidr"):
-        yield "cluster-cidr", "cannot be removed unless allocate-node-cidrs is false"
-    elif allocates and "node-cidr-mask-size" in masks and (len(masks) > 1 or len(cluster.pod_subnets) > 1):
-        yield "node-cidr-mask-size", "use only node-cidr-mask-size-ipv4 and node-cidr-mask-size-ipv6"
+            yield FlagProblem("allocate-node-cidrs", f"cannot be changed: {reason}")
+    elif allocates and not effective.get("cluster-cidr"):
+        yield FlagProblem("cluster-cidr", "cannot be removed unless allocate-node-cidrs is false")
+    elif allocates and "node-cidr-mask-size" in mask_flags and needs_family_flags:
+        yield FlagProblem("node-cidr-mask-size", "use only node-cidr-mask-size-ipv4 and node-cidr-mask-size-ipv6")
+
+
+def _default_mask_size(flag: str, cluster: Cluster) -> str:
+    """Return the controller manager's default for one of _MASK_FLAGS."""
+    if flag == "node-cidr-mask-size":
+        is_ipv6 = any(ip_version(subnet) == 6 for subnet in cluster.pod_subnets)
+    else:
+        is_ipv6 = flag.endswith("ipv6")
+    return "64" if is_ipv6 else "24"

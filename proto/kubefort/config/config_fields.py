@@ -8,11 +8,11 @@ stay, because the configuration of an adopted cluster can still have them.
 from __future__ import annotations
 
 import difflib
-import functools
 import json
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
+from kubefort.config.problem import ConfigProblem
 from kubefort.kubeadm.documents import seconds
 
 NEWEST = 36
@@ -93,61 +93,85 @@ KUBE_PROXY: Table = {
     "any": ("logging.flushFrequency logging.options winkernel"),
 }
 
-_TYPES: dict[str, tuple[str, Callable[[object], bool]]] = {
-    "bool": ("true or false", lambda value: isinstance(value, bool)),
-    "int": ("an integer", lambda value: type(value) is int),
-    "float": ("a number", lambda value: type(value) in (int, float)),
-    "str": ("a string (put a number in quotes)", lambda value: isinstance(value, str)),
-    "duration": ("a duration such as 30s or 1h30m", lambda value: seconds(value) is not None),
-    "any": ("", lambda _: True),
+
+class _ValueType(NamedTuple):
+    description: str
+    accepts: Callable[[object], bool]
+
+
+_TYPES = {
+    "bool": _ValueType("true or false", lambda value: isinstance(value, bool)),
+    "int": _ValueType("an integer", lambda value: type(value) is int),
+    "float": _ValueType("a number", lambda value: type(value) in (int, float)),
+    "str": _ValueType("a string (put a number in quotes)", lambda value: isinstance(value, str)),
+    "duration": _ValueType("a duration such as 30s or 1h30m", lambda value: seconds(value) is not None),
+    "any": _ValueType("anything", lambda _: True),
 }
 
 
-class FieldProblem(NamedTuple):
-    """The arguments of a kubefort.config.validation.Problem."""
+class _Leaf(NamedTuple):
+    """A field that holds a value. `first_minor` is the version that added it, or None if every version has it."""
 
-    path: str
-    message: str
-    severity: Literal["error", "warning"] = "error"
-    at_key: bool = False
-
-    def below(self, parent: str) -> FieldProblem:
-        return self._replace(path=f"{parent}.{self.path}")
+    type: _ValueType
+    first_minor: int | None
 
 
-def check(document: Mapping[str, object], table: Table, minor: int) -> Iterator[FieldProblem]:
+_Schema = dict[str, Any]
+"""Key → a _Leaf or another _Schema. The key "*" stands for any key, and "[]" for the items of a list."""
+
+
+def check(document: Mapping[str, object], table: Table, minor: int) -> Iterator[ConfigProblem]:
     """Yield the unknown fields and the values of a wrong type. Null is valid for every field."""
-    return (each._replace(path=each.path[1:]) for each in _walk(document, _tree(table), "", minor))
+    return _mapping_problems(document, _build_schema(table), "", minor)
 
 
-def _tree(table: Table) -> dict[str, Any]:
-    """Return nested dictionaries whose leaves are (type, first minor version)."""
-    tree: dict[str, Any] = {}
-    for kind, paths in table.items():
-        for path, _, since in (each.partition(":") for each in paths.split()):
-            *parents, leaf = path.split(".")
-            functools.reduce(lambda node, key: node.setdefault(key, {}), parents, tree)[leaf] = kind, int(since or 0)
-    return tree
+def _build_schema(table: Table) -> _Schema:
+    """Turn the paths of a table into nested dictionaries."""
+    schema: _Schema = {}
+    for type_name, entries in table.items():
+        for entry in entries.split():
+            path, _, first_minor = entry.partition(":")
+            *parents, key = path.split(".")
+            section = schema
+            for parent in parents:
+                section = section.setdefault(parent, {})
+            section[key] = _Leaf(_TYPES[type_name], int(first_minor) if first_minor else None)
+    return schema
 
 
-def _walk(value: object, node: Any, path: str, minor: int) -> Iterator[FieldProblem]:
-    if isinstance(node, tuple):
-        (expected, is_valid), since = _TYPES[node[0]], node[1]
-        if not is_valid(value):
-            yield FieldProblem(path, f"expected {expected}, found {json.dumps(value, default=str)}")
-        elif since > minor:
-            yield FieldProblem(path, f"has no effect before Kubernetes 1.{since}", "warning")
-    elif "[]" in node and isinstance(value, list):
-        for number, item in enumerate(value):
-            yield from _walk(item, node["[]"], f"{path}[{number}]", minor)
-    elif "[]" in node or not isinstance(value, Mapping):
-        shape = "a list" if "[]" in node else "a mapping (key: value)"
-        yield FieldProblem(path, f"expected {shape}, found {json.dumps(value, default=str)}")
+def _value_problems(value: object, schema: _Schema | _Leaf, path: str, minor: int) -> Iterator[ConfigProblem]:
+    """Check the value at `path`, and everything in it, against its part of the schema."""
+    if isinstance(schema, _Leaf):
+        if not schema.type.accepts(value):
+            yield _wrong_type(path, schema.type.description, value)
+        elif schema.first_minor is not None and minor < schema.first_minor:
+            yield ConfigProblem(path, f"has no effect before Kubernetes 1.{schema.first_minor}", "warning")
+    elif "[]" in schema:
+        if isinstance(value, list):
+            for index, item in enumerate(value):
+                yield from _value_problems(item, schema["[]"], f"{path}[{index}]", minor)
+        else:
+            yield _wrong_type(path, "a list", value)
+    elif isinstance(value, Mapping):
+        yield from _mapping_problems(value, schema, f"{path}.", minor)
     else:
-        for key, item in value.items():
-            if key not in node and "*" not in node:
-                near = difflib.get_close_matches(str(key), node, 1, 0.75)
-                message = f"unknown field; did you mean {near[0]}?" if near else "unknown field"
-                yield FieldProblem(f"{path}.{key}", message, "error" if minor <= NEWEST else "warning", at_key=True)
-            elif item is not None:
-                yield from _walk(item, node.get(key) or node["*"], f"{path}.{key}", minor)
+        yield _wrong_type(path, "a mapping (key: value)", value)
+
+
+def _mapping_problems(
+    mapping: Mapping[str, object], schema: _Schema, prefix: str, minor: int
+) -> Iterator[ConfigProblem]:
+    """Check each field of a mapping. The path of a field is `prefix` followed by its key."""
+    for key, value in mapping.items():
+        path = f"{prefix}{key}"
+        field_schema = schema.get(key, schema.get("*"))
+        if field_schema is None:
+            similar = difflib.get_close_matches(str(key), schema, n=1, cutoff=0.75)
+            message = f"unknown field; did you mean {similar[0]}?" if similar else "unknown field"
+            yield ConfigProblem(path, message, "error" if minor <= NEWEST else "warning", at_key=True)
+        elif value is not None:
+            yield from _value_problems(value, field_schema, path, minor)
+
+
+def _wrong_type(path: str, expected: str, value: object) -> ConfigProblem:
+    return ConfigProblem(path, f"expected {expected}, found {json.dumps(value, default=str)}")

@@ -19,34 +19,46 @@ from msgspec.inspect import DictType, StructType, Type, UnionType, VarTupleType
 
 @dataclass(frozen=True)
 class Field:
-    """A field as cluster.yaml spells it. `description` is one line of Markdown, and `example` is YAML or ""."""
+    """A field as cluster.yaml spells it. `description` is one line of Markdown, and `example` is YAML."""
 
     name: str
     key: str
     description: str
-    example: str
+    example: str | None
 
     @property
     def plain_description(self) -> str:
+        """Return the description with only the text of each Markdown link."""
         return re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", self.description)
 
 
 @functools.cache
 def declared(kind: type[msgspec.Struct]) -> tuple[Field, ...]:
     """Return the fields of `kind`: the required ones, then the others, as declared. Each must have a docstring."""
-    texts: dict[str, str] = {}
+    docstrings: dict[str, str] = {}
+    # Base classes come first, so that a subclass can replace a description.
     for base in reversed(kind.__mro__):
         if inspect.get_annotations(base):
-            texts |= _docstrings(base)
+            docstrings |= _docstrings(base)
     fields = {field.name: field for field in msgspec.structs.fields(kind)}
-    if missing := fields.keys() - texts.keys():
+    if missing := fields.keys() - docstrings.keys():
         raise TypeError(f"{kind.__name__} has no docstring below {', '.join(sorted(missing))}")
-    parts = {name: " ".join(text.split()).partition(" Example: ") for name, text in texts.items()}
-    order = sorted(texts, key=lambda name: not fields[name].required)
-    return tuple(Field(name, fields[name].encode_name, parts[name][0], parts[name][2]) for name in order)
+
+    required: list[Field] = []
+    optional: list[Field] = []
+    for name, docstring in docstrings.items():
+        one_line = " ".join(docstring.split())
+        description, _, example = one_line.partition(" Example: ")
+        field = Field(name, fields[name].encode_name, description, example or None)
+        if fields[name].required:
+            required.append(field)
+        else:
+            optional.append(field)
+    return (*required, *optional)
 
 
 def _docstrings(kind: type) -> Iterator[tuple[str, str]]:
+    """Yield (field name, docstring) for each annotated assignment in a class that a string follows."""
     (definition,) = ast.parse(inspect.getsource(kind)).body
     for pair in itertools.pairwise(ast.iter_child_nodes(definition)):
         match pair:
@@ -66,5 +78,5 @@ def objects(kind: Type, path: str = "") -> Iterator[tuple[str, StructType]]:
         case DictType(value_type=value):
             yield from objects(value, f"{path}.NAME")
         case UnionType(types=types):
-            for each in types:
-                yield from objects(each, path)
+            for member in types:
+                yield from objects(member, path)

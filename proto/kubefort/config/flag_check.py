@@ -12,33 +12,36 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from kubefort.config.known_flags import NEWEST, TABLE
-from kubefort.config.problem import ConfigProblem
-from kubefort.config.strict_yaml import child
+from kubefort.config.problem import ConfigProblem, Severity
+from kubefort.config.strict_yaml import flag_path
 from kubefort.config.unlisted_flags import HIDDEN, NEWER
 from kubefort.kubeadm.addresses import parse_address
 from kubefort.kubeadm.flags import LOOPBACKS, items, on_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.settings.cluster import Cluster, ComponentSettings, arguments, flag_values
-from kubefort.model.settings.removed_flags import REMOVED_FLAGS, REMOVED_VALUES
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, FlagValue, arguments, flag_values
+from kubefort.model.settings.removed_flags import REMOVED_FLAGS, REMOVED_VALUES, is_removed
 from kubefort.model.versions import OLDEST, parse
-from kubefort.system.process import CommandFailed, run
+from kubefort.system.process import CommandFailed, Output, run
 
+_TIMEOUT_S = 20
 _BOOLEAN = r"[01tTfF]|true|True|TRUE|false|False|FALSE"
-_VALUES = {
+_VALUE_FORMATS = {
+    # type → the pattern of its values, and their description
     "bool": (_BOOLEAN, "true or false"),
     "int": (r"[-+]?(\d[\d_]{0,31}|0[xob][\da-fA-F_]{1,80})", "an integer"),
     "float": (r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", "a number"),
     "duration": (r"[-+]?(0|((\d+\.?\d*|\.\d+)(ns|us|µs|ms|s|m|h))+)", "a duration such as 90s or 24h"),
 }
-_LISTS = {
+_LIST_FLAGS = {
+    # flag that takes a list → the section of the table that has the names of its items
     "feature-gates": "feature-gates",
     "enable-admission-plugins": "admission-plugins",
     "disable-admission-plugins": "admission-plugins",
 }
-_ETCD = {
+_ETCD_FLAG_TYPES = {
     # etcd's help gives no types, and the packaged etcd is older than 3.6.
     "int": """election-timeout heartbeat-interval max-learners max-request-bytes max-snapshots max-txn-ops max-wals
         quota-backend-bytes snapshot-count snapshot-catchup-entries""",
@@ -48,99 +51,153 @@ _ETCD = {
 }
 
 
-class Known(NamedTuple):
+class _ListedName(NamedTuple):
     """The type of a flag's value, and the first and last minor version whose help lists the flag."""
 
     type: str
-    first: int = 0
-    last: int = NEWEST
+    first_minor: int = 0
+    last_minor: int = NEWEST
 
 
 @dataclass(frozen=True)
-class Doubt:
-    """A flag, or an `item` in its list, that the table does not confirm.
+class UnconfirmedName:
+    """A flag, or an item in a flag's list, that the table does not confirm for the cluster's version.
 
-    Without a binary to ask, `problem` applies unless the name is `likely` to be valid.
+    Attributes:
+        item: The feature gate or admission plugin, or None if the flag itself is unconfirmed.
+        problem: What to report if the name is not valid.
+        is_likely_valid: Whether to accept the name if there is no binary to ask.
     """
 
     component: str
     flag: str
-    item: str
+    item: str | None
     problem: ConfigProblem
-    likely: bool = False
+    is_likely_valid: bool = False
 
 
 @cache
-def known() -> dict[str, dict[str, Known]]:
-    """Return component or list → name → what the table says about the name."""
-    found: dict[str, dict[str, Known]] = {}
+def _listed_names() -> dict[str, dict[str, _ListedName]]:
+    """Parse the table into section (a component or a kind of list item) → name → entry."""
+    sections: dict[str, dict[str, _ListedName]] = {}
+    # A line that starts with a space continues the previous one.
     for line in TABLE.replace("\n ", " ").splitlines():
-        owner, kind, first, last, *names = line.split()
-        found.setdefault(owner, {}).update(dict.fromkeys(names, Known(kind, int(first), int(last))))
-    found["etcd"] |= {name.removeprefix("experimental-"): each for name, each in found["etcd"].items()}
-    found["etcd"] |= {name: Known(kind) for kind, names in _ETCD.items() for name in names.split()}
-    return found
+        section, value_type, first_minor, last_minor, *names = line.split()
+        entry = _ListedName(value_type, int(first_minor), int(last_minor))
+        sections.setdefault(section, {}).update(dict.fromkeys(names, entry))
+
+    # A newer etcd has the experimental flags without their prefix.
+    etcd = sections["etcd"]
+    etcd.update({name.removeprefix("experimental-"): entry for name, entry in etcd.items()})
+    for value_type, flags in _ETCD_FLAG_TYPES.items():
+        etcd.update(dict.fromkeys(flags.split(), _ListedName(value_type)))
+    return sections
 
 
 def value_problems(cluster: Cluster) -> Iterator[ConfigProblem]:
     """Yield a problem for each value that the component cannot parse."""
     for component, settings in cluster.components.items():
-        checked = on_host(settings, LOOPBACKS[0]) if component in CONTROL_PLANE_COMPONENTS else settings
-        for flag, value in arguments(checked.extra_args):
-            entry = known().get(component, {}).get(flag)
-            if expected := entry and _expected(flag, entry.type, value):
-                yield ConfigProblem(_path(component, flag), f'"{value}" is not {expected}')
+        extra_args = settings.extra_args
+        if component in CONTROL_PLANE_COMPONENTS:
+            # Any address can stand in for the placeholder of the host's address.
+            extra_args = on_host(settings, LOOPBACKS[0]).extra_args
+        for flag, value in arguments(extra_args):
+            entry = _listed_names().get(component, {}).get(flag)
+            if entry is None:
+                continue
+            if expected := _violated_format(flag, entry.type, value):
+                yield ConfigProblem(flag_path(component, flag), f'"{value}" is not {expected}')
 
 
-def _expected(flag: str, kind: str, value: str) -> str:
-    """Return what the value should be, or "" if it is well-formed."""
+def _violated_format(flag: str, value_type: str, value: str) -> str | None:
+    """Describe the format that the value should have, or return None if it is well-formed."""
     if flag == "feature-gates":
-        valid = all(re.fullmatch(rf"[\w:-]+ *= *({_BOOLEAN})", item) for item in items(value))
-        return "" if valid else "a list such as First=true,Second=false"
-    if kind == "ip" and value and parse_address(value) is None:
+        is_valid = all(re.fullmatch(rf"[\w:-]+ *= *({_BOOLEAN})", item) for item in items(value))
+        return None if is_valid else "a list such as First=true,Second=false"
+    if value_type == "ip" and value and parse_address(value) is None:
         return "an IP address"
-    pattern, expected = _VALUES.get(kind, ("(?s).*", ""))
-    return "" if re.fullmatch(pattern, value) else expected
+    if value_type not in _VALUE_FORMATS:
+        return None
+    pattern, description = _VALUE_FORMATS[value_type]
+    return None if re.fullmatch(pattern, value) else description
 
 
-def doubts(cluster: Cluster) -> Iterator[Doubt]:
+def doubts(cluster: Cluster) -> Iterator[UnconfirmedName]:
     """Yield the names that the table does not confirm. A cluster without a version may use those of any version."""
     minor = parse(cluster.kubernetes_version).minor if cluster.kubernetes_version else None
     for component, settings in cluster.components.items():
         for flag, value in settings.extra_args.items():
-            if component not in known() or not flag_values(value):
+            if component not in _listed_names() or not flag_values(value):
                 continue
-            listed = items(value) if flag in _LISTS and component != "etcd" else []
-            for item in ("", *(each.partition("=")[0].rpartition(":")[2].strip() for each in listed)):
-                if doubt := _judge(component, flag, item, minor):
-                    yield doubt
+            if unconfirmed := _look_up(component, flag, item=None, minor=minor):
+                yield unconfirmed
+            for item in _item_names(component, flag, value):
+                if unconfirmed := _look_up(component, flag, item=item, minor=minor):
+                    yield unconfirmed
 
 
-def _judge(component: str, flag: str, item: str, minor: int | None) -> Doubt | None:
-    name, owner = (item, _LISTS[flag]) if item else (flag.replace("_", "-"), component)
-    table = known()[owner]
-    removed = REMOVED_VALUES[flag] if item else REMOVED_FLAGS.get(component, {})
-    entry = table.get(name)
-    what = item or f"--{flag}"
+def _item_names(component: str, flag: str, value: FlagValue) -> list[str]:
+    """Return the names of the feature gates or admission plugins in a flag. The table lacks etcd's feature gates."""
+    if flag not in _LIST_FLAGS or component == "etcd":
+        return []
+    names = []
+    for item in items(value):
+        # An item has the form [component:]Name[=value].
+        qualified_name = item.partition("=")[0]
+        names.append(qualified_name.rpartition(":")[2].strip())
+    return names
 
-    def doubt(message: str, severity: Literal["error", "warning"] = "error", *, likely: bool = False) -> Doubt:
-        return Doubt(component, flag, item, ConfigProblem(_path(component, flag), message, severity), likely)
 
-    if minor is not None and removed.get(name, minor + 1) <= minor:
-        return doubt(f"{what} was removed in Kubernetes 1.{removed[name]} or earlier")
-    if name in NEWER.get(owner, "").split():
-        return doubt(f"{what} needs a newer Kubernetes version", likely=minor is None or minor > NEWEST)
-    if name in HIDDEN.get(owner, "").split() or (entry is None and name in removed):
-        return doubt(f"{what} is not available in this version", likely=True)
+def _look_up(component: str, flag: str, *, item: str | None, minor: int | None) -> UnconfirmedName | None:
+    """Look up a flag or, if given, an `item` of its list. Return None if the table confirms it for this version.
+
+    `minor` is the minor version of Kubernetes. If it is None, any version may confirm the name.
+    """
+    if item:
+        name = item
+        section = _LIST_FLAGS[flag]
+        removed_in = REMOVED_VALUES[flag]
+    else:
+        name = flag.replace("_", "-")
+        section = component
+        removed_in = REMOVED_FLAGS.get(component, {})
+    entry = _listed_names()[section].get(name)
+    label = item or f"--{flag}"
+
+    def unconfirmed(message: str, severity: Severity = "error", *, is_likely_valid: bool = False) -> UnconfirmedName:
+        problem = ConfigProblem(flag_path(component, flag), message, severity)
+        return UnconfirmedName(component, flag, item, problem, is_likely_valid)
+
+    if minor is not None and is_removed(name, removed_in, minor):
+        return unconfirmed(f"{label} was removed in Kubernetes 1.{removed_in[name]} or earlier")
+    if name in NEWER.get(section, "").split():
+        may_be_new_enough = minor is None or minor > NEWEST
+        return unconfirmed(f"{label} needs a newer Kubernetes version", is_likely_valid=may_be_new_enough)
+    # A name that a later version removes still exists, even if no help lists it.
+    is_hidden = name in HIDDEN.get(section, "").split() or (entry is None and name in removed_in)
+    if is_hidden:
+        return unconfirmed(f"{label} is not available in this version", is_likely_valid=True)
     if entry is None:
-        near = "".join(f"; did you mean {match}?" for match in difflib.get_close_matches(name, table, 1, 0.8))
-        return doubt(f"{component} does not list {what} in any version from 1.{OLDEST} to 1.{NEWEST}{near}")
-    if minor is not None and minor < entry.first:
-        return doubt(f"{what} needs Kubernetes 1.{entry.first} or newer")
-    if minor is None or entry.last >= min(minor, NEWEST):
+        suggestion = _suggest_name(name, section)
+        return unconfirmed(
+            f"{component} does not list {label} in any version from 1.{OLDEST} to 1.{NEWEST}{suggestion}"
+        )
+    if minor is None:
         return None
-    state = "locked to its default" if item else "deprecated"
-    return doubt(f"{what} is {state} or removed since Kubernetes 1.{entry.last + 1}", "warning", likely=bool(item))
+    if minor < entry.first_minor:
+        return unconfirmed(f"{label} needs Kubernetes 1.{entry.first_minor} or newer")
+    if min(minor, NEWEST) > entry.last_minor:
+        # The help omits a feature gate once it is stable, but the component still accepts it.
+        state = "locked to its default" if item else "deprecated"
+        message = f"{label} is {state} or removed since Kubernetes 1.{entry.last_minor + 1}"
+        return unconfirmed(message, "warning", is_likely_valid=bool(item))
+    return None
+
+
+def _suggest_name(name: str, section: str) -> str:
+    """Return the end of a message that suggests a similar name from the table. It is empty if there is none."""
+    similar = difflib.get_close_matches(name, _listed_names()[section], n=1, cutoff=0.8)
+    return f"; did you mean {similar[0]}?" if similar else ""
 
 
 async def name_problems(cluster: Cluster, binary: Callable[[str], Path | None], *, strict: bool) -> list[ConfigProblem]:
@@ -150,44 +207,58 @@ async def name_problems(cluster: Cluster, binary: Callable[[str], Path | None], 
         binary: Returns the path of a component's binary in the cluster's version, if there is one.
         strict: Whether an unlisted name is an error even if the version is newer than the table and has no binary.
     """
-    lenient = not strict and parse(cluster.kubernetes_version).minor > NEWEST
-    found = []
-    for doubt in doubts(cluster):
-        # kubelet and kube-proxy check their feature gates only when they start. The API server has the same ones.
-        shared = doubt.flag == "feature-gates" and doubt.component not in CONTROL_PLANE_COMPONENTS
-        path = binary("kube-apiserver" if shared else doubt.component)
-        accepted = await _accepts(path, doubt, cluster.component(doubt.component)) if path else None
-        if accepted is None and not doubt.likely:
-            found.append(replace(doubt.problem, severity="warning") if lenient else doubt.problem)
-        elif accepted is False:
-            message = f"rejected by the bundle's {doubt.component}: {doubt.problem.message}"
-            found.append(ConfigProblem(doubt.problem.path, message))
-    return found
+    only_warn = not strict and parse(cluster.kubernetes_version).minor > NEWEST
+    problems = []
+    for name in doubts(cluster):
+        path = binary(_component_to_ask(name))
+        is_accepted = await _ask_binary(path, name, cluster.component(name.component)) if path else None
+        if is_accepted is None:
+            # No binary has answered, so the table decides.
+            if not name.is_likely_valid:
+                problems.append(replace(name.problem, severity="warning") if only_warn else name.problem)
+        elif not is_accepted:
+            message = f"rejected by the bundle's {name.component}: {name.problem.message}"
+            problems.append(ConfigProblem(name.problem.path, message))
+    return problems
 
 
-async def _accepts(binary: Path, doubt: Doubt, settings: ComponentSettings) -> bool | None:
-    """Ask the binary, which parses its flags in order and exits at --help. Return None if it cannot run here.
+def _component_to_ask(name: UnconfirmedName) -> str:
+    # kubelet and kube-proxy check their feature gates only when they start. The API server has the same ones.
+    if name.flag == "feature-gates" and name.component not in CONTROL_PLANE_COMPONENTS:
+        return "kube-apiserver"
+    return name.component
 
-    The help omits deprecated and stable feature gates. --version exits later, after the gates have been checked.
-    """
+
+async def _ask_binary(binary: Path, name: UnconfirmedName, settings: ComponentSettings) -> bool | None:
+    """Return whether the binary accepts the name, or None if the binary cannot run here."""
     try:
-        listing = await run(str(binary), "--help", timeout=20)
-        if not doubt.item:
-            flag = f"--{doubt.flag}={settings.flag(doubt.flag)}"
-            return (await run(str(binary), flag, "--help", timeout=20, check=False)).code == 0
-        name = re.compile(rf"\b{re.escape(doubt.item)}\b")
-        if doubt.flag != "feature-gates":
-            return bool(name.search(listing.stdout + listing.stderr))
-        related = (
-            argument
-            for argument in arguments(settings.extra_args)
-            if argument[0] in ("feature-gates", "emulated-version")
-        )
-        result = await run(str(binary), *(f"--{k}={v}" for k, v in related), "--version", timeout=20, check=False)
-        return result.code == 0 or not name.search(result.stdout + result.stderr)
+        help_text = await run(str(binary), "--help", timeout=_TIMEOUT_S)
+        if not name.item:
+            # The binary parses its flags in order, so it rejects an unknown one before it exits at --help.
+            argument = f"--{name.flag}={settings.flag(name.flag)}"
+            result = await run(str(binary), argument, "--help", timeout=_TIMEOUT_S, check=False)
+            return result.code == 0
+        if name.flag == "feature-gates":
+            return await _accepts_feature_gate(binary, name.item, settings)
+        return _mentions(help_text, name.item)
     except (CommandFailed, OSError):
         return None
 
 
-def _path(component: str, flag: str) -> str:
-    return child(f"components.{component}.extraArgs", flag)
+async def _accepts_feature_gate(binary: Path, gate: str, settings: ComponentSettings) -> bool:
+    """Try a feature gate with --version, which exits only after the gates have been checked.
+
+    The help is of no use here, because it omits deprecated and stable feature gates.
+    """
+    gate_arguments = [
+        f"--{flag}={value}"
+        for flag, value in arguments(settings.extra_args)
+        if flag in ("feature-gates", "emulated-version")
+    ]
+    result = await run(str(binary), *gate_arguments, "--version", timeout=_TIMEOUT_S, check=False)
+    # A failure that does not mention this gate is caused by another one.
+    return result.code == 0 or not _mentions(result, gate)
+
+
+def _mentions(output: Output, word: str) -> bool:
+    return re.search(rf"\b{re.escape(word)}\b", output.stdout + output.stderr) is not None

@@ -18,8 +18,9 @@ from kubefort.config import file_probe
 from kubefort.config.file_probe import SCHEDULER, TIMEOUT_S
 from kubefort.kubeadm import proxy
 from kubefort.kubeadm.flags import LOOPBACKS, items, on_host
-from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
-from kubefort.model.settings.cluster import Cluster, HostKubelet, arguments
+from kubefort.kubeadm.names import PROXY
+from kubefort.kubeadm.run_modes import control_plane_of
+from kubefort.model.settings.cluster import Cluster, FlagValue, HostKubelet, arguments
 from kubefort.system.process import CommandFailed, run
 
 _GATES = "feature-gates"
@@ -33,12 +34,17 @@ class FlagProbe:
     binary: str
     flags: tuple[str, ...] = ()
     gates: tuple[str, ...] = ()
-    config: str = ""
+    config: str | None = None
 
 
 @dataclass
 class FlagProbeResult:
-    """The feature gates that no longer exist, and component → what else makes it exit. Values are left out."""
+    """What the binaries have rejected.
+
+    Attributes:
+        removed_gates: The names of the feature gates that the binaries do not know.
+        rejected: Component → descriptions of everything else that makes it exit. They omit the values of flags.
+    """
 
     removed_gates: set[str] = field(default_factory=set)
     rejected: dict[str, list[str]] = field(default_factory=dict)
@@ -47,99 +53,161 @@ class FlagProbeResult:
 def probes(
     cluster: Cluster, stored: Callable[[str], bytes], kubelets: Iterable[HostKubelet] = ()
 ) -> tuple[FlagProbe, ...]:
-    """Return what there is to try. Of the hosts' own `kubelets`, only the gates count: hosts try their flags.
+    """Return the probes for the operator's settings, without duplicates and without those that have nothing to try.
 
-    `stored` returns the content of a file that the operator has provided.
+    Args:
+        stored: Returns the content of a file that the operator has provided.
+        kubelets: The hosts' own kubelet settings. Only their feature gates count: hosts try their flags themselves.
     """
-    found = dict.fromkeys(_every_probe(cluster, stored, kubelets))
-    return tuple(each for each in found if each.flags or each.gates or each.config)
+    distinct = dict.fromkeys(_every_probe(cluster, stored, kubelets))
+    return tuple(probe for probe in distinct if probe.flags or probe.gates or probe.config)
 
 
 def _every_probe(
     cluster: Cluster, stored: Callable[[str], bytes], kubelets: Iterable[HostKubelet]
 ) -> Iterator[FlagProbe]:
-    for name in (*CONTROL_PLANE_COMPONENTS, "kubelet", PROXY):
-        if name == "etcd" and cluster.external_etcd:
-            continue
-        given = on_host(cluster.component(name), LOOPBACKS[0]).extra_args
-        # The kubelet replaces $(NAME) in a static pod. etcd's gates are its own, and are never omitted.
-        pairs = (
-            argument
-            for argument in arguments(given)
-            if "$(" not in argument[1] and (argument[0] != _GATES or name == "etcd")
+    for component in control_plane_of(cluster):
+        config = file_probe.of_scheduler(cluster, stored) if component == SCHEDULER else None
+        flags = _flags_to_try(cluster, component)
+        yield FlagProbe(
+            component, binary=component, flags=flags, gates=_gates_in_flag(cluster, component), config=config
         )
-        flags = tuple(f"--{flag}={value}" for flag, value in pairs)
-        gates = () if name == "etcd" else tuple(items(given.get(_GATES)))
-        if name in CONTROL_PLANE_COMPONENTS:
-            yield FlagProbe(
-                name, name, flags, gates, file_probe.of_scheduler(cluster, stored) if name == SCHEDULER else ""
-            )
-        else:  # These check their feature gates only when they start. The API server has the same ones.
-            yield FlagProbe(name, name, flags)
-            document = cluster.kubelet if name == "kubelet" else cluster.kube_proxy
-            yield FlagProbe(name, "kube-apiserver", gates=(*_gates_in(document), *gates))
-    # Last of its probes, so that the removed feature gates are known.
+
+    for component, document in (("kubelet", cluster.kubelet), (PROXY, cluster.kube_proxy)):
+        yield FlagProbe(component, binary=component, flags=_flags_to_try(cluster, component))
+        # These components check their feature gates only when they start. The API server has the same ones.
+        gates = (*_gates_in_document(document), *_gates_in_flag(cluster, component))
+        yield FlagProbe(component, binary="kube-apiserver", gates=gates)
+
+    # This is the last probe of kube-proxy, so that the removed feature gates are known by then.
     if cluster.kube_proxy and proxy.proxy_mode(cluster) != "none":
-        yield FlagProbe(PROXY, PROXY, config=json.dumps(proxy.proxy_configuration(cluster, "")))
-    for own in kubelets:
-        gates = (*_gates_in(cluster.kubelet), *_gates_in(own.fields), *items(own.flags.get(_GATES)))
-        yield FlagProbe("kubelet", "kube-apiserver", gates=gates)
+        yield FlagProbe(PROXY, binary=PROXY, config=json.dumps(proxy.proxy_configuration(cluster, kubeconfig="")))
+
+    for host_kubelet in kubelets:
+        gates = (
+            *_gates_in_document(cluster.kubelet),
+            *_gates_in_document(host_kubelet.fields),
+            *items(host_kubelet.flags.get(_GATES)),
+        )
+        yield FlagProbe("kubelet", binary="kube-apiserver", gates=gates)
 
 
-def _gates_in(document: dict[str, object]) -> list[str]:
+def _extra_args(cluster: Cluster, component: str) -> dict[str, FlagValue]:
+    """Return the operator's flags, with a loopback address for the placeholder of the host's address."""
+    return on_host(cluster.component(component), LOOPBACKS[0]).extra_args
+
+
+def _flags_to_try(cluster: Cluster, component: str) -> tuple[str, ...]:
+    """Return the operator's flags as --flag=value, without Kubernetes' feature gates, which are tried separately."""
+    flags = []
+    for flag, value in arguments(_extra_args(cluster, component)):
+        # In a static pod, the kubelet replaces $(NAME), so the real value is unknown here.
+        has_variable = "$(" in value
+        is_kubernetes_gates = flag == _GATES and component != "etcd"
+        if not has_variable and not is_kubernetes_gates:
+            flags.append(f"--{flag}={value}")
+    return tuple(flags)
+
+
+def _gates_in_flag(cluster: Cluster, component: str) -> tuple[str, ...]:
+    """Return the items of --feature-gates. etcd's gates are its own and are never omitted, so they count as a flag."""
+    if component == "etcd":
+        return ()
+    return tuple(items(_extra_args(cluster, component).get(_GATES)))
+
+
+def _gates_in_document(document: dict[str, object]) -> list[str]:
+    """Return the `featureGates` of a configuration document as "Name=true" or "Name=false"."""
     gates = document.get("featureGates")
-    given = gates.items() if isinstance(gates, dict) else ()
-    return [f"{name}={str(on).lower()}" for name, on in given if on is not None]
+    if not isinstance(gates, dict):
+        return []
+    return [f"{name}={str(enabled).lower()}" for name, enabled in gates.items() if enabled is not None]
+
+
+def _gate_name(gate: str) -> str:
+    return gate.partition("=")[0].strip()
 
 
 def judge(wanted: Iterable[FlagProbe], binary: Callable[[str], Path | None]) -> FlagProbeResult:
-    """Ask the binaries. `binary` returns the path of one, if the bundle has it. Blocks, even in an event loop."""
+    """Run the probes. `binary` returns the path of a binary, if the bundle has it. Blocks, even in an event loop."""
     with ThreadPoolExecutor(1) as thread:
-        return thread.submit(asyncio.run, _judge(wanted, binary)).result()
+        return thread.submit(asyncio.run, _run_probes(wanted, binary)).result()
 
 
-async def _judge(wanted: Iterable[FlagProbe], binary: Callable[[str], Path | None]) -> FlagProbeResult:
-    verdict = FlagProbeResult()
+async def _run_probes(wanted: Iterable[FlagProbe], binary: Callable[[str], Path | None]) -> FlagProbeResult:
+    result = FlagProbeResult()
     for probe in wanted:
+        # A configuration file is tried only if nothing else of its component has been rejected.
+        if probe.config and probe.component in result.rejected:
+            continue
+        # A binary that cannot run here proves nothing.
         with contextlib.suppress(CommandFailed, OSError):
-            if probe.config and probe.component in verdict.rejected:
+            path = binary(probe.binary)
+            if path is None:
                 continue
-            if (path := binary(probe.binary)) and (
-                rejected := await _rejected(path, probe, verdict.removed_gates)
-                or await _rejected_file(path, probe, verdict.removed_gates)
-            ):
-                verdict.rejected.setdefault(probe.component, []).extend(rejected)
-    return verdict
+            rejected = await _try_flags_and_gates(path, probe, result.removed_gates)
+            if not rejected:
+                rejected = await _try_config(path, probe, result.removed_gates)
+            if rejected:
+                result.rejected.setdefault(probe.component, []).extend(rejected)
+    return result
 
 
-async def _rejected_file(path: Path, probe: FlagProbe, removed: set[str]) -> list[str]:
-    """Try the configuration file. Of the flags, pass only those that decide which fields and plugins exist."""
+async def _try_config(path: Path, probe: FlagProbe, removed_gates: set[str]) -> list[str]:
+    """Return why the binary rejects the probe's configuration file, as a list with at most one entry."""
     if not probe.config:
         return []
+    # Only these flags decide which fields and plugins exist.
     flags = [flag for flag in probe.flags if flag.startswith("--emulated-version=")]
-    flags += (f"--{_GATES}={gate}" for gate in probe.gates if gate.partition("=")[0].strip() not in removed)
-    why = await file_probe.file_blocker(path, probe.component, probe.config, flags, removed)
-    return [why] if why else []
+    flags += [f"--{_GATES}={gate}" for gate in probe.gates if _gate_name(gate) not in removed_gates]
+    reason = await file_probe.file_blocker(path, probe.component, probe.config, flags, removed_gates)
+    return [reason] if reason else []
 
 
-async def _rejected(path: Path, probe: FlagProbe, removed: set[str]) -> list[str]:
-    """Return what the binary rejects, apart from the feature gates that it does not know. Add those to `removed`."""
+async def _try_flags_and_gates(path: Path, probe: FlagProbe, removed_gates: set[str]) -> list[str]:
+    """Return the flags or feature gates that the binary rejects.
 
-    async def accepts(flags: Sequence[str], *gates: str) -> bool:
-        joined = (f"--{_GATES}={','.join(gates)}",) if gates else ()
-        return (await run(str(path), *flags, *joined, "--version", timeout=TIMEOUT_S, check=False)).code == 0
-
-    if await accepts(probe.flags, *probe.gates) or not await accepts(()):
+    A feature gate that the binary does not know is added to `removed_gates` instead.
+    """
+    if await _accepts(path, probe.flags, probe.gates):
         return []
-    if not await accepts(probe.flags):
-        alone = [flag for flag in probe.flags if not await accepts((flag,))]
-        return [each.partition("=")[0] for each in alone or probe.flags]
-    for name in (gate.partition("=")[0].strip() for gate in probe.gates):
-        # A gate that exists accepts at least its default.
-        if not await accepts(probe.flags, f"{name}=true") and not await accepts(probe.flags, f"{name}=false"):
-            removed.add(name)
-    rest = [gate for gate in probe.gates if gate.partition("=")[0].strip() not in removed]
-    if await accepts(probe.flags, *rest):
+    runs_at_all = await _accepts(path, flags=())
+    if not runs_at_all:
         return []
-    alone = [each for each in rest if not await accepts(probe.flags, each)]
-    return [f"the feature gate {each}" for each in alone or rest]
+    if not await _accepts(path, probe.flags):
+        return await _find_rejected_flags(path, probe.flags)
+
+    for gate in probe.gates:
+        name = _gate_name(gate)
+        if not await _knows_gate(path, probe.flags, name):
+            removed_gates.add(name)
+    remaining_gates = [gate for gate in probe.gates if _gate_name(gate) not in removed_gates]
+    if await _accepts(path, probe.flags, remaining_gates):
+        return []
+    return await _find_rejected_gates(path, probe.flags, remaining_gates)
+
+
+async def _find_rejected_flags(path: Path, flags: Sequence[str]) -> list[str]:
+    """Return the names of the flags that fail on their own, or of all flags if only their combination fails."""
+    rejected_alone = [flag for flag in flags if not await _accepts(path, [flag])]
+    return [flag.partition("=")[0] for flag in rejected_alone or flags]
+
+
+async def _find_rejected_gates(path: Path, flags: Sequence[str], gates: Sequence[str]) -> list[str]:
+    """Describe the feature gates that fail on their own, or all of them if only their combination fails."""
+    rejected_alone = [gate for gate in gates if not await _accepts(path, flags, [gate])]
+    return [f"the feature gate {gate}" for gate in rejected_alone or gates]
+
+
+async def _knows_gate(path: Path, flags: Sequence[str], name: str) -> bool:
+    # A gate that exists accepts at least its default.
+    return await _accepts(path, flags, [f"{name}=true"]) or await _accepts(path, flags, [f"{name}=false"])
+
+
+async def _accepts(path: Path, flags: Sequence[str], gates: Sequence[str] = ()) -> bool:
+    """Return whether the binary gets as far as --version with these flags and feature gates."""
+    command = [str(path), *flags]
+    if gates:
+        command.append(f"--{_GATES}={','.join(gates)}")
+    result = await run(*command, "--version", timeout=TIMEOUT_S, check=False)
+    return result.code == 0

@@ -5,13 +5,14 @@ from __future__ import annotations
 import posixpath
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path, PurePosixPath
 
 from msgspec.structs import replace
 
 from kubefort.config import bgp
-from kubefort.config.components import authentication_findings
+from kubefort.config.components import authentication_config_errors
+from kubefort.config.problem import ConfigProblem
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
@@ -23,27 +24,27 @@ DEFAULT_REGISTRY = "_default"
 """containerd's name for the settings of every registry that has none of its own."""
 
 _HOST = r"(?:[a-z0-9](?:[-a-z0-9.]*[a-z0-9])?|\[[0-9a-f:]+\])(?::[0-9]{1,5})?"
-_OF_KUBELET = (
+_KUBELET_FILES = (
     "config.yaml instance-config.yaml kubeadm-flags.env pki/kubelet[-.]* pods plugins plugins_registry device-plugins "
     "pod-resources checkpoints image_manager *_state *_checkpoint kubefort-* .kubefort-*"
 )
-_OF_RUN = "kubefort* containerd docker docker.* systemd dbus udev netns lock xtables.lock"
-_OF_PKI = (
+_RUN_FILES = "kubefort* containerd docker docker.* systemd dbus udev netns lock xtables.lock"
+_PKI_FILES = (
     "sa ca apiserver apiserver-kubelet-client apiserver-etcd-client front-proxy-ca front-proxy-client "
     "etcd/ca etcd/server etcd/peer etcd/healthcheck-client"
 )
 _MANAGED = (
     *("/dev", "/proc", "/sys", "/etc/kubefort", "/etc/kubefort-disks", "/usr/lib/kubefort", "/opt/kubefort"),
     *("/var/lib/kubefort", "/var/lib/kubefort-vip", "/var/lib/etcd", "/etc/containerd/config.toml"),
-    *(f"{run}/{name}" for run in ("/run", "/var/run") for name in _OF_RUN.split()),
+    *(f"{run}/{name}" for run in ("/run", "/var/run") for name in _RUN_FILES.split()),
     *(
         "/lib/kubefort",
         "/var/lib/containerd",
         "/etc/kubernetes/haproxy/haproxy.cfg",
         "/etc/kubernetes/nginx/nginx.conf",
     ),
-    *(f"/var/lib/kubelet/{name}" for name in _OF_KUBELET.split()),
-    *(f"/etc/kubernetes/pki/{name}.*" for name in _OF_PKI.split()),
+    *(f"/var/lib/kubelet/{name}" for name in _KUBELET_FILES.split()),
+    *(f"/etc/kubernetes/pki/{name}.*" for name in _PKI_FILES.split()),
     *map(str, (hardening.ENCRYPTION_CONFIG, hardening.AUDIT_POLICY, hardening.ADMISSION_CONFIG)),
     *("/etc/cni/net.d/10-kubefort.conflist", "/etc/sysctl.d/99-kubefort.conf", "/etc/modules-load.d/kubefort.conf"),
     *("/etc/systemd/system/*.d/kubefort-disks.conf", "/etc/systemd/system/*.d/kubefort-proxy.conf"),
@@ -61,133 +62,195 @@ _MANAGED = (
 _READ_AT_BOOT = ("/etc/sysctl.conf", "/etc/sysctl.d/*", "/etc/modules", "/etc/modules-load.d/*", "/etc/modprobe.d/*")
 
 DOCKER_HUB = "docker.io"
-_HUB = re.compile(r"(((index|registry|registry-1)\.)?docker\.io|(registry\.)?hub\.docker\.com)(:443)?")
-_NO_REGISTRY = ("docker.io", "hub.docker.com")
+_DOCKER_HUB_NAMES = re.compile(r"(((index|registry|registry-1)\.)?docker\.io|(registry\.)?hub\.docker\.com)(:443)?")
+_DOCKER_HUB_WEBSITES = ("docker.io", "hub.docker.com")
 """Names of Docker Hub that serve its website."""
 
 
-def errors(cluster: Cluster) -> Iterator[tuple[str, str]]:
-    """Yield (cluster.yaml path, message) for each error. A message never quotes a URL, which may hold a password."""
+def errors(cluster: Cluster) -> Iterator[ConfigProblem]:
+    """Yield the errors of `files`, `registries` and `proxy`. No message quotes a URL, which may hold a password."""
     if len(cluster.files) > MAX_FILES:
-        yield "files", f"found {len(cluster.files)} files, expected at most {MAX_FILES}"
-    paths = Counter(file.path for file in cluster.files)
-    for number, file in enumerate(cluster.files):
-        yield from ((f"files[{number}]{field}", message) for field, message in _file(file, paths, cluster))
+        yield ConfigProblem("files", f"found {len(cluster.files)} files, expected at most {MAX_FILES}")
+    path_counts = Counter(file.path for file in cluster.files)
+    managed_patterns = _managed_patterns(cluster)
+    for index, file in enumerate(cluster.files):
+        if message := _file_path_error(file.path, path_counts, managed_patterns):
+            yield ConfigProblem(f"files[{index}].path", message)
+        yield from _file_errors(f"files[{index}]", file)
+
     for name, registry in cluster.registries.items():
-        yield from ((f"registries.{name}{field}", message) for field, message in _registry(name, registry))
+        yield from _registry_errors(name, registry)
     if cluster.proxy is not None:
-        yield from ((f"proxy{field}", message) for field, message in _proxy(cluster.proxy))
-    if (s3 := cluster.etcd_snapshots.s3) and http_proxy.of_cluster(cluster, s3.endpoint).startswith("socks"):
-        yield "proxy", "snapshot uploads cannot use a SOCKS proxy; use an HTTP proxy, or add the store to noProxy"
-    yield from _hub_aliases(cluster)
+        yield from _proxy_errors(cluster.proxy)
+    if _uploads_through_socks(cluster):
+        message = "snapshot uploads cannot use a SOCKS proxy; use an HTTP proxy, or add the store to noProxy"
+        yield ConfigProblem("proxy", message)
+    yield from _docker_hub_alias_errors(cluster)
 
 
-def _hub_aliases(cluster: Cluster) -> Iterator[tuple[str, str]]:
-    """Another name of Docker Hub applies only to images that are written with it, so it must not stand alone."""
+def _uploads_through_socks(cluster: Cluster) -> bool:
+    s3 = cluster.etcd_snapshots.s3
+    if s3 is None:
+        return False
+    proxy_url = http_proxy.of_cluster(cluster, s3.endpoint)
+    return proxy_url is not None and proxy_url.startswith("socks")
+
+
+def _docker_hub_alias_errors(cluster: Cluster) -> Iterator[ConfigProblem]:
+    """Yield each other name of Docker Hub, such as index.docker.io, that has a setting which docker.io lacks.
+
+    Such an entry applies only to the images that are written with that name.
+    """
     hub = cluster.registries.get(DOCKER_HUB, Registry())
-    for name, each in cluster.registries.items():
-        is_lost = any(getattr(each, field) and not getattr(hub, field) for field in Registry.__struct_fields__)
-        if _HUB.fullmatch(name) and is_lost:
-            yield f"registries.{name}", f"does not apply to images such as nginx; write {DOCKER_HUB}, or list both"
-
-
-def warnings(cluster: Cluster) -> Iterator[tuple[str, str]]:
-    """Yield (cluster.yaml path, message) for each setting that does less than it seems to."""
-    for number, file in enumerate(cluster.files):
-        if any(map(PurePosixPath(file.path).match, _READ_AT_BOOT)):
-            yield f"files[{number}].path", "Kubefort does not load this file; it takes effect when a host reboots"
-    server = cluster.component("kube-apiserver")
-    is_proxied = "HTTPS_PROXY" in map(str.upper, server.extra_envs)
-    if not is_proxied and http_proxy.of_cluster(cluster, server.flag("oidc-issuer-url")):
-        yield (
-            "components.kube-apiserver.extraArgs.oidc-issuer-url",
-            (
-                "the API server does not use `proxy`; set HTTPS_PROXY and NO_PROXY in its extraEnvs, "
-                "or add the provider to proxy.noProxy if the hosts reach it directly"
-            ),
-        )
+    unset_for_hub = [field for field in Registry.__struct_fields__ if not getattr(hub, field)]
     for name, registry in cluster.registries.items():
-        only_login = registry == Registry(username=registry.username, password_file=registry.password_file)
-        source = DEFAULT_REGISTRY if only_login and DEFAULT_REGISTRY in cluster.registries else name
-        mirrors = host_files.mirror_logins(cluster, source) if registry.username else {}
-        if name not in mirrors and (
-            others := [host for host, each in mirrors.items() if each.username != registry.username]
-        ):
-            problem = f"containerd also uses these credentials if {others[0]} asks for a token, as Harbor does"
-            yield f"registries.{name}.username", f"{problem}, and then skips that mirror; remove them in that case"
+        if _DOCKER_HUB_NAMES.fullmatch(name) and any(getattr(registry, field) for field in unset_for_hub):
+            message = f"does not apply to images such as nginx; write {DOCKER_HUB}, or list both"
+            yield ConfigProblem(f"registries.{name}", message)
 
 
-def _file(file: HostFile, paths: Counter[str], cluster: Cluster) -> Iterator[tuple[str, str]]:
-    path = PurePosixPath(file.path)
-    managed = list(_MANAGED)
-    for name, each in cluster.registries.items():
-        managed += ["/var/lib/kubelet/config.json"] if each.username else []
-        if each != Registry(username=each.username, password_file=each.password_file):
-            # With Kubefort's hosts.toml, containerd ignores the other files.
-            managed.append(f"/etc/containerd/certs.d/{name}")
-    if not re.fullmatch(r"(/[-\w.@+]{1,200}){2,20}", file.path, re.ASCII) or posixpath.normpath(file.path) != file.path:
-        yield ".path", f"expected an absolute path, such as /etc/kubernetes/audit-policy.yaml, found {file.path!r}"
-    elif any(each.match(pattern) for each in (path, *path.parents) for pattern in managed):
-        yield ".path", f"{path} is managed by Kubefort, kubelet or the kernel; choose another path"
-    elif any(pattern.startswith(f"{path}/") for pattern in managed):
-        yield ".path", f"{path} is a directory; add the name of the file"
-    elif paths[file.path] > 1:
-        yield ".path", f"{path} is listed more than once"
-    elif parent := next((each for each in path.parents if str(each) in paths), None):
-        yield ".path", f"{path} cannot be created, because {parent} is listed as a file"
-    if bool(file.source) == (file.content is not None):
-        yield "", "set either source or content"
-    if len((file.content or "").encode()) > host_files.MAX_BYTES:
-        yield ".content", f"expected at most {host_files.MAX_BYTES} bytes"
+def warnings(cluster: Cluster) -> Iterator[ConfigProblem]:
+    """Yield a warning for each setting of `files`, `registries` and `proxy` that does less than it seems to."""
+    for index, file in enumerate(cluster.files):
+        if any(PurePosixPath(file.path).match(pattern) for pattern in _READ_AT_BOOT):
+            message = "Kubefort does not load this file; it takes effect when a host reboots"
+            yield ConfigProblem(f"files[{index}].path", message, "warning")
+
+    api_server = cluster.component("kube-apiserver")
+    has_proxy_variable = any(variable.upper() == "HTTPS_PROXY" for variable in api_server.extra_envs)
+    if not has_proxy_variable and http_proxy.of_cluster(cluster, api_server.flag("oidc-issuer-url")):
+        message = (
+            "the API server does not use `proxy`; set HTTPS_PROXY and NO_PROXY in its extraEnvs, "
+            "or add the provider to proxy.noProxy if the hosts reach it directly"
+        )
+        yield ConfigProblem("components.kube-apiserver.extraArgs.oidc-issuer-url", message, "warning")
+
+    for name in cluster.registries:
+        if mirror := _mirror_with_different_login(cluster, name):
+            problem = f"containerd also uses these credentials if {mirror} asks for a token, as Harbor does"
+            message = f"{problem}, and then skips that mirror; remove them in that case"
+            yield ConfigProblem(f"registries.{name}.username", message, "warning")
+
+
+def _mirror_with_different_login(cluster: Cluster, name: str) -> str | None:
+    """Return a mirror of the registry `name` whose user name differs from the registry's, if both have one."""
+    registry = cluster.registries[name]
+    if not registry.username:
+        return None
+    # A registry without a hosts.toml of its own gets the mirrors of the default registry.
+    uses_default_mirrors = not _needs_hosts_toml(registry) and DEFAULT_REGISTRY in cluster.registries
+    mirrors = host_files.mirror_logins(cluster, DEFAULT_REGISTRY if uses_default_mirrors else name)
+    if name in mirrors:
+        return None
+    for host, mirror in mirrors.items():
+        if mirror.username != registry.username:
+            return host
+    return None
+
+
+def _needs_hosts_toml(registry: Registry) -> bool:
+    """Return whether a registry has any setting other than its login."""
+    return registry != Registry(username=registry.username, password_file=registry.password_file)
+
+
+def _managed_patterns(cluster: Cluster) -> list[str]:
+    """Return the paths, as glob patterns, that `files` must not write in this cluster."""
+    patterns = list(_MANAGED)
+    for name, registry in cluster.registries.items():
+        if registry.username:
+            patterns.append("/var/lib/kubelet/config.json")
+        if _needs_hosts_toml(registry):
+            # With Kubefort's hosts.toml, containerd ignores the other files in this directory.
+            patterns.append(f"/etc/containerd/certs.d/{name}")
+    return patterns
+
+
+def _file_path_error(text: str, path_counts: Counter[str], managed_patterns: list[str]) -> str | None:
+    """Return why a file cannot be written at the path `text`, or None. `path_counts` counts the paths in `files`."""
+    if not re.fullmatch(r"(/[-\w.@+]{1,200}){2,20}", text, re.ASCII) or posixpath.normpath(text) != text:
+        return f"expected an absolute path, such as /etc/kubernetes/audit-policy.yaml, found {text!r}"
+    path = PurePosixPath(text)
+    for path_or_parent in (path, *path.parents):
+        if any(path_or_parent.match(pattern) for pattern in managed_patterns):
+            return f"{path} is managed by Kubefort, kubelet or the kernel; choose another path"
+    if any(pattern.startswith(f"{path}/") for pattern in managed_patterns):
+        return f"{path} is a directory; add the name of the file"
+    if path_counts[text] > 1:
+        return f"{path} is listed more than once"
+    for parent in path.parents:
+        if str(parent) in path_counts:
+            return f"{path} cannot be created, because {parent} is listed as a file"
+    return None
+
+
+def _file_errors(path: str, file: HostFile) -> Iterator[ConfigProblem]:
+    """Check the fields of the entry of `files` at the cluster.yaml path `path`, other than the file's own path."""
+    has_source = bool(file.source)
+    has_content = file.content is not None
+    if has_source == has_content:
+        yield ConfigProblem(path, "set either source or content")
+    if file.content and len(file.content.encode()) > host_files.MAX_BYTES:
+        yield ConfigProblem(f"{path}.content", f"expected at most {host_files.MAX_BYTES} bytes")
     if not re.fullmatch(r"0?[4-7][0-7]{2}", file.mode):
-        yield ".mode", f'expected octal permissions that let the owner read, such as "0644", found {file.mode!r}'
-    known = (*CONTROL_PLANE_COMPONENTS, "kubelet")
-    for name in (component for component in file.components if component not in known):
-        yield ".components", f"expected any of {', '.join(known)}, found {name!r}"
+        message = f'expected octal permissions that let the owner read, such as "0644", found {file.mode!r}'
+        yield ConfigProblem(f"{path}.mode", message)
+    valid_components = (*CONTROL_PLANE_COMPONENTS, "kubelet")
+    for component in file.components:
+        if component not in valid_components:
+            message = f"expected any of {', '.join(valid_components)}, found {component!r}"
+            yield ConfigProblem(f"{path}.components", message)
 
 
-def _registry(name: str, registry: Registry) -> Iterator[tuple[str, str]]:
+def _registry_errors(name: str, registry: Registry) -> Iterator[ConfigProblem]:
+    path = f"registries.{name}"
     if name != DEFAULT_REGISTRY and not re.fullmatch(_HOST, name):
-        yield "", f"expected a host with an optional port, such as docker.io, or {DEFAULT_REGISTRY} for all others"
-    for number, url in enumerate(registry.mirrors):
-        if not re.fullmatch(rf"https?://{_HOST}(/[-\w.]+)*/?", url, re.ASCII):
-            yield (
-                f".mirrors[{number}]",
-                (
-                    "expected a URL without credentials, such as https://mirror.example.org; "
-                    "set its credentials under the mirror's own name in registries"
-                ),
-            )
-        elif url.split("/")[2].removesuffix(":443") in _NO_REGISTRY:
-            yield f".mirrors[{number}]", "is not a registry; for Docker Hub, write https://registry-1.docker.io"
+        message = f"expected a host with an optional port, such as docker.io, or {DEFAULT_REGISTRY} for all others"
+        yield ConfigProblem(path, message)
+    for index, url in enumerate(registry.mirrors):
+        if mirror_error := _mirror_error(url):
+            yield ConfigProblem(f"{path}.mirrors[{index}]", mirror_error)
     if name == DEFAULT_REGISTRY and registry != Registry(mirrors=registry.mirrors):
-        yield "", "only mirrors can be set for all registries; set the rest under a registry's own name"
-    yield from _credentials(registry.username, registry.password_file)
+        yield ConfigProblem(
+            path, "only mirrors can be set for all registries; set the rest under a registry's own name"
+        )
+    yield from _credential_errors(path, registry)
 
 
-def _proxy(proxy: Proxy) -> Iterator[tuple[str, str]]:
+def _mirror_error(url: str) -> str | None:
+    match = re.fullmatch(rf"https?://(?P<host>{_HOST})(/[-\w.]+)*/?", url, re.ASCII)
+    if match is None:
+        return (
+            "expected a URL without credentials, such as https://mirror.example.org; "
+            "set its credentials under the mirror's own name in registries"
+        )
+    if match["host"].removesuffix(":443") in _DOCKER_HUB_WEBSITES:
+        return "is not a registry; for Docker Hub, write https://registry-1.docker.io"
+    return None
+
+
+def _proxy_errors(proxy: Proxy) -> Iterator[ConfigProblem]:
     if not proxy.http_proxy and not proxy.https_proxy:
-        yield "", "set httpProxy, httpsProxy or both"
-    for field, url in ((".httpProxy", proxy.http_proxy), (".httpsProxy", proxy.https_proxy)):
+        yield ConfigProblem("proxy", "set httpProxy, httpsProxy or both")
+    for path, url in (("proxy.httpProxy", proxy.http_proxy), ("proxy.httpsProxy", proxy.https_proxy)):
         if url and not re.fullmatch(rf"(https?|socks5)://{_HOST}/?", url):
-            yield (
-                field,
-                (
-                    "expected a URL without credentials, such as http://proxy.example.org:3128; "
-                    "set credentials with username and passwordFile"
-                ),
+            message = (
+                "expected a URL without credentials, such as http://proxy.example.org:3128; "
+                "set credentials with username and passwordFile"
             )
-    for number, entry in enumerate(proxy.no_proxy):
+            yield ConfigProblem(path, message)
+    for index, entry in enumerate(proxy.no_proxy):
         if not re.fullmatch(r"[-\w.:/*\[\]]{1,255}", entry, re.ASCII):
-            yield f".noProxy[{number}]", f"expected one host, domain, address or CIDR, found {entry!r}"
-    yield from _credentials(proxy.username, proxy.password_file)
+            yield ConfigProblem(
+                f"proxy.noProxy[{index}]", f"expected one host, domain, address or CIDR, found {entry!r}"
+            )
+    yield from _credential_errors("proxy", proxy)
 
 
-def _credentials(username: str, password_file: str) -> Iterator[tuple[str, str]]:
-    if bool(username) != bool(password_file):
-        yield "", "set both username and passwordFile, or neither"
-    if ":" in username or not username.isprintable():
-        yield ".username", "must not contain a colon or control characters"
+def _credential_errors(path: str, login: Registry | Proxy) -> Iterator[ConfigProblem]:
+    if bool(login.username) != bool(login.password_file):
+        yield ConfigProblem(path, "set both username and passwordFile, or neither")
+    if ":" in login.username or not login.username.isprintable():
+        yield ConfigProblem(f"{path}.username", "must not contain a colon or control characters")
 
 
 def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> dict[str, bytes]:
@@ -196,25 +259,48 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
     Raises InvalidInput if a file is unreadable or too large, a CA file has no certificate, a password is empty, or an
     authentication configuration has a mistake. `current` is the running cluster, if there is one.
     """
-    found = {
-        name: read_file(directory / name) for name in host_files.sources(cluster) if not host_files.is_stored(name)
-    }
-    for name in (each.ca_file for each in cluster.registries.values() if each.ca_file in found):
-        require_certificates(directory / name, found[name])
-    logins: tuple[Registry | Proxy, ...] = (*cluster.registries.values(), *([cluster.proxy] if cluster.proxy else []))
-    for name in (login.password_file for login in logins if login.password_file in found):
-        if not found[name].strip():
+    local_names = [name for name in host_files.sources(cluster) if not host_files.is_stored(name)]
+    contents = {name: read_file(directory / name) for name in local_names}
+    for registry in cluster.registries.values():
+        if registry.ca_file in contents:
+            require_certificates(directory / registry.ca_file, contents[registry.ca_file])
+    _require_passwords(cluster, directory, contents)
+    _require_valid_authentication_config(cluster, current or cluster, directory, contents)
+    return contents
+
+
+def _require_passwords(cluster: Cluster, directory: Path, contents: Mapping[str, bytes]) -> None:
+    """Raise InvalidInput if one of the files that were read is an empty password, or an invalid one for BGP."""
+    password_files = [registry.password_file for registry in cluster.registries.values()]
+    if cluster.proxy:
+        password_files.append(cluster.proxy.password_file)
+    for name in password_files:
+        if name in contents and not contents[name].strip():
             raise InvalidInput(f"{directory / name} is empty", "write the password to this file")
-    for name in (each.password_file for each in (cluster.bgp.peers if cluster.bgp else ())):
-        if name in found and not bgp.is_password(found[name].rstrip(b"\r\n")):
+
+    if cluster.bgp is None:
+        return
+    for peer in cluster.bgp.peers:
+        name = peer.password_file
+        if name in contents and not bgp.is_password(contents[name].rstrip(b"\r\n")):
             raise InvalidInput(f"{directory / name} is not a valid BGP password", f"use {bgp.PASSWORD_RULE}")
-    flagged = cluster if cluster.component("kube-apiserver").extra_args else current or cluster
-    flagged = replace(flagged, kubernetes_version=cluster.kubernetes_version or (current or cluster).kubernetes_version)
-    path = flagged.component("kube-apiserver").flag("authentication-config")
-    for name in (file.source for file in cluster.files if file.path == path and file.source in found):
-        if findings := [f"--{flag} {text}" for flag, text in authentication_findings(flagged, path, found[name])]:
-            raise InvalidInput(f"{directory / name}: {'; '.join(findings)}", "edit this file")
-    return found
+
+
+def _require_valid_authentication_config(
+    cluster: Cluster, current: Cluster, directory: Path, contents: Mapping[str, bytes]
+) -> None:
+    """Raise InvalidInput if one of the files that were read is the API server's --authentication-config, and wrong."""
+    # If the new settings omit the API server's flags or the version, those of the running cluster apply.
+    effective = cluster if cluster.component("kube-apiserver").extra_args else current
+    effective = replace(effective, kubernetes_version=cluster.kubernetes_version or current.kubernetes_version)
+    path = effective.component("kube-apiserver").flag("authentication-config")
+    for file in cluster.files:
+        if file.path != path or file.source not in contents:
+            continue
+        problems = authentication_config_errors(effective, path, contents[file.source])
+        messages = [f"--{problem.flag} {problem.message}" for problem in problems]
+        if messages:
+            raise InvalidInput(f"{directory / file.source}: {'; '.join(messages)}", "edit this file")
 
 
 def require_certificates(path: Path, content: bytes) -> None:

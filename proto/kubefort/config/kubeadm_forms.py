@@ -12,48 +12,82 @@ from kubefort.config.strict_yaml import ParsedYaml, child
 
 
 def normalize(source: ParsedYaml) -> list[ConfigProblem]:
-    """Rewrite these fields of a parsed cluster.yaml as maps of strings. Return the list items that are malformed."""
-    found: list[ConfigProblem] = []
-    if isinstance(source.data, dict) and isinstance(addons := source.data.get("addons"), list):
-        addons[:] = ({"name": addon} if isinstance(addon, str) else addon for addon in addons)
-    components = source.data.get("components") if isinstance(source.data, dict) else None
-    for name, settings in components.items() if isinstance(components, dict) else ():
-        for field in ("extraArgs", "extraEnvs") if isinstance(settings, dict) else ():
-            path = child(child("components", name), field)
-            given = settings.get(field)
-            if isinstance(given, dict):
-                settings[field] = {key: _text(source, child(path, key), value) for key, value in given.items()}
-            elif isinstance(given, list):
-                settings[field] = _from_list(source, path, given, found)
-    return found
+    """Rewrite the alternative forms in a parsed cluster.yaml, in place. Return the list items that are malformed.
+
+    Data of an unexpected type is left as it is, for the schema check to report.
+    """
+    if not isinstance(source.data, dict):
+        return []
+    addons = source.data.get("addons")
+    if isinstance(addons, list):
+        source.data["addons"] = [{"name": addon} if isinstance(addon, str) else addon for addon in addons]
+
+    problems: list[ConfigProblem] = []
+    components = source.data.get("components")
+    if isinstance(components, dict):
+        for name, settings in components.items():
+            if isinstance(settings, dict):
+                problems += _normalize_component(source, child("components", name), settings)
+    return problems
+
+
+def _normalize_component(source: ParsedYaml, path: str, settings: dict[str, Any]) -> list[ConfigProblem]:
+    """Rewrite `extraArgs` and `extraEnvs` as maps of strings, in place. Return the list items that are malformed."""
+    problems: list[ConfigProblem] = []
+    for field in ("extraArgs", "extraEnvs"):
+        field_path = child(path, field)
+        given = settings.get(field)
+        if isinstance(given, dict):
+            settings[field] = {key: _as_written(source, child(field_path, key), value) for key, value in given.items()}
+        elif isinstance(given, list):
+            settings[field], malformed = _list_to_map(source, field_path, given)
+            problems += malformed
+    return problems
 
 
 def schemas() -> dict[str, object]:
-    """Return the JSON Schemas of these fields, in every form that `normalize` accepts."""
+    """Return the JSON Schemas of `extraArgs` and `extraEnvs`, in every form that `normalize` accepts."""
     scalar = {"type": ["string", "number", "boolean"]}
     pair = {"type": "object", "properties": {"name": {"type": "string"}, "value": scalar}, "required": ["name"]}
-    pairs = {"type": "array", "items": pair | {"additionalProperties": False}}
-    flag = {"anyOf": [scalar, {"type": "array", "items": scalar}, {"type": "null"}]}
+    list_of_pairs = {"type": "array", "items": pair | {"additionalProperties": False}}
+    flag_value = {"anyOf": [scalar, {"type": "array", "items": scalar}, {"type": "null"}]}
     return {
-        field: {"anyOf": [{"type": "object", "additionalProperties": value}, pairs]}
-        for field, value in (("extraArgs", flag), ("extraEnvs", scalar))
+        "extraArgs": {"anyOf": [{"type": "object", "additionalProperties": flag_value}, list_of_pairs]},
+        "extraEnvs": {"anyOf": [{"type": "object", "additionalProperties": scalar}, list_of_pairs]},
     }
 
 
-def _from_list(source: ParsedYaml, path: str, given: list[Any], found: list[ConfigProblem]) -> dict[str, Any]:
-    values: dict[str, list[Any]] = {}
-    for number, item in enumerate(given):
-        here = child(path, number)
-        if not (isinstance(item, dict) and isinstance(item.get("name"), str) and set(item) <= {"name", "value"}):
-            found.append(ConfigProblem(here, "expected a mapping with only the keys name and value"))
+def _list_to_map(source: ParsedYaml, path: str, items: list[Any]) -> tuple[dict[str, Any], list[ConfigProblem]]:
+    """Turn kubeadm's list of name and value into a map, in which a repeated name has a list of values.
+
+    Returns the map and the malformed items.
+    """
+    values_by_name: dict[str, list[Any]] = {}
+    problems: list[ConfigProblem] = []
+    for index, item in enumerate(items):
+        item_path = child(path, index)
+        if not _is_name_and_value(item):
+            problems.append(ConfigProblem(item_path, "expected a mapping with only the keys name and value"))
             continue
-        values.setdefault(item["name"], []).append(_text(source, child(here, "value"), item.get("value", "")))
-        for positions in (source.values, source.keys):
-            positions.setdefault(child(path, item["name"]), source.values[here])
-    return {name: each if len(each) > 1 else each[0] for name, each in values.items()}
+        value = _as_written(source, child(item_path, "value"), item.get("value", ""))
+        values_by_name.setdefault(item["name"], []).append(value)
+
+        # Later checks report the path in the map, so that path gets the position of the list item.
+        path_in_map = child(path, item["name"])
+        position = source.values[item_path]
+        source.values.setdefault(path_in_map, position)
+        source.keys.setdefault(path_in_map, position)
+
+    as_map = {name: values if len(values) > 1 else values[0] for name, values in values_by_name.items()}
+    return as_map, problems
 
 
-def _text(source: ParsedYaml, path: str, value: Any) -> Any:
+def _is_name_and_value(item: object) -> bool:
+    return isinstance(item, dict) and isinstance(item.get("name"), str) and set(item) <= {"name", "value"}
+
+
+def _as_written(source: ParsedYaml, path: str, value: Any) -> Any:
+    """Return a value with its numbers and booleans as the text in the file: 0644 stays "0644"."""
     if isinstance(value, list):
-        return [_text(source, child(path, number), each) for number, each in enumerate(value)]
+        return [_as_written(source, child(path, index), item) for index, item in enumerate(value)]
     return source.texts[path] if isinstance(value, (bool, int, float)) else value

@@ -30,8 +30,9 @@ USERS = "users"
 Action = Literal["add", "update", "remove"]
 
 _SECTIONS = {"clusters": "cluster", "contexts": "context", "users": "user"}
+"""Each list in a kubeconfig → the key under which its entries have their settings."""
 _MAX_BYTES = 16 << 20
-_START = f"import sys; sys.path[:] = sys.argv[1:]; import {__name__} as m; m.serve()"
+_CHILD_SCRIPT = f"import sys; sys.path[:] = sys.argv[1:]; import {__name__} as m; m.serve()"
 
 
 def users(directory: Path) -> list[str]:
@@ -41,12 +42,14 @@ def users(directory: Path) -> list[str]:
 
 async def add(directory: Path, user: str) -> tuple[str, bool]:
     """Add the entry for `user`. Return the context's name and whether it is current. Raises KubefortError."""
-    record = directory / USERS / user
-    if not record.exists() or files.is_torn(record.read_bytes()):
+    name_file = directory / USERS / user
+    if not name_file.exists() or files.is_torn(name_file.read_bytes()):
         # The random part keeps clusters of the same name apart, and makes sure that no entry of the user's is replaced.
-        cluster = yaml.safe_load((directory / SOURCE).read_bytes())["clusters"][0]["name"]
-        files.write(record, f"{cluster}-{os.urandom(3).hex()}", 0o600)
-    return record.read_text(), await edit(directory, user, "add")
+        cluster_name = yaml.safe_load((directory / SOURCE).read_bytes())["clusters"][0]["name"]
+        files.write(name_file, f"{cluster_name}-{os.urandom(3).hex()}", 0o600)
+    context_name = name_file.read_text()
+    is_current = await edit(directory, user, "add")
+    return context_name, is_current
 
 
 async def edit(directory: Path, user: str, action: Action) -> bool:
@@ -55,11 +58,10 @@ async def edit(directory: Path, user: str, action: Action) -> bool:
         account = pwd.getpwnam(user)
     except KeyError as error:
         raise KubefortError(f"user {user} does not exist") from error
-    if action == "update" and account.pw_uid != 0:
-        try:  # a CA rotation must lock out a former administrator
-            await run("sudo", "--non-interactive", "--list", f"--other-user={user}", "/usr/bin/kfctl")
-        except CommandFailed as error:
-            raise KubefortError(f"{user} may no longer run kfctl with sudo") from error
+    is_root = account.pw_uid == 0
+    if action == "update" and not is_root:
+        await _require_sudo(user)
+
     path = Path(account.pw_dir, ".kube", "config")
     request = {
         "ids": (account.pw_uid, account.pw_gid),
@@ -69,35 +71,57 @@ async def edit(directory: Path, user: str, action: Action) -> bool:
         "name": (directory / USERS / user).read_text(),
         "source": "" if action == "remove" else (directory / SOURCE).read_text(),
     }
-    command = (sys.executable, "-IBXutf8", "-c", _START, *filter(None, sys.path))
+    # The child process runs `serve`, with the module path of this process.
+    module_path = [entry for entry in sys.path if entry]
+    command = (sys.executable, "-IBXutf8", "-c", _CHILD_SCRIPT, *module_path)
     try:
-        return bool(json.loads((await run(*command, stdin=json.dumps(request).encode(), timeout=60)).stdout))
+        output = await run(*command, stdin=json.dumps(request).encode(), timeout=60)
     except CommandFailed as error:
-        reason = error.stderr.strip().rpartition("\n")[2] or "timed out"
-        raise KubefortError(f"cannot change {path}: {reason}") from error
+        last_line = error.stderr.strip().rpartition("\n")[2]
+        raise KubefortError(f"cannot change {path}: {last_line or 'timed out'}") from error
+    return bool(json.loads(output.stdout))
+
+
+async def _require_sudo(user: str) -> None:
+    """Raise KubefortError unless the user may run kfctl with sudo: a CA rotation must lock out a former admin."""
+    try:
+        await run("sudo", "--non-interactive", "--list", f"--other-user={user}", "/usr/bin/kfctl")
+    except CommandFailed as error:
+        raise KubefortError(f"{user} may no longer run kfctl with sudo") from error
 
 
 def edited(config: dict[str, Any], action: Action, name: str, source: Any) -> dict[str, Any]:
-    """Return `config` with the entries called `name` changed. An update does not bring back a deleted entry.
+    """Return the kubeconfig `config` with the entries called `name` removed, or set from the kubeconfig `source`.
 
-    What the user added to an entry, such as a default namespace, is kept. So is the user's current context.
+    An update does not bring back a deleted entry. What the user added to an entry, such as a default namespace, is
+    kept. So is the user's current context.
     """
     result = dict(config)
     for section, key in _SECTIONS.items():
         entries = config.get(section) or []
-        own = next((each for each in entries if each["name"] == name), None)
-        if action == "remove" and own:
-            result[section] = [each for each in entries if each is not own]
-        elif action == "add" or (action == "update" and own):
-            values = {"cluster": name, "user": name} if key == "context" else source[section][0][key]
-            entry = {"name": name, key: {**(own[key] if own else {}), **values}}
-            result[section] = [entry if each is own else each for each in entries] if own else [*entries, entry]
+        existing = next((entry for entry in entries if entry["name"] == name), None)
+        if existing is None:
+            if action == "add":
+                result[section] = [*entries, {"name": name, key: _entry_settings(section, name, source)}]
+        elif action == "remove":
+            result[section] = [entry for entry in entries if entry is not existing]
+        else:
+            updated = {"name": name, key: {**existing[key], **_entry_settings(section, name, source)}}
+            result[section] = [updated if entry is existing else entry for entry in entries]
+
     if action == "add":
         result = {"apiVersion": "v1", "kind": "Config", **result}
         result["current-context"] = config.get("current-context") or name
     elif action == "remove" and config.get("current-context") == name:
         result["current-context"] = ""
     return result
+
+
+def _entry_settings(section: str, name: str, source: Any) -> dict[str, Any]:
+    """Return the settings of Kubefort's entry in a section. `source` has exactly one cluster and one user."""
+    if section == "contexts":
+        return {"cluster": name, "user": name}
+    return {**source[section][0][_SECTIONS[section]]}
 
 
 def serve() -> None:
@@ -109,32 +133,45 @@ def serve() -> None:
         os.setgid(gid)
         os.setuid(uid)
     target = Path(os.path.realpath(request["path"]))
-    if any(target.is_relative_to(os.path.realpath(each)) for each in request["managed"]):
+    if any(target.is_relative_to(os.path.realpath(managed_directory)) for managed_directory in request["managed"]):
         raise SystemExit(f"it is a link to the cluster's own file {target}")
     try:
-        current = _edit_file(Path(request["path"]), request["action"], request["name"], request["source"])
+        is_current = _edit_file(Path(request["path"]), request["action"], request["name"], request["source"])
     except OSError as error:
         raise SystemExit(error.strerror or str(error)) from error
     except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError) as error:
-        raise SystemExit("the file is not a valid kubeconfig") from error  # the parser's message may quote a secret
-    sys.stdout.write(json.dumps(current))
+        # The parser's message may quote a secret.
+        raise SystemExit("the file is not a valid kubeconfig") from error
+    sys.stdout.write(json.dumps(is_current))
 
 
-def _edit_file(link: Path, action: Action, name: str, source: str) -> bool:
-    path = Path(os.path.realpath(link))
-    if path.exists() and (not path.is_file() or path.stat().st_size > _MAX_BYTES):
-        raise ValueError(path)
-    before = (yaml.safe_load(path.read_bytes()) if path.exists() else None) or {}
-    if before.get("kind", "Config") != "Config":
-        raise ValueError(path)
+def _edit_file(path: Path, action: Action, name: str, source: str) -> bool:
+    """Change the kubeconfig at `path`, which may be a symlink. Return whether `name` is then the current context."""
+    target = Path(os.path.realpath(path))
+    before = _read_kubeconfig(target)
     after = edited(before, action, name, yaml.safe_load(source))
     if after != before:
-        if link.is_symlink() or any(value for key, value in after.items() if key not in ("apiVersion", "kind")):
-            if not link.parent.is_dir():
-                link.parent.mkdir(0o700)
-            files.write(path, kubectl_yaml.dump(after, sort_keys=False), 0o600)
+        has_content = any(value for key, value in after.items() if key not in ("apiVersion", "kind"))
+        # An empty kubeconfig is removed, unless that would break the user's symlink.
+        if has_content or path.is_symlink():
+            if not path.parent.is_dir():
+                path.parent.mkdir(0o700)
+            files.write(target, kubectl_yaml.dump(after, sort_keys=False), 0o600)
         else:
-            files.remove(path)
+            files.remove(target)
+            # This removes ~/.kube only if it is empty.
             with contextlib.suppress(OSError):
-                link.parent.rmdir()
+                path.parent.rmdir()
     return after.get("current-context") == name
+
+
+def _read_kubeconfig(path: Path) -> dict[str, Any]:
+    """Return a kubeconfig, which is empty if the file is missing. Raises ValueError if the file is something else."""
+    if not path.exists():
+        return {}
+    if not path.is_file() or path.stat().st_size > _MAX_BYTES:
+        raise ValueError(path)
+    config: dict[str, Any] = yaml.safe_load(path.read_bytes()) or {}
+    if config.get("kind", "Config") != "Config":
+        raise ValueError(path)
+    return config

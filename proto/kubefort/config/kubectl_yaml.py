@@ -9,9 +9,10 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
+import math
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 
@@ -27,7 +28,7 @@ _INTEGER = re.compile(r"[-+]?(0[xX][0-9a-fA-F]+|0[oO][0-7]+|0[bB][01]+|(?P<octal
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
 _TAG = "tag:yaml.org,2002:"
-_TYPED = tuple(f"{_TAG}{name}" for name in ("bool", "int", "float", "null"))
+_TYPED_TAGS = tuple(f"{_TAG}{name}" for name in ("bool", "int", "float", "null"))
 
 
 def documents(content: str) -> list[Any]:
@@ -35,7 +36,8 @@ def documents(content: str) -> list[Any]:
     content = content.removeprefix("\ufeff")
     try:
         if content.lstrip().startswith("{"):
-            with contextlib.suppress(json.JSONDecodeError):  # then it is a flow mapping
+            # If this is not JSON, it is a YAML flow mapping.
+            with contextlib.suppress(json.JSONDecodeError):
                 return list(_json_stream(content))
         return list(_KubectlYamlReader(content).documents())
     except (yaml.YAMLError, RecursionError, OverflowError) as error:
@@ -52,14 +54,16 @@ class _Dumper(yaml.SafeDumper):
         return True
 
     def represent_str(self, data: str) -> yaml.ScalarNode:
-        is_plain = not _NOT_FINITE.fullmatch(data) and isinstance(_plain(data), str)
-        return self.represent_scalar(f"{_TAG}str", data, None if is_plain else "'")
+        """Quote a string that kubectl would read as another type."""
+        stays_a_string = not _NOT_FINITE.fullmatch(data) and isinstance(_unquoted_value(data), str)
+        return self.represent_scalar(f"{_TAG}str", data, style=None if stays_a_string else "'")
 
 
 _Dumper.add_representer(str, _Dumper.represent_str)
 
 
 def _json_stream(content: str) -> Iterator[Any]:
+    """Yield the JSON values that follow each other in `content`."""
     decoder = json.JSONDecoder()
     while content := content.lstrip():
         value, end = decoder.raw_decode(content)
@@ -67,62 +71,96 @@ def _json_stream(content: str) -> Iterator[Any]:
         content = content[end:]
 
 
+class _Anchor(NamedTuple):
+    """The value that an anchor names, and the number of values in it."""
+
+    value: Any
+    size: int
+
+
 class _KubectlYamlReader:
+    """Builds JSON values from the events of PyYAML's parser."""
+
     def __init__(self, content: str) -> None:
         self._events: Iterator[Any] = yaml.parse(content, yaml.CSafeLoader)
-        self._anchors: dict[str, tuple[Any, int]] = {}  # name → the value, and the number of values in it
-        self._count = 0
+        self._anchors: dict[str, _Anchor] = {}
+        # The values so far, with every alias expanded.
+        self._value_count = 0
 
     def documents(self) -> Iterator[Any]:
         for event in self._events:
             if isinstance(event, yaml.DocumentStartEvent):
                 self._anchors.clear()
-                yield self._value(next(self._events))
+                yield self._read_value(next(self._events))
 
-    def _value(self, event: Any) -> Any:
-        before = self._count
-        line = event.start_mark.line + 1
-        value: Any
+    def _read_value(self, event: Any) -> Any:
+        """Read the value that starts with `event`, and remember it if it has an anchor."""
         if isinstance(event, yaml.AliasEvent):
-            if event.anchor not in self._anchors:
-                raise ValueError(f"line {line}: unknown anchor {event.anchor}")
-            value, size = self._anchors[event.anchor]
-            self._count += size
-            if self._count > MAX_VALUES:
-                raise ValueError(f"line {line}: aliases expand to more than {MAX_VALUES} values")
-            return value
-        self._count += 1
+            return self._expand_alias(event)
+        count_before = self._value_count
+        self._value_count += 1
+        value: Any
         if isinstance(event, yaml.SequenceStartEvent):
-            value = [self._value(child) for child in self._children()]
+            value = [self._read_value(child) for child in self._children()]
         elif isinstance(event, yaml.MappingStartEvent):
-            value = self._mapping()
+            value = self._read_mapping()
         else:
             value = scalar(event)
         if event.anchor:
-            self._anchors[event.anchor] = value, self._count - before
+            self._anchors[event.anchor] = _Anchor(value, size=self._value_count - count_before)
         return value
 
+    def _expand_alias(self, event: Any) -> Any:
+        line = event.start_mark.line + 1
+        if event.anchor not in self._anchors:
+            raise ValueError(f"line {line}: unknown anchor {event.anchor}")
+        anchor = self._anchors[event.anchor]
+        self._value_count += anchor.size
+        if self._value_count > MAX_VALUES:
+            raise ValueError(f"line {line}: aliases expand to more than {MAX_VALUES} values")
+        return anchor.value
+
     def _children(self) -> Iterator[Any]:
-        while not isinstance(event := next(self._events), yaml.CollectionEndEvent):
+        """Yield the first event of each item or key in the current collection. The caller reads the rest of it."""
+        while True:
+            event = next(self._events)
+            if isinstance(event, yaml.CollectionEndEvent):
+                return
             yield event
 
-    def _mapping(self) -> dict[str, Any]:
+    def _read_mapping(self) -> dict[str, Any]:
         """Read a mapping. The last entry wins, even if it comes from a merge key."""
-        found: dict[str, Any] = {}
-        for event in self._children():
-            key = self._value(event)
-            value = self._value(next(self._events))
-            line = event.start_mark.line + 1
-            if key == "<<" and isinstance(event, yaml.ScalarEvent) and event.implicit[0]:
-                for each in reversed(value) if isinstance(value, list) else (value,):
-                    if not isinstance(each, dict):
-                        raise ValueError(f"line {line}: only mappings can be merged")
-                    found |= each
+        mapping: dict[str, Any] = {}
+        for key_event in self._children():
+            key = self._read_value(key_event)
+            value = self._read_value(next(self._events))
+            line = key_event.start_mark.line + 1
+            if key == "<<" and _is_unquoted(key_event):
+                mapping |= _merge_sources(value, line)
             elif isinstance(key, (str, int, float)):
-                found[key_text(key)] = value
+                mapping[key_text(key)] = value
             else:
                 raise ValueError(f"line {line}: a key must be a string, a number or a boolean")
-        return found
+        return mapping
+
+
+def _is_unquoted(event: Any) -> bool:
+    """Return whether an event is a scalar without quotes or a tag."""
+    if not isinstance(event, yaml.ScalarEvent):
+        return False
+    is_plain, _ = event.implicit
+    return bool(is_plain)
+
+
+def _merge_sources(value: Any, line: int) -> dict[str, Any]:
+    """Return the entries that a merge key (<<) adds: a mapping, or a list of mappings in which the first one wins."""
+    sources = value if isinstance(value, list) else [value]
+    entries: dict[str, Any] = {}
+    for source in reversed(sources):
+        if not isinstance(source, dict):
+            raise ValueError(f"line {line}: only mappings can be merged")
+        entries |= source
+    return entries
 
 
 def key_text(key: object) -> str:
@@ -135,21 +173,34 @@ def scalar(event: yaml.ScalarEvent) -> Any:
     text = event.value
     if event.tag == f"{_TAG}binary":
         return base64.b64decode(text).decode(errors="replace")
-    if event.tag not in _TYPED and (event.tag or event.style):
-        return text
-    return _plain(text)
+    is_unquoted_and_untagged = not event.tag and not event.style
+    if event.tag in _TYPED_TAGS or is_unquoted_and_untagged:
+        return _unquoted_value(text)
+    return text
 
 
-def _plain(text: str) -> Any:
+def _unquoted_value(text: str) -> Any:
+    """Return what an unquoted scalar means to go-yaml: null, a boolean, a number or a string. Raises ValueError."""
     if text in _CONSTANTS:
         return _CONSTANTS[text]
     if _NOT_FINITE.fullmatch(text):
         raise ValueError(f"{text} is not a JSON number")
-    digits = text if text[0] in "._" else text.replace("_", "")
-    if whole := _INTEGER.fullmatch(digits):
-        number = int(digits, 8 if whole["octal"] else 0)
-        if -(2**63) <= number < 2**64:
-            return number
-    if _FLOAT.fullmatch(digits) and abs(real := float(digits)) != float("inf"):
-        return int(real) if real.is_integer() and abs(real) < 2**63 else real
-    return text
+    # Underscores may separate digits, unless the text starts with one or with a dot.
+    digits = text if text.startswith((".", "_")) else text.replace("_", "")
+
+    if match := _INTEGER.fullmatch(digits):
+        # With base 0, Python follows a prefix such as 0x, but does not read a leading 0 as octal.
+        integer = int(digits, base=8 if match["octal"] else 0)
+        fits_64_bits = -(2**63) <= integer < 2**64
+        if fits_64_bits:
+            return integer
+
+    if not _FLOAT.fullmatch(digits):
+        return text
+    number = float(digits)
+    if math.isinf(number):
+        return text
+    # In JSON, 1e3 becomes the integer 1000.
+    if number.is_integer() and abs(number) < 2**63:
+        return int(number)
+    return number

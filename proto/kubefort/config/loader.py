@@ -5,10 +5,9 @@ The semantic checks are in kubefort.config.validation, which the coordinator als
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -23,6 +22,10 @@ from kubefort.model.settings.named_addons import KNOWN
 from kubefort.model.versions import minor_only, pinned
 
 Named = Mapping[str, Any]
+"""The data of a cluster.yaml as it was written, without defaults. Its keys tell which settings the file sets."""
+
+_PLACEHOLDER_VERSION = "v1.36.0"
+"""The version with which a new cluster's file is validated if it names none."""
 
 HINT = "see docs/reference/cluster-yaml.md, or `kfctl config print-defaults` for a complete example"
 
@@ -56,86 +59,141 @@ class ClusterFile(Cluster, frozen=True, kw_only=True):
 
 def with_position(source: strict_yaml.ParsedYaml, problem: ConfigProblem, name: str) -> str:
     """Return the problem's message, starting with `name:line:column: `."""
-    place = source.keys.get(problem.path) if problem.at_key else source.position(problem.path)
-    where = f"{name}:{place.line}:{place.column}" if place else name
-    return f"{where}: {problem}"
+    position = source.keys.get(problem.path) if problem.at_key else source.position(problem.path)
+    location = f"{name}:{position.line}:{position.column}" if position else name
+    return f"{location}: {problem}"
 
 
-def problems(
-    content: bytes | str, name: str, current: Cluster | None = None
-) -> tuple[ClusterFile | None, list[str], list[str]]:
-    """Check cluster.yaml and return (file, errors, warnings). Each message starts with `name:line:column: `.
+class CheckedFile(NamedTuple):
+    """The result of `problems`. `file` is None if the content does not match the schema."""
 
-    The file is None if it does not match the schema. If `current` (a running cluster) is given, the file need not list
-    every host, and omitted settings keep their current values, unless the file is complete (see `with_kept`). Raises
-    InvalidInput if the content is not valid YAML.
+    file: ClusterFile | None
+    errors: list[str]
+    warnings: list[str]
+
+
+def problems(content: bytes | str, name: str, current: Cluster | None = None) -> CheckedFile:
+    """Check cluster.yaml. Each message starts with `name:line:column: `.
+
+    If `current` (a running cluster) is given, the file need not list every host, and omitted settings keep their
+    current values, unless the file is complete (see `with_kept`). Raises InvalidInput if the content is not valid
+    YAML.
     """
     source = strict_yaml.parse(content, name)
-    stand_in = _read_minor_version(source, current)
-    found = kubeadm_forms.normalize(source) or schema_check.problems(source.data, ClusterFile)
+    full_version = _resolve_minor_version(source, current)
+    data = source.data
     file: ClusterFile | None = None
-    data: Any = source.data
-    if not found:
+
+    reported = kubeadm_forms.normalize(source)
+    if not reported:
+        reported = schema_check.problems(data, ClusterFile)
+    if not reported:
         try:
             file = msgspec.convert(data, ClusterFile)
             if current and file.complete:
-                file = msgspec.convert(data := with_kept(data, current)[0], ClusterFile)
-        except msgspec.ValidationError as error:  # an error that schema_check does not detect
-            found = [ConfigProblem("", str(error))]
+                data, _ = with_kept(data, current)
+                file = msgspec.convert(data, ClusterFile)
+        except msgspec.ValidationError as error:
+            # schema_check does not detect every error.
+            reported = [ConfigProblem("", str(error))]
+
     if file is not None:
-        own_encryption = "encryption-provider-config" in file.component("kube-apiserver").extra_args
-        if own_encryption and "encryptionAtRest" not in data:
-            file = msgspec.structs.replace(file, encryption_at_rest=False)
-        checked = msgspec.structs.replace(file, kubernetes_version=stand_in or file.kubernetes_version)
-        found = validate(overlay(current, checked, data) if current else checked.cluster("v1.36.0"), file.hosts)
-        found = [each for each in found if current is None or each.path != "hosts"]
-        if current is None:
-            found += (problem for problem in bgp.problems(checked, file.hosts) if problem not in found)
+        file = _with_encryption_default(file, data)
+        versioned = msgspec.structs.replace(file, kubernetes_version=full_version or file.kubernetes_version)
+        reported = _validate_settings(versioned, data, current)
         # A reference stands for a value that only the coordinator knows, and checks.
-        found = [each for each in found if not is_stored(source.texts.get(each.path, ""))]
-    errors = [with_position(source, p, name) for p in found if p.severity == "error"]
-    warnings = [with_position(source, p, name) for p in found if p.severity == "warning"]
-    return file, errors, warnings
+        reported = [problem for problem in reported if not is_stored(source.texts.get(problem.path, ""))]
+
+    errors = [with_position(source, problem, name) for problem in reported if problem.severity == "error"]
+    warnings = [with_position(source, problem, name) for problem in reported if problem.severity == "warning"]
+    return CheckedFile(file, errors, warnings)
 
 
-def _read_minor_version(source: strict_yaml.ParsedYaml, current: Cluster | None) -> str:
-    """If kubernetesVersion has no patch, rewrite it, and return a full version to validate the settings with.
+def _with_encryption_default(file: ClusterFile, data: Named) -> ClusterFile:
+    """Turn encryptionAtRest off if the file omits it and sets the API server's encryption-provider-config instead."""
+    configures_encryption = "encryption-provider-config" in file.component("kube-apiserver").extra_args
+    if configures_encryption and "encryptionAtRest" not in data:
+        return msgspec.structs.replace(file, encryption_at_rest=False)
+    return file
 
-    A cluster that runs any patch of that minor version matches the file, so that the same file never starts a second
-    upgrade. Otherwise the value gets the form v1.36, and the caller chooses the patch.
+
+def _validate_settings(file: ClusterFile, data: Named, current: Cluster | None) -> list[ConfigProblem]:
+    """Return the problems of the cluster that would result from the file: a new one, or `current` after the change."""
+    if current:
+        # The file need not list every host, so problems of the list as a whole do not count.
+        reported = validate(overlay(current, file, data), file.hosts)
+        return [problem for problem in reported if problem.path != "hosts"]
+
+    reported = validate(file.cluster(_PLACEHOLDER_VERSION), file.hosts)
+    # The file of a new cluster has all labels of the hosts, so their BGP peers can be checked too.
+    for problem in bgp.problems(file, file.hosts):
+        if problem not in reported:
+            reported.append(problem)
+    return reported
+
+
+def _resolve_minor_version(source: strict_yaml.ParsedYaml, current: Cluster | None) -> str | None:
+    """Rewrite a kubernetesVersion without a patch in `source`, and return a full version to validate with.
+
+    If the cluster runs any patch of that minor version, the value becomes the running version, so that the same file
+    never starts a second upgrade. Otherwise it gets the form v1.36, and the caller chooses the patch. Returns None if
+    the file has a full version, an invalid one or none.
     """
     key = "kubernetesVersion"
-    if not isinstance(source.data, dict) or not isinstance(given := source.data.get(key), (str, float)):
-        return ""
-    with contextlib.suppress(InvalidInput):  # `validate` reports it
-        if minor := minor_only(given if isinstance(given, str) else source.texts[key]):  # as a number, 1.30 is 1.3
-            runs = current.kubernetes_version if current else ""
-            version = source.data[key] = runs if runs.startswith(f"v1.{minor}.") else f"v1.{minor}"
-            return pinned(version)
-    return ""
+    written = source.data.get(key) if isinstance(source.data, dict) else None
+    if isinstance(written, float):
+        # YAML reads 1.30 as the number 1.3.
+        written = source.texts[key]
+    if not isinstance(written, str):
+        return None
+    try:
+        minor = minor_only(written)
+        if not minor:
+            return None
+        version = f"v1.{minor}"
+        if current and current.kubernetes_version.startswith(f"{version}."):
+            version = current.kubernetes_version
+        source.data[key] = version
+        return pinned(version)
+    except InvalidInput:
+        # `validate` reports it.
+        return None
 
 
-def with_kept(data: Named, current: Cluster) -> tuple[Named, list[tuple[str, str]]]:
-    """Return a complete file with the current values of what it may not omit, and their paths with the reasons."""
-    return complete.with_kept({**data}, current, ClusterFile(api_version="kubefort.dev/v1", kind="Cluster"))
+def with_kept(data: Named, current: Cluster) -> tuple[Named, list[complete.KeptSetting]]:
+    """Return a complete file with the current values of the settings that it may not omit, and those settings."""
+    default = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
+    return complete.with_kept(dict(data), current, default)
 
 
 def overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
     """Return the running cluster with the settings that the file sets. A complete file sets all."""
-    explicit = complete.everything(explicit, current) if file.complete else explicit
-    given = {
-        field.name: getattr(file, field.name)
-        for field in msgspec.structs.fields(Cluster)
-        if field.encode_name in explicit
-    }
-    values = {name: value for name, value in given.items() if value or SETTINGS[name].change != "never"}
-    values["kubernetes_version"] = file.kubernetes_version or current.kubernetes_version
+    if file.complete:
+        explicit = complete.everything(explicit, current)
+
+    changes = {}
+    for name, value in _written_fields(file, Cluster, explicit).items():
+        # An empty value of an immutable setting keeps the current one.
+        if value or SETTINGS[name].change != "never":
+            changes[name] = value
+    changes["kubernetes_version"] = file.kubernetes_version or current.kubernetes_version
+
+    # A component keeps the fields that the file does not set.
     components = dict(current.components)
     for name, keys in (explicit.get("components") or {}).items():
-        own = (field.name for field in msgspec.structs.fields(ComponentSettings) if field.encode_name in keys)
-        changed = {field: getattr(file.component(name), field) for field in own}
-        components[name] = msgspec.structs.replace(current.component(name), **changed)
-    return msgspec.structs.replace(current, **values | {"components": components})
+        component_changes = _written_fields(file.component(name), ComponentSettings, keys)
+        components[name] = msgspec.structs.replace(current.component(name), **component_changes)
+    changes["components"] = components
+    return msgspec.structs.replace(current, **changes)
+
+
+def _written_fields(settings: msgspec.Struct, kind: type[msgspec.Struct], written: Named) -> dict[str, Any]:
+    """Return attribute name → value in `settings` for the fields of `kind` whose keys are in `written`."""
+    return {
+        field.name: getattr(settings, field.name)
+        for field in msgspec.structs.fields(kind)
+        if field.encode_name in written
+    }
 
 
 def read(path: Path) -> bytes:
@@ -170,16 +228,18 @@ def explicit_settings(content: bytes, name: str) -> Named:
 
 def schema() -> bytes:
     """Return the formatted JSON Schema of cluster.yaml, as stored in docs/reference/cluster.schema.json."""
-    described: dict[str, Any] = msgspec.json.schema(ClusterFile, schema_hook=lambda _: {"description": "any value"})
-    described["$defs"]["ComponentSettings"]["properties"] |= kubeadm_forms.schemas()
-    addons = described["$defs"]["ClusterFile"]["properties"]["addons"]
+    generated: dict[str, Any] = msgspec.json.schema(ClusterFile, schema_hook=lambda _: {"description": "any value"})
+    definitions = generated["$defs"]
+
+    # Add the alternative forms that kubeadm_forms.normalize accepts.
+    definitions["ComponentSettings"]["properties"] |= kubeadm_forms.schemas()
+    addons = definitions["ClusterFile"]["properties"]["addons"]
     addons["items"] = {"anyOf": [addons["items"], {"enum": list(KNOWN)}]}
+
     for _, kind in fields.objects(msgspec.inspect.type_info(ClusterFile)):
+        properties = definitions[kind.cls.__name__]["properties"]
         for field in fields.declared(kind.cls):
-            described["$defs"][kind.cls.__name__]["properties"][field.key]["description"] = field.plain_description
-    described = {
-        "$schema": "https://json-schema.org/draft/2020-12/schema",
-        "title": "Kubefort cluster.yaml",
-        **described,
-    }
-    return msgspec.json.format(document.encode(described), indent=2) + b"\n"
+            properties[field.key]["description"] = field.plain_description
+
+    header = {"$schema": "https://json-schema.org/draft/2020-12/schema", "title": "Kubefort cluster.yaml"}
+    return msgspec.json.format(document.encode(header | generated), indent=2) + b"\n"

@@ -23,73 +23,101 @@ _TYPE_NAMES: dict[type, str] = {
 }
 
 
+_SCALAR_TYPES: dict[type[inspect.Type], type] = {
+    inspect.StrType: str,
+    inspect.BoolType: bool,
+    inspect.IntType: int,
+    inspect.FloatType: float,
+}
+_LIST_TYPES = (inspect.VarTupleType, inspect.ListType)
+_MAX_QUOTED_LENGTH = 39
+
+
 def problems(data: Any, kind: type[msgspec.Struct]) -> list[ConfigProblem]:
     """Return the schema errors of `data` as a `kind`, in document order."""
-    return list(_walk(data, inspect.type_info(kind), ""))
+    return list(_value_problems(data, inspect.type_info(kind), path=""))
 
 
 def _type_error(data: Any, path: str, expected: str) -> ConfigProblem:
-    found = _TYPE_NAMES.get(type(data), type(data).__name__)
+    message = f"expected {expected}, found {_describe(data)}"
+    is_scalar = data is not None and not isinstance(data, (dict, list))
+    if expected == _TYPE_NAMES[str] and is_scalar:
+        message += '; put it in quotes: "..."'
+    return ConfigProblem(path, message)
+
+
+def _describe(data: Any) -> str:
     if isinstance(data, bool):
-        found = "true" if data else "false"
-    elif isinstance(data, (int, float)):
-        found = f"the number {data}"
-    elif isinstance(data, str):
-        found = f'the string "{data}"' if len(data) < 40 else "a string"
-    needs_quotes = expected == _TYPE_NAMES[str] and not isinstance(data, (dict, list, type(None)))
-    quote = '; put it in quotes: "..."' if needs_quotes else ""
-    return ConfigProblem(path, f"expected {expected}, found {found}{quote}")
+        return "true" if data else "false"
+    if isinstance(data, (int, float)):
+        return f"the number {data}"
+    if isinstance(data, str) and len(data) <= _MAX_QUOTED_LENGTH:
+        return f'the string "{data}"'
+    return _TYPE_NAMES.get(type(data), type(data).__name__)
 
 
-def _walk(data: Any, kind: inspect.Type, path: str) -> Iterator[ConfigProblem]:
+def _value_problems(data: Any, kind: inspect.Type, path: str) -> Iterator[ConfigProblem]:
+    """Check the value at `path`, and everything in it, against its type."""
     if isinstance(kind, inspect.StructType):
-        yield from _struct(data, kind, path)
+        yield from _struct_problems(data, kind, path)
     elif isinstance(kind, inspect.DictType):
-        if not isinstance(data, dict):
-            yield _type_error(data, path, _TYPE_NAMES[dict])
-            return
-        for key, value in data.items():
-            yield from _walk(value, kind.value_type, child(path, key))
-    elif isinstance(kind, (inspect.VarTupleType, inspect.ListType)):
-        if not isinstance(data, list):
-            yield _type_error(data, path, _TYPE_NAMES[list])
-            return
-        for number, value in enumerate(data):
-            yield from _walk(value, kind.item_type, child(path, number))
+        yield from _mapping_problems(data, kind.value_type, path)
+    elif isinstance(kind, _LIST_TYPES):
+        yield from _list_problems(data, kind.item_type, path)
     elif isinstance(kind, inspect.UnionType):
-        yield from _union(data, kind, path)
+        yield from _union_problems(data, kind, path)
     elif isinstance(kind, inspect.LiteralType):
+        # Python's True equals 1, so a boolean could pass as a number.
         if data not in kind.values or isinstance(data, bool):
             yield _type_error(data, path, "one of " + ", ".join(str(value) for value in kind.values))
-    elif not isinstance(kind, inspect.AnyType):
-        yield from _scalar(data, kind, path)
+    elif type(kind) in _SCALAR_TYPES:
+        expected = _SCALAR_TYPES[type(kind)]
+        if not _has_scalar_type(data, expected):
+            yield _type_error(data, path, _TYPE_NAMES[expected])
 
 
-def _scalar(data: Any, kind: inspect.Type, path: str) -> Iterator[ConfigProblem]:
-    accepted: tuple[type, type] | None = None
-    if isinstance(kind, inspect.StrType):
-        accepted = (str, str)
-    elif isinstance(kind, inspect.BoolType):
-        accepted = (bool, bool)
-    elif isinstance(kind, inspect.IntType):
-        accepted = (int, int)
-    elif isinstance(kind, inspect.FloatType):
-        accepted = (float, int)
-    if accepted and (not isinstance(data, accepted) or (isinstance(data, bool) and accepted[0] is not bool)):
-        yield _type_error(data, path, _TYPE_NAMES[accepted[0]])
-
-
-def _union(data: Any, kind: inspect.UnionType, path: str) -> Iterator[ConfigProblem]:
-    if data is None and any(isinstance(each, inspect.NoneType) for each in kind.types):
+def _mapping_problems(data: Any, value_type: inspect.Type, path: str) -> Iterator[ConfigProblem]:
+    if not isinstance(data, dict):
+        yield _type_error(data, path, _TYPE_NAMES[dict])
         return
-    others = [each for each in kind.types if not isinstance(each, inspect.NoneType)]
-    lists = [each for each in others if isinstance(each, (inspect.VarTupleType, inspect.ListType))]
-    if len(others) - len(lists) <= 1:
-        candidates = lists if isinstance(data, list) else [each for each in others if each not in lists]
-        yield from _walk(data, (candidates or others)[0], path)
+    for key, value in data.items():
+        yield from _value_problems(value, value_type, child(path, key))
 
 
-def _struct(data: Any, kind: inspect.StructType, path: str) -> Iterator[ConfigProblem]:
+def _list_problems(data: Any, item_type: inspect.Type, path: str) -> Iterator[ConfigProblem]:
+    if not isinstance(data, list):
+        yield _type_error(data, path, _TYPE_NAMES[list])
+        return
+    for index, item in enumerate(data):
+        yield from _value_problems(item, item_type, child(path, index))
+
+
+def _has_scalar_type(data: Any, expected: type) -> bool:
+    """Return whether `data` has this type in JSON, where a boolean is no integer and an integer is a number."""
+    if isinstance(data, bool):
+        return expected is bool
+    if expected is float:
+        return isinstance(data, (int, float))
+    return isinstance(data, expected)
+
+
+def _union_problems(data: Any, kind: inspect.UnionType, path: str) -> Iterator[ConfigProblem]:
+    """Check `data` against the member of a union that it is meant as: the list type for a list, else the other one."""
+    members = [member for member in kind.types if not isinstance(member, inspect.NoneType)]
+    allows_null = len(members) < len(kind.types)
+    if data is None and allows_null:
+        return
+    list_members = [member for member in members if isinstance(member, _LIST_TYPES)]
+    other_members = [member for member in members if not isinstance(member, _LIST_TYPES)]
+    if len(other_members) > 1:
+        # It is unclear which member is meant, as in `int | str`. msgspec reports an error later.
+        return
+    candidates = list_members if isinstance(data, list) else other_members
+    meant = candidates[0] if candidates else members[0]
+    yield from _value_problems(data, meant, path)
+
+
+def _struct_problems(data: Any, kind: inspect.StructType, path: str) -> Iterator[ConfigProblem]:
     if not isinstance(data, dict):
         yield _type_error(data, path, _TYPE_NAMES[dict])
         return
@@ -97,11 +125,11 @@ def _struct(data: Any, kind: inspect.StructType, path: str) -> Iterator[ConfigPr
     for key, value in data.items():
         field = fields.get(key)
         if field is None:
-            near = difflib.get_close_matches(key, fields, 1, 0.6)
-            hint = f"; did you mean {near[0]}?" if near else f"; valid keys: {', '.join(fields)}"
+            similar = difflib.get_close_matches(key, fields, n=1, cutoff=0.6)
+            hint = f"; did you mean {similar[0]}?" if similar else f"; valid keys: {', '.join(fields)}"
             yield ConfigProblem(child(path, key), f"unknown key{hint}", at_key=True)
         else:
-            yield from _walk(value, field.type, child(path, key))
+            yield from _value_problems(value, field.type, child(path, key))
     for name, field in fields.items():
         if field.required and name not in data:
             yield ConfigProblem(path, f"{name} is missing")

@@ -22,7 +22,9 @@ MAX_BYTES = 1 << 20
 MAX_DEPTH = 40
 _HELM_VALUES = re.compile(r"addons\[\d+\]\.values\b")
 """The paths at which keys have types too, as in a values file. Elsewhere, a key is the text that was written."""
-_PLAIN = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "timestamp", "map", "seq")}
+_ALLOWED_TAGS = {
+    f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "timestamp", "map", "seq")
+}
 
 
 class Position(NamedTuple):
@@ -49,7 +51,8 @@ class ParsedYaml:
         while path not in self.values:
             if not path:
                 return None
-            path = path[: max(path.rfind("."), path.rfind("["), 0)]
+            last_separator = max(path.rfind("."), path.rfind("["), 0)
+            path = path[:last_separator]
         return self.values[path]
 
 
@@ -60,6 +63,11 @@ def child(path: str, key: str | int) -> str:
     if re.fullmatch(r"[\w-]+", key):
         return f"{path}.{key}" if path else key
     return f"{path}[{json.dumps(key)}]"
+
+
+def flag_path(component: str, flag: str) -> str:
+    """Return the path of a flag in a component's `extraArgs`."""
+    return child(f"components.{component}.extraArgs", flag)
 
 
 def parse(content: bytes | str, name: str) -> ParsedYaml:
@@ -74,23 +82,30 @@ def parse(content: bytes | str, name: str) -> ParsedYaml:
         loader = _Loader(text)
         try:
             node = loader.get_single_node()
-            return _StrictYamlReader(name, loader).read(node)
+            return _StrictYamlReader(loader).read(node)
         finally:
             loader.dispose()
     except _Rejected as error:
-        raise InvalidInput(_at(name, error.mark) + error.text, error.hint) from error
+        raise InvalidInput(_location_prefix(name, error.mark) + error.text, error.hint) from error
     except yaml.MarkedYAMLError as error:
         detail = ", ".join(part for part in (error.context, error.problem) if part)
-        raise InvalidInput(_at(name, error.problem_mark or error.context_mark) + detail) from error
-    except (yaml.YAMLError, OverflowError, ValueError) as error:  # PyYAML lets errors of \U escapes through
+        raise InvalidInput(_location_prefix(name, error.problem_mark or error.context_mark) + detail) from error
+    except (yaml.YAMLError, OverflowError, ValueError) as error:
+        # PyYAML raises the last two for an invalid \U escape.
         raise InvalidInput(f"{name}: {' '.join(str(error).split())}") from error
 
 
-def _at(name: str, mark: Any) -> str:
+def _location_prefix(name: str, mark: Any) -> str:
     return f"{name}:{mark.line + 1}:{mark.column + 1}: " if mark is not None else f"{name}: "
 
 
+def _position_of(node: yaml.Node) -> Position:
+    return Position(node.start_mark.line + 1, node.start_mark.column + 1)
+
+
 class _Rejected(Exception):
+    """Valid YAML that uses a feature which is not allowed. `mark` is PyYAML's position of it."""
+
     def __init__(self, mark: Any, text: str, hint: str = "") -> None:
         super().__init__(text)
         self.mark = mark
@@ -99,10 +114,13 @@ class _Rejected(Exception):
 
 
 class _Loader(yaml.SafeLoader):
+    """Composes the nodes of a document. Rejects aliases and deep nesting before they can use memory or stack."""
+
     def __init__(self, text: str) -> None:
         super().__init__(text)
         self.depth = 0
-        self.events: dict[yaml.Node | None, Any] = {}  # the event with which each node starts
+        # The event with which each node starts. Unlike the node, it shows whether a tag was written.
+        self.events: dict[yaml.Node | None, Any] = {}
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
         event = self.peek_event()  # type: ignore[no-untyped-call]
@@ -120,8 +138,9 @@ class _Loader(yaml.SafeLoader):
 
 
 class _StrictYamlReader:
-    def __init__(self, name: str, loader: _Loader) -> None:
-        self.name = name
+    """Turns nodes into plain data, and records the fields of ParsedYaml on the way."""
+
+    def __init__(self, loader: _Loader) -> None:
         self.loader = loader
         self.values: dict[str, Position] = {}
         self.keys: dict[str, Position] = {}
@@ -132,8 +151,9 @@ class _StrictYamlReader:
         return ParsedYaml(data, self.values, self.keys, self.texts)
 
     def value(self, node: yaml.Node, path: str) -> Any:
-        self.values[path] = Position(node.start_mark.line + 1, node.start_mark.column + 1)
-        if self.loader.events[node].tag and node.tag not in _PLAIN:
+        self.values[path] = _position_of(node)
+        has_written_tag = bool(self.loader.events[node].tag)
+        if has_written_tag and node.tag not in _ALLOWED_TAGS:
             raise _Rejected(node.start_mark, f"tag {node.tag} is not allowed")
         if isinstance(node, yaml.MappingNode):
             return self.mapping(node, path)
@@ -155,12 +175,13 @@ class _StrictYamlReader:
                 raise _Rejected(key_node.start_mark, "merge keys (<<) are not allowed", "repeat the values instead")
             if not isinstance(key_node, yaml.ScalarNode):
                 raise _Rejected(key_node.start_mark, "a key must be a string")
-            key = kubectl_yaml.key_text(self.scalar(key_node) if _HELM_VALUES.match(path) else key_node.value)
-            here = child(path, key)
-            place = Position(key_node.start_mark.line + 1, key_node.start_mark.column + 1)
+            key = key_node.value
+            if _HELM_VALUES.match(path):
+                key = kubectl_yaml.key_text(self.scalar(key_node))
+            key_path = child(path, key)
             if key in result:
-                first = self.keys[here].line
-                raise _Rejected(key_node.start_mark, f"duplicate key {here} (first set in line {first})")
-            self.keys[here] = place
-            result[key] = self.value(value_node, here)
+                first_line = self.keys[key_path].line
+                raise _Rejected(key_node.start_mark, f"duplicate key {key_path} (first set in line {first_line})")
+            self.keys[key_path] = _position_of(key_node)
+            result[key] = self.value(value_node, key_path)
         return result

@@ -6,7 +6,7 @@ import functools
 import os
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -16,11 +16,15 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.documents import combined, merged, patch_between
 from kubefort.model.hosts.status import KubeletFiles
-from kubefort.model.settings.cluster import FlagValue, HostKubelet, flag_values
+from kubefort.model.settings.cluster import FlagValue, HostKubelet, as_flag_value, flag_values
 
 HOST_CHECKS = ("DuplicateManifest", "KubeletUnit", "NotInForce", "KubeletServer", "ServedCertificate", "HostSetting")
 """The preflight checks that find what an adoption would lose on a host."""
 ADDONS_CHECK = "AddonEdits"
+
+_SKIPPED_KUBELET_FIELDS = ("apiVersion", "kind", "containerRuntimeEndpoint", "logging")
+_KUBELETS_DEFAULTS = {"cgroupDriver": "cgroupfs", "shutdownGracePeriod": "0s", "podPidsLimit": -1}
+"""The kubelet's own defaults of the fields for which Kubefort has different ones."""
 
 _DIRECTORIES = {"root-dir": "/var/lib/kubelet", "cert-dir": "/var/lib/kubelet/pki"}
 _KUBEFORTS_FLAGS = (
@@ -42,23 +46,33 @@ def kubelet_fields(document: Mapping[str, Any]) -> dict[str, Any]:
     They are durations of 0s and parts of `logging`. All other zeros were set on purpose. The fields for which Kubefort
     has another default than the kubelet get the kubelet's default, so that adoption changes nothing.
     """
-    skipped = ("apiVersion", "kind", "containerRuntimeEndpoint", "logging")
-    found = {key: value for key, value in document.items() if key not in skipped and value not in (None, "0s")}
-    found = {key: value for key, value in found.items() if value != {} or key.startswith("eviction")}
+    fields: dict[str, Any] = {}
+    for key, value in document.items():
+        # Empty eviction thresholds differ from omitted ones, which get the kubelet's defaults.
+        is_empty_section = value == {} and not key.startswith("eviction")
+        if key not in _SKIPPED_KUBELET_FIELDS and value not in (None, "0s") and not is_empty_section:
+            fields[key] = value
     for section in ("authentication", "authorization"):
-        found |= {section: _without_zero_durations(found[section])} if section in found else {}
+        if section in fields:
+            fields[section] = _without_zero_durations(fields[section])
     if logging := _without_zeros(document.get("logging") or {}):
-        found["logging"] = logging
-    if not found.keys() & kubelet.RESERVATIONS:
-        found["systemReserved"] = {}
-    return {"cgroupDriver": "cgroupfs", "shutdownGracePeriod": "0s", "podPidsLimit": -1, **found}
+        fields["logging"] = logging
+    if not any(field in fields for field in kubelet.RESERVATIONS):
+        # An empty reservation keeps Kubefort from adding its default one.
+        fields["systemReserved"] = {}
+    return _KUBELETS_DEFAULTS | fields
 
 
 def proxy_fields(document: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of a KubeProxyConfiguration that are set, except those that Kubefort must set."""
-    found = _without_zeros({**document, "apiVersion": "", "kind": "", "hostnameOverride": ""}, _PROXY_POINTERS)
-    connection = {key: value for key, value in found.pop("clientConnection", {}).items() if key != "kubeconfig"}
-    return {**found, **({"clientConnection": connection} if connection else {})}
+    fields = _without_zeros(document, _PROXY_POINTERS)
+    for key in ("apiVersion", "kind", "hostnameOverride"):
+        fields.pop(key, None)
+    connection = fields.pop("clientConnection", {})
+    connection.pop("kubeconfig", None)
+    if connection:
+        fields["clientConnection"] = connection
+    return fields
 
 
 def _without_zero_durations(section: Any) -> Any:
@@ -68,14 +82,17 @@ def _without_zero_durations(section: Any) -> Any:
     return {key: value for key, value in inner.items() if value not in ("0s", {})}
 
 
-def _without_zeros(document: Mapping[str, Any], kept: tuple[str, ...] = ()) -> dict[str, Any]:
-    found = {}
-    for key, value in document.items():
-        if isinstance(value, Mapping) and key != "featureGates":
-            value = _without_zeros(value, kept)
-        if (value and value not in ("0", "0s")) or (key in kept and value is not None):
-            found[key] = value
-    return found
+def _without_zeros(document: Mapping[str, Any], meaningful_zeros: tuple[str, ...] = ()) -> dict[str, Any]:
+    """Return a document without its zero, false and empty values, except in the keys `meaningful_zeros`."""
+    result = {}
+    for key, given in document.items():
+        # A feature gate that is false was set on purpose.
+        is_section = isinstance(given, Mapping) and key != "featureGates"
+        value = _without_zeros(given, meaningful_zeros) if is_section else given
+        is_zero = not value or value in ("0", "0s")
+        if not is_zero or (key in meaningful_zeros and value is not None):
+            result[key] = value
+    return result
 
 
 def host_kubelet(common: Mapping[str, Any], files: KubeletFiles, address: str) -> HostKubelet:
@@ -84,63 +101,102 @@ def host_kubelet(common: Mapping[str, Any], files: KubeletFiles, address: str) -
     Raises InvalidInput if the settings cannot be parsed or kept, as if the kubelet keeps its data in another directory.
     """
     try:
-        document, *drop_ins = (yaml.safe_load(text) for text in (files.config, *files.drop_ins))
-        flags, lasting = flags_in(shlex.split(files.flags)), flags_in(shlex.split(files.lasting))
+        config = yaml.safe_load(files.config)
+        drop_ins = [yaml.safe_load(text) for text in files.drop_ins]
+        flags = flags_in(shlex.split(files.flags))
+        lasting_flags = flags_in(shlex.split(files.lasting))
     except (yaml.YAMLError, ValueError, RecursionError, OverflowError) as error:
         raise InvalidInput(f"cannot parse the kubelet's configuration or flags: {error}") from error
-    for flag, usual in _DIRECTORIES.items():
-        for found in (each for given in (flags, lasting) for each in flag_values(given.get(flag))[-1:]):
-            if os.path.normpath(found) != usual:
-                raise InvalidInput(f"the kubelet has --{flag}={found} (expected {usual})")
-    documents = (document, *filter(None, drop_ins))
-    if not all(isinstance(each, dict) and all(isinstance(key, str) for key in each) for each in documents):
-        raise InvalidInput("the kubelet is not running, or its --config or --config-dir has no KubeletConfiguration")
-    running = {"resolvConf": "/etc/resolv.conf", **kubelet_fields(functools.reduce(merged, documents))}
-    # The lasting flags and --config-dir stay in force by themselves. Fields are copied so that Kubefort follows them.
-    followed = kubelet.fields_of({flag: value for flag, value in lasting.items() if flag not in _KUBEFORTS_FLAGS})
-    return HostKubelet(combined(patch_between(common, running), followed), dict(_own_flags(flags, lasting, address)))
+    _require_default_directories(flags, lasting_flags)
+    running = {"resolvConf": "/etc/resolv.conf", **kubelet_fields(_merge_drop_ins(config, drop_ins))}
+
+    # The lasting flags are those that stay in force by themselves after the adoption, as --config-dir does. Their
+    # values are also copied into fields, so that Kubefort knows them.
+    overriding_flags = {flag: value for flag, value in lasting_flags.items() if flag not in _KUBEFORTS_FLAGS}
+    fields = combined(patch_between(common, running), kubelet.fields_of(overriding_flags))
+    return HostKubelet(fields, _flags_to_carry_over(flags, lasting_flags, address))
 
 
-def _own_flags(
-    flags: Mapping[str, FlagValue], lasting: Mapping[str, FlagValue], address: str
-) -> Iterator[tuple[str, FlagValue]]:
-    """Yield the flags that the kubelet keeps only if Kubefort sets them."""
+def _require_default_directories(flags: Mapping[str, FlagValue], lasting_flags: Mapping[str, FlagValue]) -> None:
+    """Raise InvalidInput if either set of flags moves the kubelet's data or certificates."""
+    for flag, default in _DIRECTORIES.items():
+        for given in (flags, lasting_flags):
+            values = flag_values(given.get(flag))
+            if values and os.path.normpath(values[-1]) != default:
+                raise InvalidInput(f"the kubelet has --{flag}={values[-1]} (expected {default})")
+
+
+def _merge_drop_ins(config: Any, drop_ins: Sequence[Any]) -> dict[str, Any]:
+    """Return the kubelet's configuration with its non-empty drop-ins applied in order. Raises InvalidInput."""
+    documents = [config]
+    documents += [drop_in for drop_in in drop_ins if drop_in]
+    for document in documents:
+        if not isinstance(document, dict) or not all(isinstance(key, str) for key in document):
+            raise InvalidInput(
+                "the kubelet is not running, or its --config or --config-dir has no KubeletConfiguration"
+            )
+    result: dict[str, Any] = functools.reduce(merged, documents)
+    return result
+
+
+def _flags_to_carry_over(
+    flags: Mapping[str, FlagValue], lasting_flags: Mapping[str, FlagValue], address: str
+) -> dict[str, FlagValue]:
+    """Return the running kubelet's flags that it would lose, unless Kubefort sets them. Raises InvalidInput."""
+    carried: dict[str, FlagValue] = {}
     for flag, value in flags.items():
-        own = tuple(each for each in flag_values(value) if each not in flag_values(lasting.get(flag)))
-        is_overridden = flag in lasting and flag in kubelet.FLAG_FIELDS
-        if (
-            not own
-            or is_overridden
-            or flag in (*_KUBEFORTS_FLAGS, *_DIRECTORIES)
-            or (flag, value) == ("node-ip", address)
-        ):
+        is_default_node_ip = flag == "node-ip" and value == address
+        if flag in _KUBEFORTS_FLAGS or flag in _DIRECTORIES or is_default_node_ip:
             continue
-        if any(re.search(r"""[\s"'\\]""", each) for each in own):
+        if flag in lasting_flags and flag in kubelet.FLAG_FIELDS:
+            # The lasting flag overrides this one.
+            continue
+        lasting_values = flag_values(lasting_flags.get(flag))
+        values = tuple(text for text in flag_values(value) if text not in lasting_values)
+        if any(re.search(r"""[\s"'\\]""", text) for text in values):
             raise InvalidInput(f"cannot keep the kubelet's --{flag}: its value has a space, a quote or a backslash")
-        yield flag, own[0] if len(own) == 1 else own
+        if values:
+            carried[flag] = as_flag_value(values)
+    return carried
 
 
 def flags_in(words: Sequence[str]) -> dict[str, FlagValue]:
-    """Parse the forms --flag=value, --flag value and --flag."""
-    found: dict[str, list[str]] = {}
-    for word, following in zip(words, (*words[1:], "-"), strict=False):
-        if word.startswith("-"):
-            name, equals, given = word.lstrip("-").partition("=")
-            bare = "true" if following.startswith("-") else following
-            found.setdefault(name.replace("_", "-"), []).append(given if equals else bare)
-    return {name: values[0] if len(values) == 1 else tuple(values) for name, values in found.items()}
+    """Parse the forms --flag=value, --flag value and --flag, which means true. A repeated flag gets a tuple."""
+    values_by_flag: dict[str, list[str]] = {}
+    for index, word in enumerate(words):
+        if not word.startswith("-"):
+            continue
+        name, equals, value = word.lstrip("-").partition("=")
+        if not equals:
+            is_followed_by_value = index + 1 < len(words) and not words[index + 1].startswith("-")
+            value = words[index + 1] if is_followed_by_value else "true"
+        values_by_flag.setdefault(name.replace("_", "-"), []).append(value)
+    return {flag: as_flag_value(values) for flag, values in values_by_flag.items()}
 
 
-def other_server(kubeconfig: str, expected: str) -> str:
-    """Describe how a kubeconfig reaches the API, if not directly at `expected`. Return "" if it is unreadable."""
+def other_server(kubeconfig: str, expected_url: str) -> str | None:
+    """Describe how a kubeconfig deviates from a direct connection to `expected_url`.
+
+    Returns None if it does not deviate, or cannot be parsed.
+    """
     try:
-        document = yaml.safe_load(kubeconfig)
-        contexts = {each["name"]: each["context"]["cluster"] for each in document.get("contexts") or ()}
-        clusters = {each["name"]: each["cluster"] for each in document["clusters"]}
-        cluster = clusters.get(contexts.get(document.get("current-context"))) or document["clusters"][0]["cluster"]
-        found, wanted = urlsplit(cluster["server"]), urlsplit(expected)
-        if (found.hostname, found.port or 443, found.path.rstrip("/")) != (wanted.hostname, wanted.port, ""):
-            return f"the server {found.scheme}://{found.netloc.rpartition('@')[2]}{found.path}"
-        return " and ".join(key for key in ("proxy-url", "tls-server-name") if cluster.get(key))
+        cluster = _current_cluster(yaml.safe_load(kubeconfig))
+        server = urlsplit(cluster["server"])
+        expected = urlsplit(expected_url)
+        port = server.port or 443
+        has_same_address = port == expected.port and server.hostname == expected.hostname
+        if not has_same_address or server.path.rstrip("/"):
+            host_without_credentials = server.netloc.rpartition("@")[2]
+            return f"the server {server.scheme}://{host_without_credentials}{server.path}"
+        redirections = [key for key in ("proxy-url", "tls-server-name") if cluster.get(key)]
     except (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError, RecursionError):
-        return ""
+        return None
+    return " and ".join(redirections) if redirections else None
+
+
+def _current_cluster(kubeconfig: Any) -> Any:
+    """Return the settings of the cluster of a kubeconfig's current context, or else of its first cluster."""
+    cluster_names = {entry["name"]: entry["context"]["cluster"] for entry in kubeconfig.get("contexts") or ()}
+    clusters = {entry["name"]: entry["cluster"] for entry in kubeconfig["clusters"]}
+    current_name = cluster_names.get(kubeconfig.get("current-context"))
+    return clusters.get(current_name) or kubeconfig["clusters"][0]["cluster"]

@@ -6,10 +6,10 @@ The agent creates keys and CSRs from this table. The coordinator signs according
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from kubefort.kubeadm.addresses import LOOPBACK, canonical, endpoint, parse_address, service_address, split_endpoint
 from kubefort.kubeadm.kubelet import gets_serving_certificate
@@ -17,7 +17,7 @@ from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.hosts.spec import Node
 from kubefort.model.settings.cluster import CONTROL_PLANE, CAName, Cluster
-from kubefort.model.versions import CLUSTER_ADMINS, VersionRules, parse, rules
+from kubefort.model.versions import CLUSTER_ADMINS, parse, rules
 from kubefort.system.paths import KUBELET, KUBERNETES, PKI
 
 CertificateAuthority = CAName
@@ -69,130 +69,197 @@ class Certificate:
     issued_after: float = 0.0
 
 
+class _AlternativeNames(NamedTuple):
+    """The subject alternative names (SANs) of a certificate, by type."""
+
+    dns_names: tuple[str, ...]
+    ip_addresses: tuple[str, ...]
+
+
 def certificates(cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> tuple[Certificate, ...]:
     """Return all certificates that the host `node` is entitled to."""
-    kubelet = Certificate(
-        "kubelet",
-        "kubernetes",
-        f"system:node:{node.name}",
-        ("system:nodes",),
-        path=KUBELET_PEM,
-        kubeconfig=KUBERNETES / "kubelet.conf",
-    )
-    others = [_proxy()] if cluster.component(PROXY).run_mode != "static-pod" and proxy_mode(cluster) != "none" else []
-    others += [_kubelet_serving(cluster, node, peers)] if gets_serving_certificate(cluster) else []
-    if node.role != CONTROL_PLANE:
-        return (*others, kubelet)
-    table = rules(parse(cluster.kubernetes_version))
-    etcd = (c for c in _etcd(cluster, node) if not (cluster.external_etcd and c.name.startswith("etcd/")))
-    return (*_api(cluster, node, peers, table), *etcd, *_kubeconfigs(), *others, kubelet)
+    entitled: list[Certificate] = []
+    if node.role == CONTROL_PLANE:
+        entitled += _api_server_certificates(cluster, node, peers)
+        if not cluster.external_etcd:
+            entitled += _etcd_member_certificates(cluster, node)
+        entitled.append(_api_server_etcd_client())
+        entitled += _kubeconfig_certificates()
+
+    runs_proxy_itself = cluster.component(PROXY).run_mode != "static-pod" and proxy_mode(cluster) != "none"
+    if runs_proxy_itself:
+        entitled.append(_proxy_client())
+    if gets_serving_certificate(cluster):
+        entitled.append(_kubelet_serving(cluster, node, peers))
+    entitled.append(_kubelet_client(node))
+    return tuple(entitled)
 
 
 def certificate(name: str, cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> Certificate | None:
     """Return the named certificate, or None if the host is not entitled to it."""
-    return next((c for c in certificates(cluster, node, peers) if c.name == name), None)
+    for candidate in certificates(cluster, node, peers):
+        if candidate.name == name:
+            return candidate
+    return None
+
+
+def _kubelet_client(node: Node) -> Certificate:
+    return Certificate(
+        "kubelet",
+        ca="kubernetes",
+        common_name=f"system:node:{node.name}",
+        organizations=("system:nodes",),
+        path=KUBELET_PEM,
+        kubeconfig=KUBERNETES / "kubelet.conf",
+    )
 
 
 def _kubelet_serving(cluster: Cluster, node: Node, peers: tuple[Node, ...]) -> Certificate:
-    """Return the kubelet's serving certificate, for the name and address that no other host can enrol with.
+    """Return the kubelet's serving certificate, which is for the host's name and address.
 
-    A host chooses both itself, so a worker does not get those with which it could pose as the API or as a Service.
+    A host chooses both itself. So a worker's certificate omits one with which it could pose as the API or a Service.
     """
-    names = (node.name, node.address)
-    own = [name for name in names if node.role == CONTROL_PLANE or not _is_taken(cluster, peers, canonical(name))]
-    # Separately, because a host name can read as the address of another host.
-    dns = _split({node.name} & set(own))[0]
-    addresses = _split({node.address} & set(own))[1]
-    subject = f"system:node:{node.name}"
-    groups = ("system:nodes",)
-    return Certificate(KUBELET_SERVING, "kubernetes", subject, groups, ("server",), dns, addresses, KUBELET_SERVING_CRT)
+
+    def may_use(name: str) -> bool:
+        return node.role == CONTROL_PLANE or not _is_reserved(cluster, peers, canonical(name))
+
+    dns_names: tuple[str, ...] = ()
+    ip_addresses: tuple[str, ...] = ()
+    # The host name counts only as a DNS name, because it can read as the address of another host.
+    if may_use(node.name):
+        dns_names = _split_by_type([node.name]).dns_names
+    if may_use(node.address):
+        ip_addresses = _split_by_type([node.address]).ip_addresses
+    return Certificate(
+        KUBELET_SERVING,
+        ca="kubernetes",
+        common_name=f"system:node:{node.name}",
+        organizations=("system:nodes",),
+        usages=("server",),
+        dns_names=dns_names,
+        ip_addresses=ip_addresses,
+        path=KUBELET_SERVING_CRT,
+    )
 
 
-def _is_taken(cluster: Cluster, peers: tuple[Node, ...], name: str) -> bool:
+def _is_reserved(cluster: Cluster, peers: tuple[Node, ...], name: str) -> bool:
     """Return whether clients that trust the cluster CA may expect the API server or a Service at a name or address."""
-    public = (split_endpoint(cluster.endpoint)[0], cluster.vip.address.partition("/")[0] if cluster.vip else "")
-    planes = (peer.address for peer in peers if peer.role == CONTROL_PLANE)
-    taken = {*map(canonical, (*public, *planes, *cluster.cert_sans)), "kubernetes", "kubernetes.default", "localhost"}
+    api_names = _api_names(cluster, peers)
     address = parse_address(name)
     if address is None:
-        service = name.endswith((".svc", f".svc.{cluster.domain}"))
-        return service or name in taken or f"*.{name.partition('.')[2]}" in taken
-    service = any(address in ipaddress.ip_network(subnet) for subnet in cluster.service_subnets)
-    return service or address.is_loopback or address.is_unspecified or name in taken
+        is_service = name.endswith((".svc", f".svc.{cluster.domain}"))
+        wildcard = f"*.{name.partition('.')[2]}"
+        return is_service or name in api_names or wildcard in api_names
+    is_service = any(address in ipaddress.ip_network(subnet) for subnet in cluster.service_subnets)
+    return is_service or address.is_loopback or address.is_unspecified or name in api_names
 
 
-def _api(cluster: Cluster, node: Node, peers: tuple[Node, ...], table: VersionRules) -> Iterable[Certificate]:
-    names = (
+def _api_names(cluster: Cluster, peers: tuple[Node, ...]) -> set[str]:
+    """Return the canonical names and addresses at which clients may reach an API server."""
+    endpoint_host, _ = split_endpoint(cluster.endpoint)
+    names = ["kubernetes", "kubernetes.default", "localhost", endpoint_host, *cluster.cert_sans]
+    names += [peer.address for peer in peers if peer.role == CONTROL_PLANE]
+    if cluster.vip:
+        names.append(cluster.vip.address.partition("/")[0])
+    return {canonical(name) for name in names}
+
+
+def _api_server_sans(cluster: Cluster, node: Node, peers: tuple[Node, ...]) -> _AlternativeNames:
+    kubernetes_service = service_address(cluster, 1)
+    endpoint_host, _ = split_endpoint(endpoint(cluster, node, peers))
+    names = [
         node.name,
         "kubernetes",
         "kubernetes.default",
         "kubernetes.default.svc",
         f"kubernetes.default.svc.{cluster.domain}",
-        service_address(cluster, 1),
+        kubernetes_service,
         node.address,
-        split_endpoint(endpoint(cluster, node, peers))[0],
-        *((cluster.vip.address.partition("/")[0],) if cluster.vip else ()),
-        *((LOOPBACK,) if cluster.load_balancer == "local" else ()),
-        *cluster.cert_sans,
-    )
-    dns, addresses = _split(names)
+        endpoint_host,
+    ]
+    if cluster.vip:
+        names.append(cluster.vip.address.partition("/")[0])
+    if cluster.load_balancer == "local":
+        names.append(LOOPBACK)
+    names += cluster.cert_sans
+    return _split_by_type(names)
+
+
+def _api_server_certificates(cluster: Cluster, node: Node, peers: tuple[Node, ...]) -> Iterator[Certificate]:
+    kubelet_client_organization = rules(parse(cluster.kubernetes_version)).apiserver_kubelet_client_organization
+    sans = _api_server_sans(cluster, node, peers)
     yield Certificate(
-        "apiserver", "kubernetes", "kube-apiserver", (), ("server",), dns, addresses, PKI / "apiserver.crt"
+        "apiserver",
+        ca="kubernetes",
+        common_name="kube-apiserver",
+        usages=("server",),
+        dns_names=sans.dns_names,
+        ip_addresses=sans.ip_addresses,
+        path=PKI / "apiserver.crt",
     )
     yield Certificate(
         "apiserver-kubelet-client",
-        "kubernetes",
-        "kube-apiserver-kubelet-client",
-        _organization(table.apiserver_kubelet_client_organization),
+        ca="kubernetes",
+        common_name="kube-apiserver-kubelet-client",
+        organizations=(kubelet_client_organization,) if kubelet_client_organization else (),
         path=PKI / "apiserver-kubelet-client.crt",
     )
-    yield Certificate("front-proxy-client", "front-proxy", "front-proxy-client", path=PKI / "front-proxy-client.crt")
+    yield Certificate(
+        "front-proxy-client", ca="front-proxy", common_name="front-proxy-client", path=PKI / "front-proxy-client.crt"
+    )
 
 
-def _etcd(cluster: Cluster, node: Node) -> Iterable[Certificate]:
-    names = (node.name, "localhost", node.address, "127.0.0.1", "::1", *cluster.etcd_cert_sans)
+def _etcd_member_certificates(cluster: Cluster, node: Node) -> Iterator[Certificate]:
+    server_names = (node.name, "localhost", node.address, "127.0.0.1", "::1", *cluster.etcd_cert_sans)
     # A member checks the address that it dials, and the source of a connection. Either may be a former address.
-    for role, former in (("server", ()), ("peer", node.previous_addresses)):
-        dns, addresses = _split((*names, *former))
+    peer_names = (*server_names, *node.previous_addresses)
+    for name, names in (("etcd/server", server_names), ("etcd/peer", peer_names)):
+        sans = _split_by_type(names)
         yield Certificate(
-            f"etcd/{role}", "etcd", node.name, (), ("server", "client"), dns, addresses, PKI / f"etcd/{role}.crt"
+            name,
+            ca="etcd",
+            common_name=node.name,
+            usages=("server", "client"),
+            dns_names=sans.dns_names,
+            ip_addresses=sans.ip_addresses,
+            path=PKI / f"{name}.crt",
         )
     yield Certificate(
-        "etcd/healthcheck-client", "etcd", "kube-etcd-healthcheck-client", path=PKI / "etcd/healthcheck-client.crt"
-    )
-    yield Certificate(
-        "apiserver-etcd-client", "etcd", "kube-apiserver-etcd-client", path=PKI / "apiserver-etcd-client.crt"
+        "etcd/healthcheck-client", ca="etcd", common_name="kube-etcd-healthcheck-client", path=ETCD_CLIENT
     )
 
 
-def _kubeconfigs() -> Iterable[Certificate]:
-    subjects = (
-        ("admin.conf", "kubernetes-admin", CLUSTER_ADMINS),
-        ("super-admin.conf", "kubernetes-super-admin", "system:masters"),
-        ("controller-manager.conf", "system:kube-controller-manager", ""),
-        ("scheduler.conf", "system:kube-scheduler", ""),
-    )
-    for name, common_name, organization in subjects:
-        yield Certificate(name, "kubernetes", common_name, _organization(organization), kubeconfig=KUBERNETES / name)
+def _api_server_etcd_client() -> Certificate:
+    name = "apiserver-etcd-client"
+    return Certificate(name, ca="etcd", common_name="kube-apiserver-etcd-client", path=PKI / f"{name}.crt")
 
 
-def _proxy() -> Certificate:
+def _kubeconfig_certificates() -> Iterator[Certificate]:
+    yield _in_kubeconfig("admin.conf", "kubernetes-admin", organizations=(CLUSTER_ADMINS,))
+    yield _in_kubeconfig("super-admin.conf", "kubernetes-super-admin", organizations=("system:masters",))
+    yield _in_kubeconfig("controller-manager.conf", "system:kube-controller-manager")
+    yield _in_kubeconfig("scheduler.conf", "system:kube-scheduler")
+
+
+def _proxy_client() -> Certificate:
     """Return the certificate of a host-run kube-proxy. Kubernetes binds this user to system:node-proxier."""
-    name = f"{PROXY}.conf"
-    return Certificate(name, "kubernetes", "system:kube-proxy", kubeconfig=KUBERNETES / name)
+    return _in_kubeconfig(f"{PROXY}.conf", "system:kube-proxy")
 
 
-def _organization(name: str) -> tuple[str, ...]:
-    return (name,) if name else ()
+def _in_kubeconfig(file_name: str, user: str, organizations: tuple[str, ...] = ()) -> Certificate:
+    return Certificate(
+        file_name, ca="kubernetes", common_name=user, organizations=organizations, kubeconfig=KUBERNETES / file_name
+    )
 
 
-def _split(names: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _split_by_type(names: Iterable[str]) -> _AlternativeNames:
     """Split `names` into DNS names and IP addresses, in order and without duplicates."""
-    dns: dict[str, None] = {}
-    addresses: dict[str, None] = {}
+    dns_names: list[str] = []
+    ip_addresses: list[str] = []
     for name in names:
-        try:
-            addresses[str(ipaddress.ip_address(name))] = None
-        except ValueError:
-            dns[name] = None
-    return tuple(dns), tuple(addresses)
+        address = parse_address(name)
+        if address is None:
+            dns_names.append(name)
+        else:
+            ip_addresses.append(str(address))
+    return _AlternativeNames(tuple(dict.fromkeys(dns_names)), tuple(dict.fromkeys(ip_addresses)))

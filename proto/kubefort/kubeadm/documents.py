@@ -10,22 +10,30 @@ from typing import Any
 
 _UNITS_S = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 _TERM = r"(\d+\.?\d*|\.\d+)(ns|us|µs|ms|s|m|h)"
-_QUANTITY = re.compile(r"(\d+\.?\d*|\.\d+)(?:([eE][-+]?\d{1,2})|([KMGTPE])i|([numkMGTPE]))?")
+_QUANTITY = re.compile(
+    r"(?P<number>\d+\.?\d*|\.\d+)(?:(?P<exponent>[eE][-+]?\d{1,2})|(?P<binary>[KMGTPE]i)|(?P<decimal>[numkMGTPE]))?"
+)
+_POWERS_OF_1024 = {"Ki": 1, "Mi": 2, "Gi": 3, "Ti": 4, "Pi": 5, "Ei": 6}
+_POWERS_OF_10 = {"n": -9, "u": -6, "m": -3, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18}
 
 
-def kubeconfig(cluster: str, server: str, user: str, ca: bytes, certificate: bytes, key: bytes) -> dict[str, Any]:
+def kubeconfig(cluster: str, server: str, user: str, *, ca: bytes, certificate: bytes, key: bytes) -> dict[str, Any]:
     """Return a kubeconfig in the form of kubeadm's admin.conf. `ca`, `certificate` and `key` are PEM."""
-    ca_data, client, secret = (base64.b64encode(each).decode() for each in (ca, certificate, key))
     context = f"{user}@{cluster}"
+    credentials = {"client-certificate-data": _base64(certificate), "client-key-data": _base64(key)}
     return {
         "apiVersion": "v1",
         "kind": "Config",
-        "clusters": [{"name": cluster, "cluster": {"certificate-authority-data": ca_data, "server": server}}],
+        "clusters": [{"name": cluster, "cluster": {"certificate-authority-data": _base64(ca), "server": server}}],
         "contexts": [{"name": context, "context": {"cluster": cluster, "user": user}}],
         "current-context": context,
         "preferences": {},
-        "users": [{"name": user, "user": {"client-certificate-data": client, "client-key-data": secret}}],
+        "users": [{"name": user, "user": credentials}],
     }
+
+
+def _base64(content: bytes) -> str:
+    return base64.b64encode(content).decode()
 
 
 def merged(document: Mapping[str, object], patch: Mapping[str, object]) -> dict[str, Any]:
@@ -47,19 +55,25 @@ def combined(first: Mapping[str, object], second: Mapping[str, object]) -> dict[
     result: dict[str, Any] = dict(first)
     for key, value in second.items():
         present = result.get(key)
-        result[key] = combined(present, value) if isinstance(present, Mapping) and isinstance(value, Mapping) else value
+        if isinstance(present, Mapping) and isinstance(value, Mapping):
+            result[key] = combined(present, value)
+        else:
+            result[key] = value
     return result
 
 
 def patch_between(old: Mapping[str, object], new: Mapping[str, object]) -> dict[str, Any]:
     """Return the patch that turns `old` into `new`, or into an `equivalent` of it."""
+    # In a merge patch, null removes a key.
     patch: dict[str, Any] = {key: None for key in old if key not in new}
-    for key, value in new.items():
-        present = old.get(key)
-        if not equivalent(present, value):
-            if isinstance(present, Mapping) and isinstance(value, Mapping):
-                value = patch_between(present, value)
-            patch[key] = value
+    for key, new_value in new.items():
+        old_value = old.get(key)
+        if equivalent(old_value, new_value):
+            continue
+        if isinstance(old_value, Mapping) and isinstance(new_value, Mapping):
+            patch[key] = patch_between(old_value, new_value)
+        else:
+            patch[key] = new_value
     return patch
 
 
@@ -69,11 +83,17 @@ def equivalent(first: object, second: object) -> bool:
         return first.keys() == second.keys() and all(equivalent(first[key], second[key]) for key in first)
     if isinstance(first, list) and isinstance(second, list):
         return len(first) == len(second) and all(map(equivalent, first, second))
-    # Both must be of one kind, because 1m is a minute and also a thousandth.
-    amounts = ((read(first), read(second)) for read in (seconds, quantity, _percentage))
-    return first == second or any(
-        one is not None and other is not None and math.isclose(one, other, rel_tol=1e-14) for one, other in amounts
-    )
+    if first == second:
+        return True
+    # Both must be read as the same kind of value, because 1m is a minute and also a thousandth.
+    for parse in (seconds, quantity, _percentage):
+        first_amount = parse(first)
+        second_amount = parse(second)
+        if first_amount is None or second_amount is None:
+            continue
+        if math.isclose(first_amount, second_amount, rel_tol=1e-14):
+            return True
+    return False
 
 
 def _percentage(value: object) -> float | None:
@@ -93,6 +113,9 @@ def quantity(value: object) -> float | None:
     match = _QUANTITY.fullmatch(str(value))
     if match is None:
         return None
-    binary = 1024.0 ** ("KMGTPE".index(match[3]) + 1) if match[3] else 1.0
-    exponent = f"e{3 * ('num kMGTPE'.index(match[4]) - 3)}" if match[4] else match[2] or ""
-    return float(match[1] + exponent) * binary
+    number = match["number"]
+    if match["binary"]:
+        return float(number) * 1024.0 ** _POWERS_OF_1024[match["binary"]]
+    if match["decimal"]:
+        return float(f"{number}e{_POWERS_OF_10[match['decimal']]}")
+    return float(number + (match["exponent"] or ""))

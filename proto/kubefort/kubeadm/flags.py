@@ -6,6 +6,7 @@ adds the flags that depend on the version or on the state of the host.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import NamedTuple
@@ -13,7 +14,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from kubefort.kubeadm.addresses import API_PORT, host_port
+from kubefort.kubeadm.addresses import API_PORT, host_port, ip_version
 from kubefort.kubeadm.names import PORTS
 from kubefort.model.settings.cluster import Cluster, ComponentSettings, FlagValue, flag_values
 from kubefort.model.text import is_number
@@ -68,6 +69,14 @@ class HealthEndpoint(NamedTuple):
         return loopback(address) if self.host in ("", *ANY_ADDRESS) else self.host
 
 
+class FixedAddress(NamedTuple):
+    """An address that a component's flag listens on, and that not every host has."""
+
+    component: str
+    flag: str
+    address: str
+
+
 def loopback(address: str) -> str:
     """Return the loopback address in the IP family of `address`."""
     return "::1" if ":" in address else "127.0.0.1"
@@ -75,36 +84,48 @@ def loopback(address: str) -> str:
 
 def on_host(settings: ComponentSettings, address: str) -> ComponentSettings:
     """Return the settings with `address` in place of HOST_ADDRESS. In a URL, an IPv6 address gets brackets."""
-    in_url = f"//[{address}]" if ":" in address else f"//{address}"
+    address_in_url = f"[{address}]" if ":" in address else address
 
-    def resolved(value: FlagValue) -> FlagValue:
-        texts = [
-            each.replace(f"//{HOST_ADDRESS}", in_url).replace(HOST_ADDRESS, address) for each in flag_values(value)
-        ]
-        return texts[0] if isinstance(value, str) else value and tuple(texts)
+    def fill_in(text: str) -> str:
+        return text.replace(f"//{HOST_ADDRESS}", f"//{address_in_url}").replace(HOST_ADDRESS, address)
 
-    return replace(settings, extra_args={flag: resolved(value) for flag, value in settings.extra_args.items()})
+    extra_args: dict[str, FlagValue] = {}
+    for flag, value in settings.extra_args.items():
+        if value is None:
+            extra_args[flag] = None
+        elif isinstance(value, str):
+            extra_args[flag] = fill_in(value)
+        else:
+            extra_args[flag] = tuple(fill_in(text) for text in value)
+    return replace(settings, extra_args=extra_args)
 
 
-def fixed_addresses(cluster: Cluster) -> list[tuple[str, str, str]]:
-    """Return (component, flag, address) for each address that a flag listens on, and that not every host has."""
-    found = []
-    for name in PORTS:
-        settings = on_host(cluster.component(name), LOOPBACKS[0])
+def fixed_addresses(cluster: Cluster) -> list[FixedAddress]:
+    """Return each address that a control-plane component's flag listens on, and that not every host has."""
+    on_every_host = ("", *ANY_ADDRESS, *LOOPBACKS)
+    fixed = []
+    for component in PORTS:
+        # Every host has its own address, so the placeholder for it can count as loopback.
+        settings = on_host(cluster.component(component), LOOPBACKS[0])
         for flag in LISTEN_FLAGS:
-            value = settings.flag(flag)
-            urls = (*listeners(value, "http"), *listeners(value, "https"))
-            hosts = [value] if flag == "bind-address" else [url.host for url in urls]
-            found += [(name, flag, host) for host in hosts if host not in ("", *ANY_ADDRESS, *LOOPBACKS)]
-    return found
+            for address in _listen_addresses(flag, settings.flag(flag)):
+                if address not in on_every_host:
+                    fixed.append(FixedAddress(component, flag, address))
+    return fixed
+
+
+def _listen_addresses(flag: str, value: str) -> list[str]:
+    if flag == "bind-address":
+        return [value]
+    return [listener.host for listener in (*listeners(value, "http"), *listeners(value, "https"))]
 
 
 def default_flags(component: str, cluster: Cluster, name: str, address: str) -> dict[str, str]:
     """Return kubeadm's flags for a control-plane component on the node with this name and address."""
     if component == "etcd":
-        return _etcd(name, address)
+        return _etcd_flags(name, address)
     if component == "kube-apiserver":
-        return _api_server(cluster, address)
+        return _api_server_flags(cluster, address)
     kubeconfig = KUBECONFIGS[component]
     flags = {
         "authentication-kubeconfig": kubeconfig,
@@ -113,92 +134,123 @@ def default_flags(component: str, cluster: Cluster, name: str, address: str) -> 
         "kubeconfig": kubeconfig,
         "leader-elect": "true",
     }
-    return flags | _controller_manager(cluster) if component == "kube-controller-manager" else flags
+    if component == "kube-controller-manager":
+        flags |= _controller_manager_flags(cluster)
+    return flags
 
 
 def combine(component: str, defaults: Mapping[str, str], extra: Mapping[str, FlagValue]) -> dict[str, FlagValue]:
     """Return the defaults with the operator's flags. A default is left out if one of those flags excludes it."""
     excluded = {flag for pair in conflicts(component, extra, defaults) for flag in pair}
     flags: dict[str, FlagValue] = {name: value for name, value in defaults.items() if name not in excluded}
+    # The default enables a single plugin. The API server exits if a plugin is both enabled and disabled.
     if flags.get("enable-admission-plugins") in items(extra.get("disable-admission-plugins")):
         del flags["enable-admission-plugins"]
-    return {name: value for name, value in {**flags, **extra}.items() if flag_values(value)}
+    flags.update(extra)
+    # The operator removes a flag by giving it no value.
+    return {name: value for name, value in flags.items() if flag_values(value)}
 
 
-def conflicts(component: str, one: Mapping[str, FlagValue], other: Mapping[str, FlagValue]) -> list[tuple[str, str]]:
-    """Return each pair of a flag in `one` and a flag in `other` that exclude each other."""
-    pairs = EXCLUSIVE.get(component, ())
-    return [
-        (first, second)
-        for left, right in (*pairs, *(pair[::-1] for pair in pairs))
-        for first in _matching(one, left)
-        for second in _matching(other, right)
-    ]
+def conflicts(
+    component: str, first_flags: Mapping[str, FlagValue], second_flags: Mapping[str, FlagValue]
+) -> list[tuple[str, str]]:
+    """Return each pair of a flag in `first_flags` and a flag in `second_flags` that exclude each other."""
+    pattern_pairs = list(EXCLUSIVE.get(component, ()))
+    pattern_pairs += [(right, left) for left, right in pattern_pairs]
+    pairs: list[tuple[str, str]] = []
+    for first_pattern, second_pattern in pattern_pairs:
+        pairs += itertools.product(_matching(first_flags, first_pattern), _matching(second_flags, second_pattern))
+    return pairs
 
 
 def _matching(flags: Mapping[str, FlagValue], pattern: str) -> list[str]:
-    names, _, values = pattern.partition("=")
-    return [
-        name
-        for name, value in flags.items()
-        if fnmatchcase(name, names) and any(fnmatchcase(each, values or "?*") for each in flag_values(value))
-    ]
+    """Return the flags that match a shell pattern NAME=VALUE, or that match a pattern NAME and are not empty."""
+    name_pattern, _, value_pattern = pattern.partition("=")
+    value_pattern = value_pattern or "?*"
+    matching = []
+    for name, value in flags.items():
+        if fnmatchcase(name, name_pattern) and any(fnmatchcase(text, value_pattern) for text in flag_values(value)):
+            matching.append(name)
+    return matching
 
 
 def items(value: FlagValue) -> list[str]:
     """Return the items of a flag that takes a comma-separated list."""
-    return [item.strip() for each in flag_values(value) for item in each.split(",") if item.strip()]
+    joined = ",".join(flag_values(value))
+    return [item.strip() for item in joined.split(",") if item.strip()]
 
 
 def listeners(urls: FlagValue, scheme: str) -> list[HealthEndpoint]:
     """Return the addresses of the well-formed URLs with this scheme in one of etcd's listen flags."""
-    found = []
+    endpoints = []
     for url in items(urls):
         try:
             parts = urlsplit(url)
             if parts.scheme == scheme and parts.hostname and parts.port:
-                found.append(HealthEndpoint(parts.hostname, parts.port))
+                endpoints.append(HealthEndpoint(parts.hostname, parts.port))
         except ValueError:
             continue
-    return found
+    return endpoints
 
 
 def local_metrics(urls: FlagValue) -> HealthEndpoint | None:
     """Return the first of etcd's metrics URLs that a host can check without credentials, preferably on loopback."""
-    return min(listeners(urls, "http"), key=lambda each: each.host not in (*ANY_ADDRESS, *LOOPBACKS), default=None)
+    candidates = listeners(urls, "http")
+    for listener in candidates:
+        if listener.host in ANY_ADDRESS or listener.host in LOOPBACKS:
+            return listener
+    return candidates[0] if candidates else None
 
 
 def local_etcd(cluster: Cluster, address: str) -> tuple[str, int]:
     """Return the address at which the API server reaches its host's etcd member: on loopback, if etcd listens there."""
     urls = on_host(cluster.component("etcd"), address).flag("listen-client-urls")
     hosts = {listener.host for listener in listeners(urls, "https") if listener.port == CLIENT_PORT}
-    local = loopback(address) if not hosts or hosts & {*ANY_ADDRESS, loopback(address), "localhost"} else address
-    return local, CLIENT_PORT
+    # Without the operator's flag, kubeadm's default applies, which includes loopback.
+    listens_on_loopback = not hosts or not hosts.isdisjoint((*ANY_ADDRESS, loopback(address), "localhost"))
+    host = loopback(address) if listens_on_loopback else address
+    return host, CLIENT_PORT
 
 
 def health_listener(component: str, cluster: Cluster, address: str) -> HealthEndpoint:
     """Return the address for health checks of a control-plane component, following the operator's flags."""
     settings = on_host(cluster.component(component), address)
     if component == "etcd":
-        last = settings.flag("listen-metrics-urls")
-        return local_metrics(last) or HealthEndpoint(loopback(address), METRICS_PORT)
+        configured = local_metrics(settings.flag("listen-metrics-urls"))
+        return configured or HealthEndpoint(loopback(address), METRICS_PORT)
     if component == "kube-apiserver":
         return HealthEndpoint(address, API_PORT)
-    port = settings.flag("secure-port")
-    host = settings.flag("bind-address") or "127.0.0.1"
-    return HealthEndpoint("" if host in ANY_ADDRESS else host, int(port) if is_number(port) else PORTS[component][0])
+
+    secure_port = settings.flag("secure-port")
+    port = int(secure_port) if is_number(secure_port) else default_health_port(component)
+    bind_address = settings.flag("bind-address") or "127.0.0.1"
+    if bind_address in ANY_ADDRESS:
+        # As in a pod's probe, an empty host means the pod's own address.
+        return HealthEndpoint("", port)
+    return HealthEndpoint(bind_address, port)
+
+
+def default_health_port(component: str) -> int:
+    """Return the port on which a control-plane component answers health checks by default."""
+    return METRICS_PORT if component == "etcd" else PORTS[component][0]
+
+
+def health_port(component: str, cluster: Cluster) -> int:
+    """Return the port on which a control-plane component answers health checks, following the operator's flags."""
+    return health_listener(component, cluster, LOOPBACKS[0]).port
 
 
 def ports(component: str, cluster: Cluster) -> tuple[int, ...]:
     """Return the ports of a control-plane component, following the operator's flags."""
-    health = health_listener(component, cluster, LOOPBACKS[0]).port
-    return (CLIENT_PORT, PEER_PORT, health) if component == "etcd" else (health,)
+    port = health_port(component, cluster)
+    return (CLIENT_PORT, PEER_PORT, port) if component == "etcd" else (port,)
 
 
-def _etcd(name: str, address: str) -> dict[str, str]:
+def _etcd_flags(name: str, address: str) -> dict[str, str]:
     pki = PKI / "etcd"
     local = loopback(address)
-    client_url, peer_url = (f"https://{host_port(address, port)}" for port in (CLIENT_PORT, PEER_PORT))
+    client_url = f"https://{host_port(address, CLIENT_PORT)}"
+    peer_url = f"https://{host_port(address, PEER_PORT)}"
     return {
         "advertise-client-urls": client_url,
         "cert-file": f"{pki}/server.crt",
@@ -218,7 +270,7 @@ def _etcd(name: str, address: str) -> dict[str, str]:
     }
 
 
-def _api_server(cluster: Cluster, address: str) -> dict[str, str]:
+def _api_server_flags(cluster: Cluster, address: str) -> dict[str, str]:
     return {
         "advertise-address": address,
         "allow-privileged": "true",
@@ -255,23 +307,28 @@ def mask_flags(cluster: Cluster) -> dict[str, str]:
 
     Dual-stack requires a flag for each IP family.
     """
-    versions = [6 if ":" in subnet else 4 for subnet in cluster.pod_subnets] if cluster.pod_network != "routed" else []
-    return {
-        f"node-cidr-mask-size-ipv{version}" if len(versions) > 1 else "node-cidr-mask-size": str(size)
-        for version in versions
-        if (size := cluster.node_cidr_mask_size.of(version))
-    }
+    if cluster.pod_network == "routed":
+        return {}
+    is_dual_stack = len(cluster.pod_subnets) > 1
+    flags = {}
+    for subnet in cluster.pod_subnets:
+        version = ip_version(subnet)
+        if size := cluster.node_cidr_mask_size.of(version):
+            flag = f"node-cidr-mask-size-ipv{version}" if is_dual_stack else "node-cidr-mask-size"
+            flags[flag] = str(size)
+    return flags
 
 
-def _controller_manager(cluster: Cluster) -> dict[str, str]:
-    signs = "kubernetes" not in cluster.external_cas
+def _controller_manager_flags(cluster: Cluster) -> dict[str, str]:
+    # Without the CA's key, the signing flags are empty, which turns the CSR signer off.
+    has_ca_key = "kubernetes" not in cluster.external_cas
     return {
         "allocate-node-cidrs": "false" if cluster.pod_network == "routed" else "true",
         "client-ca-file": f"{PKI}/ca.crt",
         "cluster-cidr": ",".join(cluster.pod_subnets),
         "cluster-name": cluster.name,
-        "cluster-signing-cert-file": f"{PKI}/ca.crt" if signs else "",
-        "cluster-signing-key-file": f"{PKI}/ca.key" if signs else "",
+        "cluster-signing-cert-file": f"{PKI}/ca.crt" if has_ca_key else "",
+        "cluster-signing-key-file": f"{PKI}/ca.key" if has_ca_key else "",
         "controllers": "*,bootstrapsigner,tokencleaner",
         **mask_flags(cluster),
         "requestheader-client-ca-file": f"{PKI}/front-proxy-ca.crt",

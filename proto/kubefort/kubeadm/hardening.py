@@ -34,16 +34,18 @@ def flags(component: str, cluster: Cluster) -> dict[str, str]:
     """Return the flags to add to a component's defaults."""
     if component not in _SERVERS:
         return {}
-    found = {} if cluster.profiling and cluster.profile != "cis" else {"profiling": "false"}
+    added: dict[str, str] = {}
+    if not cluster.profiling or cluster.profile == "cis":
+        added["profiling"] = "false"
     if component == _API_SERVER and cluster.encryption_at_rest:
-        found["encryption-provider-config"] = str(ENCRYPTION_CONFIG)
+        added["encryption-provider-config"] = str(ENCRYPTION_CONFIG)
     if cluster.profile != "cis":
-        return found
-    found |= {"tls-cipher-suites": ",".join(CIPHER_SUITES), "tls-min-version": "VersionTLS12"}
+        return added
+    added |= {"tls-cipher-suites": ",".join(CIPHER_SUITES), "tls-min-version": "VersionTLS12"}
     if component == "kube-controller-manager":
-        found["terminated-pod-gc-threshold"] = "1000"
+        added["terminated-pod-gc-threshold"] = "1000"
     if component == _API_SERVER:
-        found |= {
+        added |= {
             "admission-control-config-file": str(ADMISSION_CONFIG),
             "audit-log-maxage": "30",
             "audit-log-maxbackup": "10",
@@ -52,26 +54,33 @@ def flags(component: str, cluster: Cluster) -> dict[str, str]:
             "audit-policy-file": str(AUDIT_POLICY),
             "service-account-extend-token-expiration": "false",
         }
-    return found
+    return added
 
 
 def volumes(component: str, cluster: Cluster) -> list[Volume]:
     """Return the volumes for the files in `flags`. An operator who moves the audit log provides its volume."""
     if component != _API_SERVER:
         return []
-    found = [("encryption", ENCRYPTION_CONFIG.parent, True)] if cluster.encryption_at_rest else []
+    added = []
+    if cluster.encryption_at_rest:
+        added.append(_directory_volume("encryption", ENCRYPTION_CONFIG.parent, read_only=True))
     if cluster.profile == "cis":
-        found.append(("cis-policies", POLICIES, True))
-        if cluster.component(component).extra_args.get("audit-log-path", str(AUDIT_LOG)) == str(AUDIT_LOG):
-            found.append(("cis-audit-log", AUDIT_LOG.parent, False))
-    return [Volume(name, str(path), str(path), read_only, "DirectoryOrCreate") for name, path, read_only in found]
+        added.append(_directory_volume("cis-policies", POLICIES, read_only=True))
+        audit_log = cluster.component(component).extra_args.get("audit-log-path", str(AUDIT_LOG))
+        if audit_log == str(AUDIT_LOG):
+            added.append(_directory_volume("cis-audit-log", AUDIT_LOG.parent, read_only=False))
+    return added
+
+
+def _directory_volume(name: str, path: Path, *, read_only: bool) -> Volume:
+    return Volume(name, host_path=str(path), mount_path=str(path), read_only=read_only, path_type="DirectoryOrCreate")
 
 
 def documents(component: str, cluster: Cluster) -> dict[Path, Object]:
     """Return the configuration files that the profile gives a component, by path."""
     if component != _API_SERVER or cluster.profile != "cis":
         return {}
-    return {AUDIT_POLICY: _audit_policy(), ADMISSION_CONFIG: _admission()}
+    return {AUDIT_POLICY: _audit_policy(), ADMISSION_CONFIG: _admission_configuration()}
 
 
 def kubelet_fields(cluster: Cluster) -> Object:
@@ -84,7 +93,7 @@ def file_mode(cluster: Cluster) -> int:
     return 0o600 if cluster.profile == "cis" else 0o644
 
 
-def _admission() -> Object:
+def _admission_configuration() -> Object:
     pod_security = {
         "apiVersion": "pod-security.admission.config.k8s.io/v1",
         "kind": "PodSecurityConfiguration",
@@ -99,7 +108,10 @@ def _admission() -> Object:
 
 
 def _audit_policy() -> Object:
-    """The first matching rule counts. Only RBAC objects are logged with their content, so no credential is."""
+    """Return the audit policy, in which the first matching rule counts.
+
+    Only RBAC objects are logged with their content, so that no credential gets into the log.
+    """
     changes = ["create", "update", "patch", "delete", "deletecollection"]
     components = ["system:apiserver", "system:kube-controller-manager", "system:kube-scheduler"]
     leases = [{"group": "coordination.k8s.io", "resources": ["leases"]}]

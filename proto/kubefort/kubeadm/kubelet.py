@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 import math
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -52,16 +52,23 @@ KERNEL_DEFAULTS = {
 """The kubelet sets these itself. With protectKernelDefaults, it exits instead if one has another value."""
 
 
-def _boolean(text: str) -> bool:
+def _parse_boolean(text: str) -> bool:
     return text.lower() in ("1", "t", "true")
 
 
-def _integer(text: str) -> object:
+def _parse_integer(text: str) -> object:
+    """Return the number, or the text as it is if it is none, for the type check to report."""
     return int(text) if is_number(text) else text
 
 
-def _pairs(text: str) -> dict[str, str]:
-    return {key.strip(): value.strip() for key, _, value in (each.partition("=") for each in text.split(",")) if key}
+def _parse_pairs(text: str) -> dict[str, str]:
+    """Parse a value such as cpu=100m,memory=1Gi."""
+    pairs = {}
+    for item in text.split(","):
+        key, _, value = item.partition("=")
+        if key:
+            pairs[key.strip()] = value.strip()
+    return pairs
 
 
 FLAG_FIELDS: dict[str, tuple[str, Callable[[str], object]]] = {
@@ -71,22 +78,22 @@ FLAG_FIELDS: dict[str, tuple[str, Callable[[str], object]]] = {
     "cluster-domain": ("clusterDomain", str),
     "container-runtime-endpoint": ("containerRuntimeEndpoint", str),
     "cpu-manager-policy": ("cpuManagerPolicy", str),
-    "enable-server": ("enableServer", _boolean),
-    "fail-swap-on": ("failSwapOn", _boolean),
+    "enable-server": ("enableServer", _parse_boolean),
+    "fail-swap-on": ("failSwapOn", _parse_boolean),
     "healthz-bind-address": ("healthzBindAddress", str),
-    "healthz-port": ("healthzPort", _integer),
-    "kube-reserved": ("kubeReserved", _pairs),
-    "max-pods": ("maxPods", _integer),
+    "healthz-port": ("healthzPort", _parse_integer),
+    "kube-reserved": ("kubeReserved", _parse_pairs),
+    "max-pods": ("maxPods", _parse_integer),
     "memory-manager-policy": ("memoryManagerPolicy", str),
     "pod-manifest-path": ("staticPodPath", str),
-    "pod-max-pids": ("podPidsLimit", _integer),
-    "port": ("port", _integer),
-    "protect-kernel-defaults": ("protectKernelDefaults", _boolean),
-    "register-node": ("registerNode", _boolean),
+    "pod-max-pids": ("podPidsLimit", _parse_integer),
+    "port": ("port", _parse_integer),
+    "protect-kernel-defaults": ("protectKernelDefaults", _parse_boolean),
+    "register-node": ("registerNode", _parse_boolean),
     "reserved-cpus": ("reservedSystemCPUs", str),
     "resolv-conf": ("resolvConf", str),
-    "rotate-server-certificates": ("serverTLSBootstrap", _boolean),
-    "system-reserved": ("systemReserved", _pairs),
+    "rotate-server-certificates": ("serverTLSBootstrap", _parse_boolean),
+    "system-reserved": ("systemReserved", _parse_pairs),
     "tls-cert-file": ("tlsCertFile", str),
     "tls-private-key-file": ("tlsPrivateKeyFile", str),
 }
@@ -95,20 +102,22 @@ FLAG_FIELDS: dict[str, tuple[str, Callable[[str], object]]] = {
 
 def fields_of(flags: Mapping[str, FlagValue]) -> dict[str, object]:
     """Return the fields of FLAG_FIELDS that these flags override."""
-    return {
-        field: convert(values[-1])
-        for flag, (field, convert) in FLAG_FIELDS.items()
-        if (values := flag_values(flags.get(flag)))
-    }
+    fields = {}
+    for flag, (field, convert) in FLAG_FIELDS.items():
+        if values := flag_values(flags.get(flag)):
+            fields[field] = convert(values[-1])
+    return fields
 
 
-def for_host(cluster: Cluster, own: HostKubelet) -> Cluster:
+def for_host(cluster: Cluster, host_kubelet: HostKubelet) -> Cluster:
     """Return the cluster with a host's own kubelet settings laid over it."""
-    if own.flags:
+    if host_kubelet.flags:
         settings = cluster.component("kubelet")
-        settings = replace(settings, extra_args={**settings.extra_args, **own.flags})
+        settings = replace(settings, extra_args={**settings.extra_args, **host_kubelet.flags})
         cluster = replace(cluster, components={**cluster.components, "kubelet": settings})
-    return replace(cluster, kubelet=combined(cluster.kubelet, own.fields)) if own.fields else cluster
+    if host_kubelet.fields:
+        cluster = replace(cluster, kubelet=combined(cluster.kubelet, host_kubelet.fields))
+    return cluster
 
 
 def chosen(cluster: Cluster) -> dict[str, Any]:
@@ -136,36 +145,52 @@ def kubeadm_defaults(cluster: Cluster) -> dict[str, Any]:
     }
 
 
-def configuration(cluster: Cluster, own: Mapping[str, object]) -> dict[str, Any]:
-    """Return the defaults, then `own` (the defaults that depend on the host), then the operator's fields, merged."""
-    defaults = {**kubeadm_defaults(cluster), **_shutdown(cluster), **hardening.kubelet_fields(cluster), **own}
+def configuration(cluster: Cluster, host_defaults: Mapping[str, object]) -> dict[str, Any]:
+    """Return the KubeletConfiguration: the cluster's defaults, then `host_defaults`, then the operator's fields."""
+    defaults = kubeadm_defaults(cluster)
+    defaults.update(_shutdown_defaults(cluster))
+    defaults.update(hardening.kubelet_fields(cluster))
+    defaults.update(host_defaults)
     defaults["podPidsLimit"] = POD_PIDS
     if cluster.node_cidr_mask_size != NodeCidrMaskSize() and pod_addresses(cluster) < DEFAULT_MAX_PODS:
-        defaults["maxPods"] = pod_addresses(cluster)  # or the scheduler assigns pods that never get an address
+        # Otherwise the scheduler assigns pods that never get an address.
+        defaults["maxPods"] = pod_addresses(cluster)
     return merged(defaults, cluster.kubelet)
 
 
-def _shutdown(cluster: Cluster) -> dict[str, str]:
+def _shutdown_defaults(cluster: Cluster) -> dict[str, str]:
     """Return the default grace periods, unless the kubelet would reject them next to the operator's settings."""
-    given = cluster.kubelet
-    gates = cluster.kubelet.get("featureGates")
-    flag = _pairs(",".join(flag_values(cluster.component("kubelet").extra_args.get("feature-gates"))))
-    disabled = isinstance(gates, Mapping) and gates.get("GracefulNodeShutdown") is False
-    if disabled or not _boolean(flag.get("GracefulNodeShutdown", "true")):
+    if not _has_graceful_shutdown_gate(cluster):
         return {}
-    total = seconds(given.get("shutdownGracePeriod", f"{SHUTDOWN_S}s"))
-    if not total or given.get("shutdownGracePeriodByPodPriority"):
+    total_s = seconds(cluster.kubelet.get("shutdownGracePeriod", f"{SHUTDOWN_S}s"))
+    if not total_s or cluster.kubelet.get("shutdownGracePeriodByPodPriority"):
         return {}
-    critical = min(CRITICAL_SHUTDOWN_S, int(total // 3))
-    return {"shutdownGracePeriod": f"{SHUTDOWN_S}s", "shutdownGracePeriodCriticalPods": f"{critical}s"}
+    # The period for critical pods must fit into the operator's total, which replaces SHUTDOWN_S when they are merged.
+    critical_s = min(CRITICAL_SHUTDOWN_S, int(total_s // 3))
+    return {"shutdownGracePeriod": f"{SHUTDOWN_S}s", "shutdownGracePeriodCriticalPods": f"{critical_s}s"}
+
+
+def _has_graceful_shutdown_gate(cluster: Cluster) -> bool:
+    """Return whether neither the configuration nor a flag turns the feature gate GracefulNodeShutdown off."""
+    gates_in_file = cluster.kubelet.get("featureGates")
+    if isinstance(gates_in_file, Mapping) and gates_in_file.get("GracefulNodeShutdown") is False:
+        return False
+    flag = cluster.component("kubelet").extra_args.get("feature-gates")
+    gates_in_flag = _parse_pairs(",".join(flag_values(flag)))
+    return _parse_boolean(gates_in_flag.get("GracefulNodeShutdown", "true"))
 
 
 def shutdown_seconds(cluster: Cluster) -> int:
     """Return how long the kubelet delays a shutdown at most, or 0 if graceful node shutdown is off."""
-    found = configuration(cluster, {})
-    steps = found.get("shutdownGracePeriodByPodPriority") or ()
+    config = configuration(cluster, {})
+    steps = config.get("shutdownGracePeriodByPodPriority") or ()
     by_priority = sum(int(step.get("shutdownGracePeriodSeconds", 0)) for step in steps)
-    return by_priority or math.ceil(seconds(found.get("shutdownGracePeriod")) or 0)
+    return by_priority or math.ceil(seconds(config.get("shutdownGracePeriod")) or 0)
+
+
+def gets_default_reservation(cluster: Cluster) -> bool:
+    """Return whether Kubefort reserves CPU and memory for the system, because the operator reserves nothing."""
+    return chosen(cluster).keys().isdisjoint(RESERVATIONS)
 
 
 def reserved(cluster: Cluster, cpus: int, memory: int) -> dict[str, object]:
@@ -173,10 +198,13 @@ def reserved(cluster: Cluster, cpus: int, memory: int) -> dict[str, object]:
 
     The size is rounded to whole GiB, because the total that the kernel reports varies slightly between boots.
     """
-    if chosen(cluster).keys() & RESERVATIONS:
+    if not gets_default_reservation(cluster):
         return {}
-    mebibytes = min(256 + 32 * round(memory / 2**30), 4096)
-    return {"systemReserved": {"cpu": f"{min(80 + 10 * cpus, 500)}m", "memory": f"{mebibytes}Mi"}}
+    gibibytes = round(memory / 2**30)
+    # A base amount, plus a share for each GiB or CPU, up to a limit.
+    mebibytes = min(256 + 32 * gibibytes, 4096)
+    millicores = min(80 + 10 * cpus, 500)
+    return {"systemReserved": {"cpu": f"{millicores}m", "memory": f"{mebibytes}Mi"}}
 
 
 def keeps_swap(cluster: Cluster) -> bool:
@@ -198,30 +226,44 @@ def local_address(bound: str) -> str:
     return "127.0.0.1" if bound in ("", "0.0.0.0", "::") else bound  # noqa: S104 - Go listens on both families
 
 
-def dns_servers(cluster: Cluster) -> tuple[str, str]:
-    """Return the address of the DNS Service, and that of the node-local cache that pods use instead ("" if none).
+class DnsServers(NamedTuple):
+    """The address of the DNS Service, and that of the node-local cache that pods use instead, if there is one."""
 
-    The first address in `clusterDNS` is a Service if it is in a service subnet, and otherwise a cache.
-    """
-    given = chosen(cluster).get("clusterDNS")
-    address = parse_address(str(given[0]).strip() if isinstance(given, list) and given else "")
+    service: str
+    cache: str | None = None
+
+
+def dns_servers(cluster: Cluster) -> DnsServers:
+    """Return the DNS servers. The first address in `clusterDNS` is a cache, unless it is in a Service subnet."""
+    servers = chosen(cluster).get("clusterDNS")
+    address = None
+    if isinstance(servers, list) and servers:
+        address = parse_address(str(servers[0]).strip())
     if address is None:
-        return dns_address(cluster), ""
+        return DnsServers(service=dns_address(cluster))
     if any(address in ipaddress.ip_network(subnet) for subnet in cluster.service_subnets):
-        return str(address), ""
-    return dns_address(cluster), str(address)
+        return DnsServers(service=str(address))
+    return DnsServers(service=dns_address(cluster), cache=str(address))
 
 
 def gets_serving_certificate(cluster: Cluster) -> bool:
     """Return whether Kubefort issues the kubelet's serving certificate. The operator's own source has priority."""
-    given = chosen(cluster)
-    own = given.get("serverTLSBootstrap") or given.get("tlsCertFile")
-    return cluster.kubelet_serving_certificates != "unmanaged" and not own
+    fields = chosen(cluster)
+    has_other_source = fields.get("serverTLSBootstrap") or fields.get("tlsCertFile")
+    return cluster.kubelet_serving_certificates != "unmanaged" and not has_other_source
 
 
-def unverifiable_address(cluster: Cluster, address: str) -> str:
-    """Return the operator's --node-ip if the API server would reject the certificate for `address` there, else ""."""
-    given = flag_values(cluster.component("kubelet").extra_args.get("node-ip"))
-    first = given[-1].partition(",")[0].strip() if given else ""
-    verified = cluster.kubelet_serving_certificates == "verified" and gets_serving_certificate(cluster)
-    return first if verified and canonical(first) not in (canonical(address), "0.0.0.0", "::") else ""  # noqa: S104
+def unverifiable_address(cluster: Cluster, address: str) -> str | None:
+    """Return the operator's --node-ip if the API server would reject the kubelet's certificate there, or else None.
+
+    The certificate is for the host's `address`, but the API server connects to the first address in --node-ip.
+    """
+    flag = cluster.component("kubelet").flag("node-ip")
+    node_ip = flag.partition(",")[0].strip()
+    is_verified = cluster.kubelet_serving_certificates == "verified" and gets_serving_certificate(cluster)
+    if not node_ip or not is_verified:
+        return None
+    # With an unspecified address, the kubelet chooses one itself.
+    if canonical(node_ip) in (canonical(address), "0.0.0.0", "::"):  # noqa: S104
+        return None
+    return node_ip

@@ -59,7 +59,9 @@ RUN_MODES: tuple[RunMode, ...] = get_args(RunMode)
 
 def components_of(role: str) -> tuple[str, ...]:
     """Return the components with a configurable run mode on a host of this role, excluding load balancers."""
-    return (*(CONTROL_PLANE_COMPONENTS if role == "control-plane" else ()), PROXY)
+    if role == "control-plane":
+        return (*CONTROL_PLANE_COMPONENTS, PROXY)
+    return (PROXY,)
 
 
 def unit_name(component: str) -> str:

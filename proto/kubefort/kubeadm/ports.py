@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from kubefort.kubeadm import flags, kubelet
+from kubefort.kubeadm.addresses import MAX_PORT
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY_PORTS
 from kubefort.kubeadm.proxy import proxy_ports
 from kubefort.model.hosts.spec import NodeSpec
@@ -56,7 +57,9 @@ class Port:
     @property
     def numbers(self) -> str:
         """Return for example "6443" or "30000-32767", and "" for VRRP."""
-        return f"{self.number}-{self.last}" if self.last else str(self.number or "")
+        if self.last:
+            return f"{self.number}-{self.last}"
+        return str(self.number) if self.number else ""
 
     def __str__(self) -> str:
         return f"{self.numbers}/{self.protocol}" if self.number else "IP protocol 112 (VRRP)"
@@ -102,52 +105,64 @@ def of_host(spec: NodeSpec) -> tuple[Port, ...]:
     Every control-plane host has the coordinator's ports, because the coordinator can be restored on any of them.
     """
     cluster = spec.cluster
-    control_plane = spec.is_control_plane
-    balancer = spec.balancer
+    is_control_plane = spec.is_control_plane
+    has_balancer = spec.balancer is not None
     peers = bgp.peers_of(cluster.bgp, spec.node)
-    used: dict[Owner, bool] = {
-        "coordinator": control_plane,
-        "api": control_plane,
-        "etcd": control_plane and not cluster.external_etcd,
+    pools = cluster.service_load_balancer
+    has_layer2_pool = pools is not None and bool(pools.ranges("layer2"))
+    is_used: dict[Owner, bool] = {
+        "coordinator": is_control_plane,
+        "api": is_control_plane,
+        "etcd": is_control_plane and not cluster.external_etcd,
         "api-vip": spec.runs_vrrp,
-        "vip": spec.runs_vrrp or bool((pools := cluster.service_load_balancer) and pools.ranges("layer2")),
-        "balancer": balancer is not None or (control_plane and cluster.load_balancer in BALANCERS),
+        "vip": spec.runs_vrrp or has_layer2_pool,
+        "balancer": has_balancer or (is_control_plane and cluster.load_balancer in BALANCERS),
+        "balancer-status": has_balancer,
+        "node": True,
+        "node-ports": True,
         "bgp": bool(peers),
         "bfd": any(peer.bfd_port == bgp.BFD_PORT for peer in peers),
         "multihop-bfd": any(peer.bfd_port == bgp.MULTIHOP_BFD_PORT for peer in peers),
         "tunnel": cluster.pod_network == "routed",
-        "balancer-status": balancer is not None,
     }
-    return tuple(_configured(port, spec) for port in TABLE if used.get(port.owner, True))
+    return tuple(_as_configured(port, spec) for port in TABLE if is_used[port.owner])
 
 
-def _configured(port: Port, spec: NodeSpec) -> Port:
+def _as_configured(port: Port, spec: NodeSpec) -> Port:
+    """Return a port of TABLE with the number that it has on this host."""
+    cluster = spec.cluster
     if port.owner == "node-ports":
-        first, last = node_ports(spec.cluster)
+        first, last = node_ports(cluster)
         return replace(port, number=first, last=last)
     if port.owner == "node":
-        chosen = dict(zip(PROXY_PORTS, proxy_ports(spec.cluster), strict=False))
-        chosen[kubelet.HEALTHZ_PORT] = kubelet.healthz_port(spec.cluster)
-        return replace(port, number=chosen.get(port.number, port.number))
+        number_by_default = dict(zip(PROXY_PORTS, proxy_ports(cluster), strict=False))
+        number_by_default[kubelet.HEALTHZ_PORT] = kubelet.healthz_port(cluster)
+        return replace(port, number=number_by_default.get(port.number, port.number))
     if port.owner in ("api", "etcd"):
-        chosen = {numbers[-1]: flags.ports(name, spec.cluster)[-1] for name, numbers in PORTS.items()}
-        return replace(port, number=chosen.get(port.number, port.number))
+        number_by_default = {flags.default_health_port(name): flags.health_port(name, cluster) for name in PORTS}
+        return replace(port, number=number_by_default.get(port.number, port.number))
     if port.owner == "balancer":
-        number = spec.balancer.port if spec.balancer else spec.cluster.load_balancer_port
+        number = spec.balancer.port if spec.balancer else cluster.load_balancer_port
+        # A worker's load balancer listens only on loopback, so it has no clients on other machines.
         return replace(port, number=number, clients=port.clients if spec.is_control_plane else "")
     return port
 
 
 def node_ports(cluster: Cluster) -> tuple[int, int]:
-    """Return the first and last NodePort. kube-apiserver accepts FIRST-LAST, FIRST+OFFSET and a single port."""
+    """Return the first and last NodePort, which are the defaults if the flag is missing or invalid.
+
+    kube-apiserver accepts FIRST-LAST, FIRST+OFFSET and a single port.
+    """
     flag = cluster.component("kube-apiserver").flag("service-node-port-range")
-    found = re.fullmatch(r"(\d{1,5})(?:([-+])(\d{1,5}))?", flag.strip())
-    if found is None:
+    match = re.fullmatch(r"(?P<first>\d{1,5})(?:-(?P<last>\d{1,5})|\+(?P<offset>\d{1,5}))?", flag.strip())
+    if match is None:
         return NODE_PORTS
-    first = int(found[1])
-    second = int(found[3] or 0)
-    last = second if found[2] == "-" else first + second
-    return (max(first, 1), last) if max(first, 1) <= last <= 65535 else NODE_PORTS
+    first = int(match["first"])
+    offset = int(match["offset"] or 0)
+    last = int(match["last"]) if match["last"] else first + offset
+    # The range may start at 0, which is not a port.
+    first = max(first, 1)
+    return (first, last) if first <= last <= MAX_PORT else NODE_PORTS
 
 
 def reachable(spec: NodeSpec) -> tuple[Port, ...]:

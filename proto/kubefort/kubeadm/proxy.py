@@ -14,7 +14,7 @@ from kubefort.model.versions import parse, rules
 
 MODES = ("iptables", "nftables", "ipvs", "none")
 
-_ADDRESSES = dict(zip(("healthzBindAddress", "metricsBindAddress"), PROXY_PORTS, strict=True))
+_DEFAULT_PORTS = dict(zip(("healthzBindAddress", "metricsBindAddress"), PROXY_PORTS, strict=True))
 
 
 def proxy_configuration(cluster: Cluster, kubeconfig: str) -> dict[str, Any]:
@@ -33,7 +33,9 @@ def proxy_configuration(cluster: Cluster, kubeconfig: str) -> dict[str, Any]:
 
 
 def needs_strict_arp(cluster: Cluster) -> bool:
-    """IPVS puts every address of the pool on every node, and each would answer ARP requests for it."""
+    """Return whether kube-proxy needs strictARP: IPVS puts each pool address on every node, and all would answer
+    ARP.
+    """
     return cluster.service_load_balancer is not None and proxy_mode(cluster) == "ipvs"
 
 
@@ -44,9 +46,14 @@ def proxy_mode(cluster: Cluster) -> str:
 
 def proxy_address(cluster: Cluster, field: str) -> tuple[str, int]:
     """Return the address and port at which a host reaches the healthzBindAddress or metricsBindAddress."""
-    text = str(cluster.kube_proxy.get(field) or "")
-    address, _, port = text.rpartition(":") if text.count(":") == 1 or "]:" in text else (text, "", "")
-    return local_address(address.strip("[]")), int(port) if is_number(port) else _ADDRESSES[field]
+    address = str(cluster.kube_proxy.get(field) or "")
+    port = _DEFAULT_PORTS[field]
+    has_port = address.count(":") == 1 or "]:" in address
+    if has_port:
+        address, _, port_text = address.rpartition(":")
+        if is_number(port_text):
+            port = int(port_text)
+    return local_address(address.strip("[]")), port
 
 
 def proxy_healthz_url(cluster: Cluster) -> str:
@@ -55,7 +62,11 @@ def proxy_healthz_url(cluster: Cluster) -> str:
 
 def proxy_ports(cluster: Cluster) -> tuple[int, ...]:
     """Return the health and metrics ports of kube-proxy, or nothing if it does not run."""
-    return () if proxy_mode(cluster) == "none" else tuple(proxy_address(cluster, field)[1] for field in _ADDRESSES)
+    if proxy_mode(cluster) == "none":
+        return ()
+    _, health_port = proxy_address(cluster, "healthzBindAddress")
+    _, metrics_port = proxy_address(cluster, "metricsBindAddress")
+    return health_port, metrics_port
 
 
 def proxy_modules(cluster: Cluster) -> tuple[str, ...]:
@@ -63,5 +74,5 @@ def proxy_modules(cluster: Cluster) -> tuple[str, ...]:
     if proxy_mode(cluster) != "ipvs":
         return ()
     ipvs = cluster.kube_proxy.get("ipvs")
-    scheduler = ipvs.get("scheduler") if isinstance(ipvs, dict) else ""
+    scheduler = ipvs.get("scheduler") if isinstance(ipvs, dict) else None
     return ("nf_conntrack", "ip_vs", f"ip_vs_{scheduler or 'rr'}")

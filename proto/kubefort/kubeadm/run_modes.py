@@ -17,14 +17,24 @@ VIP = "kubefort-vip"
 
 def run_modes(spec: NodeSpec) -> dict[str, RunMode]:
     """Return the run mode of each component on the host, by name. Ordinary pods are not included."""
-    chosen = list(control_plane_of(spec.cluster) if spec.is_control_plane else ())
-    chosen += [PROXY] if runs_proxy(spec) else []
-    chosen += [spec.balancer.kind] if spec.balancer else []
-    runs_vip = spec.vips or holds_service_addresses(spec)
-    services = [*SERVICES, *([VIP] if runs_vip else [])]
-    services += [bgp.COMPONENT] if bgp.peers_of(spec.cluster.bgp, spec.node) else []
-    modes = {name: spec.cluster.component(name).run_mode for name in chosen}
-    return {**modes, **dict.fromkeys(services, "systemd")}
+    configurable: list[str] = []
+    if spec.is_control_plane:
+        configurable += control_plane_of(spec.cluster)
+    if runs_proxy(spec):
+        configurable.append(PROXY)
+    if spec.balancer:
+        configurable.append(spec.balancer.kind)
+
+    units = list(SERVICES)
+    if spec.vips or holds_service_addresses(spec):
+        units.append(VIP)
+    if bgp.peers_of(spec.cluster.bgp, spec.node):
+        units.append(bgp.COMPONENT)
+
+    modes = {name: spec.cluster.component(name).run_mode for name in configurable}
+    for unit in units:
+        modes[unit] = "systemd"
+    return modes
 
 
 def holds_service_addresses(spec: NodeSpec) -> bool:

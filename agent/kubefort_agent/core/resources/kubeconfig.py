@@ -80,7 +80,9 @@ class Kubeconfig(Resource):
 
     def document(self, ca: bytes, certificate: bytes, key: bytes) -> dict[str, Any]:
         """Return the content of the kubeconfig, with user and context names in kubeadm's format."""
-        config = kubeconfig(self.cluster_name, self.server, self.certificate.common_name, ca, certificate, key)
+        config = kubeconfig(
+            self.cluster_name, self.server, self.certificate.common_name, ca=ca, certificate=certificate, key=key
+        )
         if self.uses_pem_file:
             pem = str(self.certificate.path)
             config["users"][0]["user"] = {"client-certificate": pem, "client-key": pem}

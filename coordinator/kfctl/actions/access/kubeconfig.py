@@ -19,7 +19,7 @@ ADMIN = "kubernetes-admin"
 
 def render(cluster: str, server: str, ca: str, certificate: str, key: str, user: str = ADMIN) -> str:
     """Render a kubeconfig in the format of kubeadm's admin.conf. `ca`, `certificate` and `key` are PEM."""
-    document = kubeconfig(cluster, server, user, ca.encode(), certificate.encode(), key.encode())
+    document = kubeconfig(cluster, server, user, ca=ca.encode(), certificate=certificate.encode(), key=key.encode())
     return kubectl_yaml.dump(document, sort_keys=False)
 
 

@@ -80,7 +80,9 @@ def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
     """Return (version, blocker) for each bundle newer than the cluster. The blocker is "" if the upgrade is allowed."""
     newer = sorted((parse(bundle) for bundle in bundles), key=rules.sort_key)
     return [
-        (str(each), rules.blocker(current, each)) for each in newer if rules.sort_key(each) > rules.sort_key(current)
+        (str(each), rules.blocker(current, each) or "")
+        for each in newer
+        if rules.sort_key(each) > rules.sort_key(current)
     ]
 
 

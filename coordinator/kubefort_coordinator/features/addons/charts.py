@@ -132,7 +132,7 @@ async def _download(coordinator: Coordinator, cluster: Cluster, addon: Addon) ->
     import httpx  # after the Kubernetes client, which imports less of it
 
     assert isinstance(addon, Named)
-    through = proxy_for(addon.url, proxy) or None
+    through = proxy_for(addon.url, proxy)
     plain = {"Accept-Encoding": "identity"}
     try:
         async with (

@@ -38,7 +38,7 @@ class Helm:
 
     def connect(self, server: str, ca: bytes, certificate: bytes, key: bytes) -> None:
         """Write the kubeconfig. The certificates and the key are PEM."""
-        config = kubeconfig("cluster", server, "user", ca, certificate, key)
+        config = kubeconfig("cluster", server, "user", ca=ca, certificate=certificate, key=key)
         self._write("kubeconfig", document.encode(config))
 
     def load(self, chart: bytes, values: Sequence[str]) -> None:

@@ -58,7 +58,8 @@ def evident(coordinator: Coordinator, host: HostRecord) -> str:
         return ""
     planes = (plane for plane in coordinator.hosts.control_planes() if coordinator.sessions.facts_of(plane.name))
     anchors = (host.address, *(plane.address for plane in planes if not is_lost(coordinator, plane)))
-    subnets = {network_of(anchor, facts.networks) for anchor in anchors} - {""}
+    anchor_subnets = [network_of(anchor, facts.networks) for anchor in anchors]
+    subnets = {subnet for subnet in anchor_subnets if subnet is not None}
     found = [each for each in gained(coordinator, host) if network_of(each, subnets)]
     is_proven = coordinator.sessions.session(host.name).source in found or connects_locally(coordinator, host.name)
     return found[0] if len(found) == 1 and is_proven else ""

@@ -108,7 +108,7 @@ class Bucket:
     def _proxy(self) -> dict[str, Any]:
         """Return the arguments of urllib3's ProxyManager, or nothing. Its URL has no login, because errors quote it."""
         try:
-            parts = urlsplit(proxy_for(self.settings.endpoint, self.environment))
+            parts = urlsplit(proxy_for(self.settings.endpoint, self.environment) or "")
             if not parts.scheme:
                 return {}
             if parts.scheme not in ("http", "https") or parts.port == 0:

@@ -51,7 +51,7 @@ def check(arguments: PowerSettingsArguments, coordinator: Coordinator) -> None:
     changed = {coordinator.records.require_host(name).name: bmc for name, bmc in arguments.bmcs.items()}
     found = [*bmc_errors(kept | changed), *(fencing_errors(arguments.fencing) if arguments.fencing else ())]
     if found:
-        raise InvalidInput("; ".join(map(": ".join, found)), "fix cluster.yaml and re-run the command")
+        raise InvalidInput("; ".join(map(str, found)), "fix cluster.yaml and re-run the command")
 
 
 def title(arguments: PowerSettingsArguments) -> str:

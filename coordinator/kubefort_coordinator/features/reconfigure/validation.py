@@ -60,7 +60,7 @@ def _try_files(coordinator: Coordinator, old: Cluster, new: Cluster) -> None:
     """Raise Refused if a binary rejects a configuration file that changes. Other files must not block a repair."""
     stored = coordinator.pki.stored_file
     name = file_probe.SCHEDULER
-    is_new = file_probe.of_scheduler(new, stored) not in ("", file_probe.of_scheduler(old, stored))
+    is_new = file_probe.of_scheduler(new, stored) not in (None, file_probe.of_scheduler(old, stored))
     changes = msgspec.structs.replace(
         new,
         components={name: new.component(name)} if is_new else {},

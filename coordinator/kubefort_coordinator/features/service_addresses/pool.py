@@ -131,7 +131,8 @@ async def consequences(arguments: ServicePoolArguments, coordinator: Coordinator
 def _on_link(arguments: ServicePoolArguments, coordinator: Coordinator) -> Iterator[str]:
     ranges = arguments.pool.ranges("bgp") if arguments.pool else ()
     facts = {host.address: coordinator.sessions.facts_of(host.name) for host in coordinator.records.hosts()}
-    networks = {network_of(address, each.networks) for address, each in facts.items() if each and ranges} - {""}
+    host_networks = [network_of(address, each.networks) for address, each in facts.items() if each and ranges]
+    networks = {network for network in host_networks if network is not None}
     for text in ranges:
         if network := network_of(str(parse_range(text).first), networks):
             yield f"clients in {network} cannot reach {text}: no node answers ARP for the addresses of a BGP pool"

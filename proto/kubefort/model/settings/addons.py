@@ -93,7 +93,10 @@ class Addon(Document, frozen=True):
     @property
     def files(self) -> tuple[str, ...]:
         """Return the paths or references of the files that the operator provides."""
-        return (*self.manifests, *self.values_files, *([self.chart.path] if self.chart and self.chart.path else []))
+        files = [*self.manifests, *self.values_files]
+        if self.chart and self.chart.path:
+            files.append(self.chart.path)
+        return tuple(files)
 
 
 class AddonArguments(Document, frozen=True):
@@ -115,23 +118,25 @@ class AddonArguments(Document, frozen=True):
     core: bool = False
 
 
-def api_versions_of(found: Object) -> list[str]:
+def api_versions_of(api_object: Object) -> list[str]:
     """Return what a CRD or an APIService adds to Helm's Capabilities.APIVersions; nothing for other objects."""
-    spec = found.get("spec")
+    kind = api_object.get("kind")
+    spec = api_object.get("spec")
     if not isinstance(spec, dict):
         return []
-    if found.get("kind") == "APIService":
+    if kind == "APIService":
         return [f"{spec.get('group')}/{spec.get('version')}"]
     names = spec.get("names")
     versions = spec.get("versions")
-    if found.get("kind") != "CustomResourceDefinition" or not isinstance(names, dict) or not isinstance(versions, list):
+    if kind != "CustomResourceDefinition" or not isinstance(names, dict) or not isinstance(versions, list):
         return []
-    served = (
-        f"{spec.get('group')}/{version.get('name')}"
-        for version in versions
-        if isinstance(version, dict) and version.get("served")
-    )
-    return [api for version in served for api in (version, f"{version}/{names.get('kind')}")]
+    api_versions = []
+    for version in versions:
+        if isinstance(version, dict) and version.get("served"):
+            group_version = f"{spec.get('group')}/{version.get('name')}"
+            api_versions.append(group_version)
+            api_versions.append(f"{group_version}/{names.get('kind')}")
+    return api_versions
 
 
 def substitute(text: str, variables: Mapping[str, str]) -> str:

@@ -4,7 +4,7 @@ The description is the docstring below the field, in Markdown, with links relati
 "Example:" and a value in YAML. The template, the reference page, the JSON Schema and `kfctl apply` follow from these.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Literal, NamedTuple, get_type_hints
 
 from kubefort.model.document import Document
@@ -118,12 +118,22 @@ class ComponentSettings(Document, frozen=True):
 
     def flag(self, name: str, default: str = "") -> str:
         """Return the last value of a flag in `extraArgs`, or `default` if it has none."""
-        return (default, *flag_values(self.extra_args.get(name)))[-1]
+        values = flag_values(self.extra_args.get(name))
+        return values[-1] if values else default
 
 
 def flag_values(value: FlagValue) -> tuple[str, ...]:
     """Return one value for each time that the flag appears on the command line."""
-    return (value,) if isinstance(value, str) else value or ()
+    if value is None:
+        return ()
+    if isinstance(value, str):
+        return (value,)
+    return value
+
+
+def as_flag_value(values: Sequence[str]) -> FlagValue:
+    """Return one value as a string, and the values of a repeated flag as a tuple."""
+    return values[0] if len(values) == 1 else tuple(values)
 
 
 def arguments(flags: Mapping[str, FlagValue]) -> tuple[tuple[str, str], ...]:
@@ -314,7 +324,7 @@ class Setting(NamedTuple):
         on_hosts: Whether hosts get the value in their spec. If not, only the coordinator acts on it.
         public: Whether every role sees the value in full, because it cannot hold a credential.
         adopt: Whether `kfctl adopt --config` accepts another value than the one that it discovered.
-        kept: Why a list keeps its entries if a complete cluster.yaml omits it. Otherwise it gets its default.
+        kept: Why a list keeps its entries if a complete cluster.yaml omits it. With None, it gets its default.
     """
 
     change: Literal["never", "at-once", "rollout", "operation"] = "never"
@@ -323,7 +333,7 @@ class Setting(NamedTuple):
     on_hosts: bool = True
     public: bool = False
     adopt: bool = False
-    kept: str = ""
+    kept: str | None = None
 
 
 _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
@@ -499,7 +509,7 @@ class Cluster(Document, frozen=True):
     @property
     def external_cas(self) -> tuple[CAName, ...]:
         """Return the CAs whose private key is not available in the cluster."""
-        return tuple(name for name, given in self.certificate_authorities.items() if not given.key_file)
+        return tuple(name for name, ca in self.certificate_authorities.items() if not ca.key_file)
 
     @property
     def all_addons(self) -> tuple[Addon, ...]:
@@ -512,13 +522,15 @@ class Cluster(Document, frozen=True):
 
     @property
     def with_basic_addons(self) -> tuple[Addon, ...]:
-        """Return `addons` and the basic ones that it lacks.
-
-        Those go first, because the others may need volumes, unless the others may provide the network or Services.
-        """
-        added = tuple(Addon(name) for name in named_addons.BASIC if all(addon.name != name for addon in self.addons))
-        has_network = self.pod_network == "routed" and self.kube_proxy.get("mode") != "none"
-        return (*added, *self.addons) if has_network else (*self.addons, *added)
+        """Return `addons` together with the basic add-ons that it lacks."""
+        listed_names = {addon.name for addon in self.addons}
+        basic = tuple(Addon(name) for name in named_addons.BASIC if name not in listed_names)
+        has_network_and_services = self.pod_network == "routed" and self.kube_proxy.get("mode") != "none"
+        if has_network_and_services:
+            # The listed add-ons may need the volumes that a basic one provides.
+            return (*basic, *self.addons)
+        # The basic add-ons need the network or the Services that a listed one may provide.
+        return (*self.addons, *basic)
 
     @property
     def may_replicate(self) -> bool:

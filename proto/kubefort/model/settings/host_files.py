@@ -7,7 +7,7 @@ coordinator and replaces its name with a reference, `stored:ID`. So settings, sp
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import TypeVar
 from urllib.parse import urlsplit
@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from kubefort.model import document
-from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, HostEntry, HostFile, Registry, Role
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, HostEntry, HostFile, Registry, Role, Volume
 from kubefort.model.settings.power import Bmc
 
 C = TypeVar("C", bound=Cluster)
@@ -26,7 +26,7 @@ MAX_BYTES = 256 * 1024
 STORED = "stored:"
 SECRET_PREFIX = "file-"  # noqa: S105
 _NODE_COMPONENTS = {"kubelet", "kube-proxy"}
-_KUBELET_DIRECTORIES = ("config-dir", "image-credential-provider-bin-dir")
+_KUBELET_DIRECTORY_FLAGS = ("config-dir", "image-credential-provider-bin-dir")
 _SECCOMP = "/var/lib/kubelet/seccomp/"
 """A pod on any node can name a profile in this directory, which is read when its container starts."""
 
@@ -49,48 +49,67 @@ def secret_name(source: str) -> str:
 def with_sources(cluster: C, change: Callable[[str], str]) -> C:
     """Return a copy of the cluster in which `change` has replaced every name of a file that the operator provides."""
 
-    def new(source: str) -> str:
-        return source and change(source)
+    def changed(source: str) -> str:
+        # An empty name means that there is no file.
+        return change(source) if source else source
 
     bgp = cluster.bgp
-    return replace(
-        cluster,
-        bgp=bgp and replace(bgp, peers=tuple(replace(p, password_file=new(p.password_file)) for p in bgp.peers)),
-        files=tuple(replace(file, source=new(file.source)) for file in cluster.files),
-        registries={
-            name: replace(each, ca_file=new(each.ca_file), password_file=new(each.password_file))
-            for name, each in cluster.registries.items()
-        },
-        proxy=cluster.proxy and replace(cluster.proxy, password_file=new(cluster.proxy.password_file)),
-    )
+    if bgp is not None:
+        peers = tuple(replace(peer, password_file=changed(peer.password_file)) for peer in bgp.peers)
+        bgp = replace(bgp, peers=peers)
+    files = tuple(replace(file, source=changed(file.source)) for file in cluster.files)
+    registries = {
+        name: replace(registry, ca_file=changed(registry.ca_file), password_file=changed(registry.password_file))
+        for name, registry in cluster.registries.items()
+    }
+    proxy = cluster.proxy
+    if proxy is not None:
+        proxy = replace(proxy, password_file=changed(proxy.password_file))
+    return replace(cluster, bgp=bgp, files=files, registries=registries, proxy=proxy)
 
 
 def sources(cluster: Cluster) -> tuple[str, ...]:
     """Return the names of all files that the operator provides, each once."""
-    found: dict[str, str] = {}
-    with_sources(cluster, lambda source: found.setdefault(source, source))
-    return tuple(found)
+    names: list[str] = []
+
+    def collect(source: str) -> str:
+        names.append(source)
+        return source
+
+    # Only the visit of each name matters here, and not the copy of the cluster.
+    with_sources(cluster, collect)
+    return tuple(dict.fromkeys(names))
 
 
 def bmc_sources(bmcs: Iterable[Bmc | None]) -> list[str]:
     """Return the names of the files of BMCs. They are not among `sources`, because no host may fetch them."""
-    return [source for bmc in bmcs if bmc for source in (bmc.password_file, bmc.ca_file) if source]
+    names = []
+    for bmc in bmcs:
+        if bmc is not None:
+            names += [source for source in (bmc.password_file, bmc.ca_file) if source]
+    return names
 
 
 def with_stored_bmcs(hosts: Iterable[HostEntry], stored: Mapping[str, str]) -> tuple[HostEntry, ...]:
     """Return the hosts with the references in `stored` in place of the names of their BMCs' files."""
 
-    def new(bmc: Bmc) -> Bmc:
-        password, ca = (stored.get(each, each) for each in (bmc.password_file, bmc.ca_file))
-        return replace(bmc, password_file=password, ca_file=ca)
+    def with_references(bmc: Bmc) -> Bmc:
+        password_file = stored.get(bmc.password_file, bmc.password_file)
+        ca_file = stored.get(bmc.ca_file, bmc.ca_file)
+        return replace(bmc, password_file=password_file, ca_file=ca_file)
 
-    return tuple(replace(host, bmc=new(host.bmc)) if host.bmc else host for host in hosts)
+    return tuple(replace(host, bmc=with_references(host.bmc)) if host.bmc else host for host in hosts)
 
 
 def mirror_logins(cluster: Cluster, name: str) -> dict[str, Registry]:
     """Return host → settings for those mirrors of the registry `name` that have credentials."""
-    hosts = (urlsplit(url).netloc for url in cluster.registries[name].mirrors)
-    return {host: found for host in hosts if (found := cluster.registries.get(host)) and found.username}
+    logins = {}
+    for url in cluster.registries[name].mirrors:
+        host = urlsplit(url).netloc
+        mirror = cluster.registries.get(host)
+        if mirror is not None and mirror.username:
+            logins[host] = mirror
+    return logins
 
 
 def users(cluster: Cluster, file: HostFile) -> set[str]:
@@ -98,27 +117,55 @@ def users(cluster: Cluster, file: HostFile) -> set[str]:
 
     A volume can give the file a second path.
     """
-    settings: dict[str, object] = {name: (each.extra_args, each.patch) for name, each in cluster.components.items()}
-    settings["kubelet"] = (settings.get("kubelet"), cluster.kubelet)
     path = PurePosixPath(file.path)
-    found = set(file.components)
-    for name, each in settings.items():
-        volumes = (volume for volume in cluster.component(name).extra_volumes if path.is_relative_to(volume.host_path))
-        paths = (path, *(volume.mount_path / path.relative_to(volume.host_path) for volume in volumes))
-        choices = b"|".join(re.escape(document.encode(str(one))[1:-1]) for one in paths)
-        if re.search(rb'["=,](' + choices + rb')[",:]', document.encode(each)):
-            found.add(name)
-    directories = filter(None, map(cluster.component("kubelet").flag, _KUBELET_DIRECTORIES))
-    return found | {"kubelet"} if any(map(path.is_relative_to, directories)) else found
+    settings_by_component: dict[str, list[object]] = {
+        name: [settings.extra_args, settings.patch] for name, settings in cluster.components.items()
+    }
+    settings_by_component.setdefault("kubelet", []).append(cluster.kubelet)
+
+    components = set(file.components)
+    for name, settings in settings_by_component.items():
+        if _mentions_path(settings, _visible_paths(path, cluster.component(name).extra_volumes)):
+            components.add(name)
+    # The kubelet reads every file in the directories that these flags name.
+    for flag in _KUBELET_DIRECTORY_FLAGS:
+        directory = cluster.component("kubelet").flag(flag)
+        if directory and path.is_relative_to(directory):
+            components.add("kubelet")
+    return components
+
+
+def _visible_paths(path: PurePosixPath, volumes: Iterable[Volume]) -> list[PurePosixPath]:
+    """Return the path of a file on the host, and the paths at which these volumes mount it."""
+    paths = [path]
+    for volume in volumes:
+        if path.is_relative_to(volume.host_path):
+            paths.append(volume.mount_path / path.relative_to(volume.host_path))
+    return paths
+
+
+def _mentions_path(settings: object, paths: Sequence[PurePosixPath]) -> bool:
+    """Return whether a string anywhere in `settings` is one of the paths, or has one between delimiters.
+
+    The search runs over the JSON of the settings. It finds "PATH", "--flag=PATH", "PATH,KEY" and "CERT,PATH:DOMAIN".
+    """
+    encoded_settings = document.encode(settings)
+    for path in paths:
+        # The path is escaped as in JSON, without its quotes.
+        encoded_path = document.encode(str(path))[1:-1]
+        if re.search(rb'["=,]' + re.escape(encoded_path) + rb'[",:]', encoded_settings):
+            return True
+    return False
 
 
 def files_for(cluster: Cluster, role: Role) -> tuple[HostFile, ...]:
     """Return the files of a host. A worker gets only the ones that it needs, because files can hold secrets."""
-    return tuple(
-        file
-        for file in cluster.files
-        if role == CONTROL_PLANE
-        or file.all_hosts
-        or file.path.startswith(_SECCOMP)
-        or _NODE_COMPONENTS & users(cluster, file)
-    )
+    if role == CONTROL_PLANE:
+        return tuple(cluster.files)
+    return tuple(file for file in cluster.files if _is_needed_on_workers(cluster, file))
+
+
+def _is_needed_on_workers(cluster: Cluster, file: HostFile) -> bool:
+    if file.all_hosts or file.path.startswith(_SECCOMP):
+        return True
+    return not _NODE_COMPONENTS.isdisjoint(users(cluster, file))

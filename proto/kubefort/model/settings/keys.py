@@ -81,8 +81,5 @@ READERS: tuple[Reader, ...] = (
 def restarted_for(keys: Iterable[Key]) -> tuple[str, ...]:
     """Return the components that must restart to load new versions of `keys`."""
     secrets = {secret for key in keys for secret in SECRETS[key]}
-    return tuple(
-        dict.fromkeys(
-            reader.name for reader in READERS if reader.reload_method == "restart" and reader.secret in secrets
-        )
-    )
+    names = [reader.name for reader in READERS if reader.reload_method == "restart" and reader.secret in secrets]
+    return tuple(dict.fromkeys(names))

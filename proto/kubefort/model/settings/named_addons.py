@@ -47,10 +47,16 @@ class Named(Addon, frozen=True):
 
     @property
     def base_values(self) -> dict[str, object]:
-        return self.defaults | ({"args": self.arguments} if self.arguments else {})
+        values = dict(self.defaults)
+        if self.arguments:
+            values["args"] = self.arguments
+        return values
 
 
-_WITHOUT_WORKERS = [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists", "effect": "NoSchedule"}]
+_CONTROL_PLANE_TOLERATIONS = [
+    {"key": "node-role.kubernetes.io/control-plane", "operator": "Exists", "effect": "NoSchedule"}
+]
+"""These let an add-on run in a cluster without workers."""
 _BUSYBOX = "docker.io/library/busybox"
 _BUSYBOX_TAG = "1.37.0"
 KNOWN = {
@@ -59,7 +65,7 @@ KNOWN = {
         chart=Chart(repository="https://kubernetes-sigs.github.io/metrics-server", name="metrics-server"),
         version="3.13.1",
         defaults={
-            "tolerations": _WITHOUT_WORKERS,
+            "tolerations": _CONTROL_PLANE_TOLERATIONS,
             # Its emptyDir, which holds a certificate that it generates, would stop every scheduled reboot.
             "podAnnotations": {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"},
         },
@@ -72,7 +78,7 @@ KNOWN = {
             "storageClass": {"name": LOCAL_PATH, "defaultClass": True},
             "nodePathMap": [{"node": "DEFAULT_PATH_FOR_NON_LISTED_NODES", "paths": ["/var/lib/local-path"]}],
             "helperImage": {"repository": _BUSYBOX, "tag": _BUSYBOX_TAG},
-            "tolerations": _WITHOUT_WORKERS,
+            "tolerations": _CONTROL_PLANE_TOLERATIONS,
         },
         images=(f"{_BUSYBOX}:{_BUSYBOX_TAG}",),  # only a ConfigMap names the helper pod's image
     ),
@@ -86,39 +92,53 @@ KNOWN = {
 }
 
 
-def known(addon: Addon) -> Named | None:
-    """Return what an entry's name stands for, unless the entry has a source of its own."""
-    return None if addon.manifests or addon.chart else KNOWN.get(addon.name)
+def definition_of(addon: Addon) -> Named | None:
+    """Return what an entry's name stands for, or None if the name is unknown or the entry has a source of its own."""
+    if addon.manifests or addon.chart:
+        return None
+    return KNOWN.get(addon.name)
 
 
 def pinned(addon: Addon) -> Addon:
     """Return an entry as the cluster stores it: with the version and the namespace that its name stands for."""
-    if (found := known(addon)) is None:
+    definition = definition_of(addon)
+    if definition is None:
         return addon
-    namespace = "kube-system" if addon.namespace == "default" else addon.namespace  # `profile: cis` exempts it
-    return replace(
-        addon, namespace=namespace, version=addon.version or found.version, sha256=addon.sha256 or found.sha256
-    )
+    # `profile: cis` exempts kube-system from Pod Security admission.
+    namespace = "kube-system" if addon.namespace == "default" else addon.namespace
+    version = addon.version or definition.version
+    return replace(addon, namespace=namespace, version=version, sha256=addon.sha256 or definition.sha256)
 
 
 def resolve(addon: Addon, *, self_signed_kubelets: bool, has_network: bool) -> Addon:
-    """Return an entry with the source that its name stands for. Without `has_network`, its pods may not start yet."""
-    if (found := known(addon)) is None:
+    """Return an entry with the chart or URL that its name stands for. Any other entry is returned as it is.
+
+    Without `has_network`, the add-on's pods may not be able to start yet, so its installation does not wait for them.
+    """
+    definition = definition_of(addon)
+    if definition is None:
         return addon
     addon = pinned(addon)
+    chart = replace(definition.chart, version=addon.version) if definition.chart else None
+    skips_kubelet_verification = self_signed_kubelets and addon.name == METRICS_SERVER
+    with_operators_fields = replace(definition, **asdict(addon))
     return replace(
-        replace(found, **asdict(addon)),
-        chart=found.chart and replace(found.chart, version=addon.version),
-        url=found.url.format(f"v{addon.version.removeprefix('v')}"),
+        with_operators_fields,
+        chart=chart,
+        url=definition.url.format(f"v{addon.version.removeprefix('v')}"),
         wait=addon.wait and has_network,
-        images=(*found.images, *addon.images),
-        arguments=("--kubelet-insecure-tls",) if self_signed_kubelets and addon.name == METRICS_SERVER else (),
+        images=(*definition.images, *addon.images),
+        arguments=("--kubelet-insecure-tls",) if skips_kubelet_verification else (),
     )
 
 
 def modules(addons: Iterable[Addon]) -> tuple[str, ...]:
     """Return the kernel modules that these entries of `addons` need on every host."""
-    return tuple(name for found in map(known, addons) if found for name in found.modules)
+    names: list[str] = []
+    for addon in addons:
+        if definition := definition_of(addon):
+            names += definition.modules
+    return tuple(names)
 
 
 def is_enforcer(addon: Addon) -> bool:

@@ -22,6 +22,7 @@ _ADDRESS = re.compile(
     r"(/redfish/v1/Systems/\w[-\w.:]{0,127})?/?",
     re.ASCII,
 )
+_DEFAULT_PORTS = {"redfish": 443, "ipmi": 623}
 _PLACEHOLDERS = (
     "03000200040005000006000700080009",
     "12345678123456789012cddeefaabbcc",
@@ -93,16 +94,25 @@ class BmcAddress(NamedTuple):
 
 def parse_address(address: str) -> BmcAddress | None:
     """Return the parts of a BMC's address, or None if the address is not valid."""
-    if (found := _ADDRESS.fullmatch(address)) is None:
+    match = _ADDRESS.fullmatch(address)
+    if match is None:
         return None
-    protocol, host, port, system = found.groups("")
-    parts = BmcAddress(protocol, host.strip("[]"), int(port or (443 if protocol == "redfish" else 623)), system)
-    try:
-        if re.fullmatch(r"[0-9.]+|\[.*", host):  # the resolver would read 010.0.0.1 as 8.0.0.1
-            ipaddress.ip_address(parts.host)
-    except ValueError:
+    protocol, written_host, written_port, system = match.groups(default="")
+    host = written_host.strip("[]")
+    port = int(written_port) if written_port else _DEFAULT_PORTS[protocol]
+    if not 1 <= port <= 65535:
         return None
-    return parts if 0 < parts.port < 65536 and not (system and protocol == "ipmi") else None
+    if system and protocol == "ipmi":
+        return None
+
+    # What looks like an IP address must be a valid one: the resolver would read 010.0.0.1 as 8.0.0.1.
+    looks_like_ip_address = written_host.startswith("[") or re.fullmatch(r"[0-9.]+", written_host)
+    if looks_like_ip_address:
+        try:
+            ipaddress.ip_address(host)
+        except ValueError:
+            return None
+    return BmcAddress(protocol, host, port, system)
 
 
 def uuid_forms(text: str) -> frozenset[str]:
@@ -116,9 +126,12 @@ def uuid_forms(text: str) -> frozenset[str]:
         given = UUID(text)
     except ValueError:
         return frozenset()
-    forms = {UUID(bytes=each) for each in (given.bytes, given.bytes_le)}
+    # The text may be in any of the orders, so the two reversals are combined. `bytes_le` is the one of SMBIOS.
+    forms = {given, UUID(bytes=given.bytes_le)}
     forms |= {UUID(bytes=form.bytes[::-1]) for form in forms}
     forms |= {UUID(bytes=form.bytes_le) for form in forms}
-    if len(set(given.bytes)) <= 2 or any(form.hex in _PLACEHOLDERS for form in forms):
+    # A filler such as all 00 or all FF has at most two different bytes.
+    is_filler = len(set(given.bytes)) <= 2
+    if is_filler or any(form.hex in _PLACEHOLDERS for form in forms):
         return frozenset()
     return frozenset(map(str, forms))

@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
+from typing import NamedTuple
 
 import msgspec
 
-from kubefort.model.settings.cluster import Cluster, ComponentSettings, arguments, flag_values
+from kubefort.model.settings.cluster import Cluster, ComponentSettings, arguments, as_flag_value, flag_values
 from kubefort.model.versions import parse
 
 _LOGGING = dict.fromkeys(  # kubernetes#112120
@@ -226,77 +227,117 @@ Gates = Mapping[str, int]
 """Feature gates that the table lacks → the minor version whose binary did not know the gate."""
 
 
-def in_version(cluster: Cluster, version: str = "", gates: Gates | None = None) -> Cluster:
+_RemovedValues = Mapping[str, Mapping[str, int]]
+"""A table in the form of REMOVED_VALUES."""
+
+
+class _RemovedArgument(NamedTuple):
+    """A removed item of a flag's list, as it was written, or the whole flag if `item` is None."""
+
+    flag: str
+    item: str | None
+
+
+def is_removed(name: str, removed_in: Mapping[str, int], minor: int) -> bool:
+    """Return whether Kubernetes 1.`minor` rejects `name`. `removed_in` maps names to the first version that does."""
+    return name in removed_in and removed_in[name] <= minor
+
+
+def in_version(cluster: Cluster, version: str | None = None, gates: Gates | None = None) -> Cluster:
     """Return the cluster at `version` (default: its own), without the extra arguments that this version has removed."""
     version = version or cluster.kubernetes_version
     minor = parse(version).minor
-    values = _values(gates)
-    components = {name: _known(name, settings, minor, values) for name, settings in cluster.components.items()}
-    documents = {name: _known_gates(getattr(cluster, name), minor, values) for name in ("kubelet", "kube_proxy")}
-    return msgspec.structs.replace(cluster, kubernetes_version=version, components=components, **documents)
-
-
-def _values(gates: Gates | None) -> Mapping[str, Gates]:
-    return (
-        {**REMOVED_VALUES, "feature-gates": {**gates, **REMOVED_VALUES["feature-gates"]}} if gates else REMOVED_VALUES
+    removed_values = _removed_values(gates)
+    components = {
+        name: _without_removed_arguments(name, settings, minor, removed_values)
+        for name, settings in cluster.components.items()
+    }
+    return msgspec.structs.replace(
+        cluster,
+        kubernetes_version=version,
+        components=components,
+        kubelet=_without_removed_gates(cluster.kubelet, minor, removed_values["feature-gates"]),
+        kube_proxy=_without_removed_gates(cluster.kube_proxy, minor, removed_values["feature-gates"]),
     )
 
 
-def _known_gates(document: dict[str, object], minor: int, values: Mapping[str, Gates]) -> dict[str, object]:
+def _removed_values(gates: Gates | None) -> _RemovedValues:
+    """Return REMOVED_VALUES, together with the feature gates that a binary did not know."""
+    if not gates:
+        return REMOVED_VALUES
+    all_gates = {**gates, **REMOVED_VALUES["feature-gates"]}
+    return {**REMOVED_VALUES, "feature-gates": all_gates}
+
+
+def _without_removed_gates(document: dict[str, object], minor: int, removed_in: Gates) -> dict[str, object]:
+    """Return a KubeletConfiguration or KubeProxyConfiguration without the gates that Kubernetes 1.`minor` lacks."""
     gates = document.get("featureGates")
-    removed = values["feature-gates"]
     if not isinstance(gates, dict):
         return document
-    return {
-        **document,
-        "featureGates": {name: on for name, on in gates.items() if removed.get(name, minor + 1) > minor},
-    }
+    remaining = {name: enabled for name, enabled in gates.items() if not is_removed(name, removed_in, minor)}
+    return {**document, "featureGates": remaining}
 
 
 def unknown(cluster: Cluster, version: str, gates: Gates | None = None) -> list[str]:
     """Describe each of the cluster's extra arguments that `version` has removed."""
     minor = parse(version).minor
-    values = _values(gates)
-    return [
-        f"--{flag}{part and '='}{part} of {name}"
-        for name, settings in cluster.components.items()
-        for flag, part in _unknown(name, settings, minor, values)
-    ] + [
-        f"featureGates.{gate} of {name}"
-        for name, document in (("kubelet", cluster.kubelet), ("kube-proxy", cluster.kube_proxy))
-        if isinstance(given := document.get("featureGates"), dict)
-        for gate in given
-        if values["feature-gates"].get(gate, minor + 1) <= minor
-    ]
+    removed_values = _removed_values(gates)
+    descriptions = []
+    for component, settings in cluster.components.items():
+        for flag, item in _removed_arguments(component, settings, minor, removed_values):
+            argument = f"--{flag}={item}" if item else f"--{flag}"
+            descriptions.append(f"{argument} of {component}")
+
+    for component, document in (("kubelet", cluster.kubelet), ("kube-proxy", cluster.kube_proxy)):
+        given_gates = document.get("featureGates")
+        if not isinstance(given_gates, dict):
+            continue
+        for gate in given_gates:
+            if is_removed(gate, removed_values["feature-gates"], minor):
+                descriptions.append(f"featureGates.{gate} of {component}")
+    return descriptions
 
 
 def removed_from_etcd(cluster: Cluster, version: tuple[int, ...]) -> list[str]:
     """Return the cluster's extra arguments of etcd that etcd `version` is known to reject."""
-    patterns = [each for since, found in REMOVED_ETCD_FLAGS.items() if version >= since for each in found]
+    patterns: list[str] = []
+    for removed_in, removed_patterns in REMOVED_ETCD_FLAGS.items():
+        if version >= removed_in:
+            patterns += removed_patterns
     given = dict(arguments(cluster.component("etcd").extra_args))
     return [f"--{flag}" for flag in given if any(fnmatchcase(flag, pattern) for pattern in patterns)]
 
 
-def _unknown(
-    component: str, settings: ComponentSettings, minor: int, values: Mapping[str, Gates]
-) -> Iterator[tuple[str, str]]:
-    """Yield (flag, list item) for each removed argument. The item is "" if the whole flag was removed."""
+def _removed_arguments(
+    component: str, settings: ComponentSettings, minor: int, removed_values: _RemovedValues
+) -> Iterator[_RemovedArgument]:
+    """Yield the flags and list items in a component's extra arguments that Kubernetes 1.`minor` rejects."""
     for flag, value in arguments(settings.extra_args):
-        if REMOVED_FLAGS.get(component, {}).get(flag, minor + 1) <= minor:
-            yield flag, ""
-        for part in value.split(","):
-            if values.get(flag, {}).get(part.partition("=")[0].strip(), minor + 1) <= minor:
-                yield flag, part
+        if is_removed(flag, REMOVED_FLAGS.get(component, {}), minor):
+            yield _RemovedArgument(flag, item=None)
+        for item in value.split(","):
+            name = item.partition("=")[0].strip()
+            if is_removed(name, removed_values.get(flag, {}), minor):
+                yield _RemovedArgument(flag, item)
 
 
-def _known(component: str, settings: ComponentSettings, minor: int, table: Mapping[str, Gates]) -> ComponentSettings:
-    removed = set(_unknown(component, settings, minor, table))
+def _without_removed_arguments(
+    component: str, settings: ComponentSettings, minor: int, removed_values: _RemovedValues
+) -> ComponentSettings:
+    """Return the settings without the removed flags and list items. A flag whose list becomes empty is dropped too."""
+    removed = set(_removed_arguments(component, settings, minor, removed_values))
     extra_args = dict(settings.extra_args)
-    for flag in {flag for flag, _ in removed}:
-        given = () if (flag, "") in removed else flag_values(extra_args[flag])
-        values = [",".join(part for part in each.split(",") if (flag, part) not in removed) for each in given]
-        if remaining := tuple(filter(None, values)):
-            extra_args[flag] = remaining if len(remaining) > 1 else remaining[0]
+    for flag in {argument.flag for argument in removed}:
+        if _RemovedArgument(flag, item=None) in removed:
+            del extra_args[flag]
+            continue
+        remaining_values = []
+        for value in flag_values(extra_args[flag]):
+            remaining = ",".join(item for item in value.split(",") if _RemovedArgument(flag, item) not in removed)
+            if remaining:
+                remaining_values.append(remaining)
+        if remaining_values:
+            extra_args[flag] = as_flag_value(remaining_values)
         else:
             del extra_args[flag]
     return msgspec.structs.replace(settings, extra_args=extra_args)

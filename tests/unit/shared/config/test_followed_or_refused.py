@@ -138,4 +138,4 @@ def test_running_cluster_cannot_move_its_data() -> None:
 )
 def test_no_proxy(url: str, direct: Any) -> None:
     variables = {"https_proxy": "p:1", "NO_PROXY": "a.example, .b.example,c.example:9000,10.0.0.0/8,fd00::/64,"}
-    assert http_proxy.proxy_for(f"https://{url}", variables) == ("" if direct else "http://p:1")
+    assert http_proxy.proxy_for(f"https://{url}", variables) == (None if direct else "http://p:1")

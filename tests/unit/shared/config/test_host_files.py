@@ -127,4 +127,4 @@ def test_credentials_that_displace_a_mirrors_are_a_warning(mirrored: str) -> Non
     assert [*host_files.warnings(Cluster("v1.34.3", registries=registries))] == []
     registries["docker.io"] = Registry(registries.get("docker.io", Registry()).mirrors, username="b", password_file="b")
     found = host_files.warnings(Cluster("v1.34.3", registries=registries))
-    assert [path for path, _ in found] == ["registries.docker.io.username"]
+    assert [problem.path for problem in found] == ["registries.docker.io.username"]

@@ -32,7 +32,7 @@ from kubefort.model.versions import parse
 )
 def test_version_skew_policy(current: str, target: str, kubelets: tuple[str, ...], words: str) -> None:
     found = blocker(parse(current), parse(target), [(f"w{n}", parse(v)) for n, v in enumerate(kubelets)])
-    assert (words in found) if words else found == ""
+    assert (words in (found or "")) if words else found is None
 
 
 def test_versions_sort_as_released() -> None:
@@ -110,6 +110,6 @@ def test_removed_feature_gates_and_admission_plugins_are_dropped() -> None:
 
 
 def test_untested_minor_version_gives_a_warning() -> None:
-    assert untested_version_warning(parse("v1.36.8")) == ""
+    assert untested_version_warning(parse("v1.36.8")) is None
     for version in ("v1.37.4", "v1.38.0", "v1.39.0"):
-        assert version in untested_version_warning(parse(version))
+        assert version in (untested_version_warning(parse(version)) or "")
