@@ -15,7 +15,7 @@ from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model import document
 from kubefort.model.settings.addons import API_HOST, API_PORT, POD_SUBNET, Addon, Chart, api_versions_of, substitute
 from kubefort.model.settings.cluster import Cluster
-from kubefort.model.settings.named_addons import Named
+from kubefort.model.settings.named_addons import NamedAddon
 from kubefort.model.versions import Version
 from kubefort.system.process import CommandFailed, run
 
@@ -67,7 +67,7 @@ class ClusterConfigFile:
     @property
     def repositories(self) -> tuple[str, ...]:
         found = (
-            addon.chart.repository if addon.chart else addon.url if isinstance(addon, Named) else ""
+            addon.chart.repository if addon.chart else addon.url if isinstance(addon, NamedAddon) else ""
             for addon in self.cluster.all_addons
         )
         return tuple(dict.fromkeys(filter(None, found)))
@@ -128,7 +128,7 @@ class Collector:
 
     def _install(self, addon: Addon, needs: AddonArtifacts, apis: set[str]) -> list[Use]:
         """Return the images of an installation, and add the APIs that it defines to `apis`."""
-        if isinstance(addon, Named) and addon.url:
+        if isinstance(addon, NamedAddon) and addon.url:
             if (name := addon.artifact_name) not in needs.charts:
                 self.note(f"downloading {addon.url}")
                 download(addon.url, needs.charts.setdefault(name, self.bundle / f"charts/{name}.yaml"), addon.sha256)

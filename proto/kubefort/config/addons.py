@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from kubefort.config.problem import ConfigProblem
 from kubefort.model.settings.addons import Addon, Chart
 from kubefort.model.settings.cluster import Cluster
-from kubefort.model.settings.named_addons import KNOWN, Named, definition_of
+from kubefort.model.settings.named_addons import KNOWN, NamedAddon, definition_of
 
 MAX_ADDONS = 100
 _MAX_NAME_LENGTH = 53
@@ -71,7 +71,7 @@ def _source_problems(path: str, addon: Addon) -> Iterator[ConfigProblem]:
         yield ConfigProblem(path, "values and valuesFiles require a chart")
 
 
-def _version_problems(path: str, addon: Addon, definition: Named) -> Iterator[ConfigProblem]:
+def _version_problems(path: str, addon: Addon, definition: NamedAddon) -> Iterator[ConfigProblem]:
     """Check `version` and `sha256` of an add-on that has only a name. `definition` is what that name stands for."""
     if addon.version and not re.fullmatch(_VERSION, addon.version):
         message = f"expected an exact version such as {definition.version}, found {addon.version!r}"

@@ -53,7 +53,7 @@ def with_kept(data: Object, current: Cluster, default: Cluster) -> tuple[Object,
     return filled, kept
 
 
-def everything(data: Mapping[str, Any], current: Cluster) -> Object:
+def all_keys(data: Mapping[str, Any], current: Cluster) -> Object:
     """Return the keys that the file sets if every omitted setting counts as written. The values mean nothing."""
     component_names = (*current.components, *(data.get("components") or ()))
     keys = _keys_of(Cluster)

@@ -122,7 +122,7 @@ def _violated_format(flag: str, value_type: str, value: str) -> str | None:
     return None if re.fullmatch(pattern, value) else description
 
 
-def doubts(cluster: Cluster) -> Iterator[UnconfirmedName]:
+def unconfirmed_names(cluster: Cluster) -> Iterator[UnconfirmedName]:
     """Yield the names that the table does not confirm. A cluster without a version may use those of any version."""
     minor = parse(cluster.kubernetes_version).minor if cluster.kubernetes_version else None
     for component, settings in cluster.components.items():
@@ -209,7 +209,7 @@ async def name_problems(cluster: Cluster, binary: Callable[[str], Path | None], 
     """
     only_warn = not strict and parse(cluster.kubernetes_version).minor > NEWEST
     problems = []
-    for name in doubts(cluster):
+    for name in unconfirmed_names(cluster):
         path = binary(_component_to_ask(name))
         is_accepted = await _ask_binary(path, name, cluster.component(name.component)) if path else None
         if is_accepted is None:

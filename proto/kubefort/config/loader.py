@@ -21,7 +21,7 @@ from kubefort.model.settings.host_files import is_stored
 from kubefort.model.settings.named_addons import KNOWN
 from kubefort.model.versions import minor_only, pinned
 
-Named = Mapping[str, Any]
+WrittenSettings = Mapping[str, Any]
 """The data of a cluster.yaml as it was written, without defaults. Its keys tell which settings the file sets."""
 
 _PLACEHOLDER_VERSION = "v1.36.0"
@@ -109,7 +109,7 @@ def problems(content: bytes | str, name: str, current: Cluster | None = None) ->
     return CheckedFile(file, errors, warnings)
 
 
-def _with_encryption_default(file: ClusterFile, data: Named) -> ClusterFile:
+def _with_encryption_default(file: ClusterFile, data: WrittenSettings) -> ClusterFile:
     """Turn encryptionAtRest off if the file omits it and sets the API server's encryption-provider-config instead."""
     configures_encryption = "encryption-provider-config" in file.component("kube-apiserver").extra_args
     if configures_encryption and "encryptionAtRest" not in data:
@@ -117,7 +117,7 @@ def _with_encryption_default(file: ClusterFile, data: Named) -> ClusterFile:
     return file
 
 
-def _validate_settings(file: ClusterFile, data: Named, current: Cluster | None) -> list[ConfigProblem]:
+def _validate_settings(file: ClusterFile, data: WrittenSettings, current: Cluster | None) -> list[ConfigProblem]:
     """Return the problems of the cluster that would result from the file: a new one, or `current` after the change."""
     if current:
         # The file need not list every host, so problems of the list as a whole do not count.
@@ -160,16 +160,16 @@ def _resolve_minor_version(source: strict_yaml.ParsedYaml, current: Cluster | No
         return None
 
 
-def with_kept(data: Named, current: Cluster) -> tuple[Named, list[complete.KeptSetting]]:
+def with_kept(data: WrittenSettings, current: Cluster) -> tuple[WrittenSettings, list[complete.KeptSetting]]:
     """Return a complete file with the current values of the settings that it may not omit, and those settings."""
     default = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
     return complete.with_kept(dict(data), current, default)
 
 
-def overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
+def overlay(current: Cluster, file: ClusterFile, explicit: WrittenSettings) -> Cluster:
     """Return the running cluster with the settings that the file sets. A complete file sets all."""
     if file.complete:
-        explicit = complete.everything(explicit, current)
+        explicit = complete.all_keys(explicit, current)
 
     changes = {}
     for name, value in _written_fields(file, Cluster, explicit).items():
@@ -187,7 +187,7 @@ def overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
     return msgspec.structs.replace(current, **changes)
 
 
-def _written_fields(settings: msgspec.Struct, kind: type[msgspec.Struct], written: Named) -> dict[str, Any]:
+def _written_fields(settings: msgspec.Struct, kind: type[msgspec.Struct], written: WrittenSettings) -> dict[str, Any]:
     """Return attribute name → value in `settings` for the fields of `kind` whose keys are in `written`."""
     return {
         field.name: getattr(settings, field.name)
@@ -218,7 +218,7 @@ def load(path: Path) -> tuple[ClusterFile, list[str]]:
     return parse(read(path), str(path))
 
 
-def explicit_settings(content: bytes, name: str) -> Named:
+def explicit_settings(content: bytes, name: str) -> WrittenSettings:
     """Return the settings that a valid cluster.yaml sets explicitly, without defaults."""
     source = strict_yaml.parse(content, name)
     kubeadm_forms.normalize(source)

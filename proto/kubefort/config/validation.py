@@ -45,7 +45,7 @@ from kubefort.model.settings.cluster import (
     Taint,
     VirtualIP,
 )
-from kubefort.model.settings.named_addons import Named
+from kubefort.model.settings.named_addons import NamedAddon
 from kubefort.model.text import is_number
 from kubefort.model.versions import minor_only, parse
 from kubefort.system import signatures
@@ -686,7 +686,7 @@ def _pod_network_problems(cluster: Cluster) -> Iterator[ConfigProblem]:
     if cluster.pod_mtu and cluster.pod_network != "routed":
         yield ConfigProblem("podMtu", "requires podNetwork: routed; set the MTU in your network plugin instead")
     # None of the add-ons that have only a name is a network plugin.
-    if cluster.pod_network == "manifest" and all(isinstance(addon, Named) for addon in cluster.all_addons):
+    if cluster.pod_network == "manifest" and all(isinstance(addon, NamedAddon) for addon in cluster.all_addons):
         yield ConfigProblem("podNetwork", "manifest requires addons; list the network plugin")
 
 

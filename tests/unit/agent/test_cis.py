@@ -12,7 +12,7 @@ import pytest
 import yaml
 from kubefort.config import loader
 from kubefort.config.cis import CHECKS, broken
-from kubefort.config.flag_check import doubts
+from kubefort.config.flag_check import unconfirmed_names
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, components_of
@@ -103,7 +103,7 @@ def test_every_check_of_a_setting_passes(minor: int, mode: str) -> None:
     file, warnings = load(profile="cis", kubernetesVersion=f"v1.{minor}.2", components=in_mode(mode))
     assert failed_settings(file.cluster()) == set()
     added = {name: ComponentSettings(extra_args={**hardening.flags(name, file)}) for name in CONTROL_PLANE_COMPONENTS}
-    assert [*doubts(Cluster(file.kubernetes_version, components=added))] == [], "this version lacks a flag"
+    assert [*unconfirmed_names(Cluster(file.kubernetes_version, components=added))] == [], "this version lacks a flag"
     assert len(warnings) == (not 23 <= minor <= int(DEFAULT.partition(".")[2])), "no Pod Security, or never run"
 
 

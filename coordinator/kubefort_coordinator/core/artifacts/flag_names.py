@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from kubefort.config import flag_probe
-from kubefort.config.flag_check import doubts, name_problems
+from kubefort.config.flag_check import name_problems, unconfirmed_names
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.document import encode
 from kubefort.model.settings.cluster import Cluster, HostKubelet
@@ -22,7 +22,7 @@ def require_known_flags(cluster: Cluster, bundles: Bundles) -> None:
 
     Call this within `off_loop.run`: it runs a bundle's binary with --help for each name that the table does not list.
     """
-    if not any(doubts(cluster)):
+    if not any(unconfirmed_names(cluster)):
         return
     binary = partial(bundles.executable, cluster.kubernetes_version)
     found = off_loop.result(encode(cluster), lambda: asyncio.run(name_problems(cluster, binary, strict=False)))

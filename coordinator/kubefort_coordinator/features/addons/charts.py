@@ -16,7 +16,7 @@ from kubefort.model.settings import addons
 from kubefort.model.settings.addons import HELM, Addon
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.settings.http_proxy import proxy_for
-from kubefort.model.settings.named_addons import Named
+from kubefort.model.settings.named_addons import NamedAddon
 from kubefort.system import paths, tls
 from msgspec.structs import replace
 
@@ -100,7 +100,7 @@ async def archive(coordinator: Coordinator, addon: Addon) -> bytes:
         if bundled := _from_bundles(coordinator, cluster, "chart", addon.artifact_name):
             found = _read(bundled)
         else:
-            seconds = NAMED_DOWNLOAD_S if isinstance(addon, Named) else None
+            seconds = NAMED_DOWNLOAD_S if isinstance(addon, NamedAddon) else None
             async with asyncio.timeout(seconds):
                 found = await _download(coordinator, cluster, addon)
     except (HelmFailed, Unavailable, OSError) as error:
@@ -131,7 +131,7 @@ async def _download(coordinator: Coordinator, cluster: Cluster, addon: Addon) ->
             return _read(await session.pull(addon.chart, proxy))
     import httpx  # after the Kubernetes client, which imports less of it
 
-    assert isinstance(addon, Named)
+    assert isinstance(addon, NamedAddon)
     through = proxy_for(addon.url, proxy)
     plain = {"Accept-Encoding": "identity"}
     try:

@@ -19,7 +19,7 @@ from kubefort.model.document import Object
 from kubefort.model.settings import addons
 from kubefort.model.settings.addons import Addon
 from kubefort.model.settings.cluster import Cluster
-from kubefort.model.settings.named_addons import Named
+from kubefort.model.settings.named_addons import NamedAddon
 from kubefort.model.text import abridged, one_line
 
 from kubefort_coordinator.core.context import Coordinator
@@ -35,7 +35,7 @@ def record_of(coordinator: Coordinator, addon: Addon) -> AddonRecord:
 def may_wait(coordinator: Coordinator, addon: Addon) -> bool:
     """Return whether an operation goes on if it cannot download the add-on: one by name that replaces nothing."""
     records = ADDON_TABLE.all(coordinator.records)
-    return isinstance(addon, Named) and not any(record.name == addon.name and record.objects for record in records)
+    return isinstance(addon, NamedAddon) and not any(record.name == addon.name and record.objects for record in records)
 
 
 def using_endpoint(coordinator: Coordinator) -> list[Addon]:
@@ -55,7 +55,7 @@ def removed(coordinator: Coordinator, wanted: Iterable[Addon]) -> list[AddonReco
 
 def digest(addon: Addon) -> str:
     """Return a digest of all that decides which objects the add-on has."""
-    named = (addon.artifact_name, addon.arguments) if isinstance(addon, Named) else ()
+    named = (addon.artifact_name, addon.arguments) if isinstance(addon, NamedAddon) else ()
     content = (addon.manifests, addon.chart, addon.namespace, addon.values_files, *named)
     return hashlib.sha256(document.encode(content)).hexdigest()[:16]
 

@@ -9,7 +9,7 @@ from typing import ClassVar
 from kubefort import findings
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.settings.addons import Addon
-from kubefort.model.settings.named_addons import RETRY, Named
+from kubefort.model.settings.named_addons import RETRY, NamedAddon
 from kubefort.model.text import abridged, format_names
 from msgspec.structs import replace
 
@@ -166,7 +166,7 @@ class WaitForAddon(_AddonPhase):
                     continue
                 if problem:
                     why = problem.message + (f" ({problem.detail})" if problem.detail else "")
-                    cannot_start = isinstance(addon, Named) and problem.reason == findings.ADDON_CANNOT_START.id
+                    cannot_start = isinstance(addon, NamedAddon) and problem.reason == findings.ADDON_CANNOT_START.id
                     if cannot_start and elapsed >= min(PULL_TIMEOUT_S, addon.timeout_seconds):
                         why = content.without_secrets(coordinator, addon, why)
                         warnings.append(f"{why}; fix the cause, then check with `kfctl status`")

@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import Any
 
 import msgspec
-from kubefort.config.loader import ClusterFile, Named
+from kubefort.config.loader import ClusterFile, WrittenSettings
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import canonical, split_endpoint
 from kubefort.kubeadm.names import BALANCERS, components_of
@@ -78,7 +78,7 @@ class Changes:
             self.note(path, msgspec.to_builtins(old), msgspec.to_builtins(new))
 
 
-def changes(cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named) -> Changes:
+def changes(cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings) -> Changes:
     """Return what `file` changes. `named` holds the settings that the file sets.
 
     Raises InvalidInput that lists every setting that cannot be changed.
@@ -107,7 +107,7 @@ def changes(cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, 
     return found
 
 
-def _immutable_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:
+def _immutable_errors(cluster: Cluster, file: ClusterFile, named: WrittenSettings) -> Iterator[str]:
     """Yield an error for each immutable setting that the file changes."""
     for each in msgspec.structs.fields(Cluster):
         setting = SETTINGS[each.name]
@@ -129,7 +129,7 @@ def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[s
             yield f"hosts: {entry.name} is a {host.role}: to change its role, {command}"
 
 
-def _pool_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:
+def _pool_errors(cluster: Cluster, file: ClusterFile, named: WrittenSettings) -> Iterator[str]:
     """Yield an error for each BGP pool that stays, but loses the last peer of one of its IP families."""
     old, new = ({":" in peer.address for peer in each.peers} if each else set() for each in (cluster.bgp, file.bgp))
     settings = (file if "serviceLoadBalancer" in named else cluster).service_load_balancer
@@ -139,7 +139,7 @@ def _pool_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[
 
 
 def _power_settings(
-    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named
+    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
 ) -> None:
     """Add the operation that records BMCs and `fencing`. It is first, because the others can wait for a dead host."""
     current = {host.name: host.bmc for host in members}
@@ -176,7 +176,7 @@ def _addresses(
 
 
 def _run_modes(
-    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named
+    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
 ) -> dict[str, RunMode]:
     """Add the convert operations. Return the cluster-wide run modes that remain to be recorded after them."""
     entries = {entry.name: entry for entry in file.hosts}
@@ -211,7 +211,7 @@ def _configure(
     cluster: Cluster,
     members: Sequence[HostRecord],
     file: ClusterFile,
-    named: Named,
+    named: WrittenSettings,
     modes: dict[str, RunMode],
 ) -> None:
     components: dict[str, ComponentSettings] = {}
@@ -241,7 +241,7 @@ def _configure(
 
 
 def _fields(
-    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named
+    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
 ) -> Iterator[tuple[str, object]]:
     """Yield the name and new value of each field that changes, or whose last change was interrupted."""
     for each in msgspec.structs.fields(Cluster):
@@ -271,7 +271,7 @@ def _displayed(name: str, value: Any) -> object:
 
 
 def _nodes(
-    found: Changes, members: Sequence[HostRecord], file: ClusterFile, named: Named
+    found: Changes, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
 ) -> Iterator[tuple[str, NodeChange]]:
     """Yield the label and taint changes of each host."""
     hosts = {host.name: host for host in members}
@@ -285,7 +285,7 @@ def _nodes(
 
 
 def _kubelets(
-    found: Changes, members: Sequence[HostRecord], file: ClusterFile, named: Named
+    found: Changes, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
 ) -> Iterator[tuple[str, HostKubelet]]:
     """Yield the new kubelet settings of each host whose own settings change."""
     current = {host.name: host.kubelet for host in members}
@@ -311,7 +311,7 @@ def _node_change(host: HostRecord, labels: dict[str, str], taints: tuple[Taint, 
     )
 
 
-def _service_pool(found: Changes, cluster: Cluster, file: ClusterFile, named: Named) -> None:
+def _service_pool(found: Changes, cluster: Cluster, file: ClusterFile, named: WrittenSettings) -> None:
     old = cluster.service_load_balancer
     new = file.service_load_balancer
     if "serviceLoadBalancer" in named and old != new:
@@ -319,7 +319,9 @@ def _service_pool(found: Changes, cluster: Cluster, file: ClusterFile, named: Na
         found.operations.append(("service-pool", ServicePoolArguments(new)))
 
 
-def _endpoint(found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named) -> None:
+def _endpoint(
+    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
+) -> None:
     """Add the one operation that changes the load balancer, the virtual IP and the endpoint."""
     kind = file.load_balancer if "loadBalancer" in named else cluster.load_balancer
     balancer = "haproxy" if kind == "local" else kind
@@ -341,7 +343,7 @@ def _endpoint(found: Changes, cluster: Cluster, members: Sequence[HostRecord], f
         found.operations.append(("load-balancer", arguments))
 
 
-def _component(cluster: Cluster, file: ClusterFile, named: Named, name: str) -> ComponentSettings:
+def _component(cluster: Cluster, file: ClusterFile, named: WrittenSettings, name: str) -> ComponentSettings:
     """Return a component's settings with those from the file applied, except for the run mode."""
     explicit = _settings(named, name)
     changed = {
@@ -352,7 +354,7 @@ def _component(cluster: Cluster, file: ClusterFile, named: Named, name: str) -> 
     return msgspec.structs.replace(cluster.component(name), **changed)
 
 
-def _settings(named: Named, component: str) -> Named:
+def _settings(named: WrittenSettings, component: str) -> WrittenSettings:
     return (named.get("components") or {}).get(component) or {}
 
 

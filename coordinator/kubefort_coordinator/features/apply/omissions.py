@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 from kubefort.config import complete
-from kubefort.config.loader import ClusterFile, Named
+from kubefort.config.loader import ClusterFile, WrittenSettings
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.kubeadm.names import BALANCERS, components_of
 from kubefort.model import document
@@ -60,7 +60,7 @@ def with_run_modes(file: ClusterFile) -> ClusterFile:
 
 
 def with_kept_names(
-    cluster: Cluster, endpoint_sans: Collection[str], file: ClusterFile, named: Named
+    cluster: Cluster, endpoint_sans: Collection[str], file: ClusterFile, named: WrittenSettings
 ) -> tuple[ClusterFile, list[str]]:
     """Return the file with the names that stay in `certSans` although it lacks them, and a line for them.
 
@@ -92,7 +92,7 @@ def kept_run_modes(cluster: Cluster, file: ClusterFile) -> list[str]:
     ]
 
 
-def removals(running: ClusterFile, file: ClusterFile, written: Named, secrets: Collection[str]) -> list[str]:
+def removals(running: ClusterFile, file: ClusterFile, written: WrittenSettings, secrets: Collection[str]) -> list[str]:
     """Return a line for each thing that a complete file takes away. `written` is the file as JSON data.
 
     That is an entry of a map or a list, a whole object, or a value that returns to its default by omission.

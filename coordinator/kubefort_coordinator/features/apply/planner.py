@@ -85,7 +85,7 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
         kept = [*(f"{path}: {why}" for path, why in reasons), *kept, *omissions.kept_run_modes(cluster, file)]
         stored = addon_files.with_stored(file, arguments.stored)
         removals = omissions.removals(running, stored, written, secret_values(coordinator))
-        file, named = omissions.with_run_modes(file), complete.everything({**written, "hosts": file.hosts}, cluster)
+        file, named = omissions.with_run_modes(file), complete.all_keys({**written, "hosts": file.hosts}, cluster)
     kept += names
     found = changes(effective, hosts, file, named)
     if any(isinstance(each, ConfigureArguments) for _, each in found.operations):  # also forget the dropped flags

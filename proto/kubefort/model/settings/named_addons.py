@@ -22,7 +22,7 @@ RETRY = "kfctl config view >current.yaml && kfctl apply -f current.yaml"
 """The command that finishes the installation of add-ons, with or without a cluster.yaml."""
 
 
-class Named(Addon, frozen=True):
+class NamedAddon(Addon, frozen=True):
     """An entry that has only a name, with its source. It is never stored.
 
     Attributes:
@@ -60,7 +60,7 @@ _CONTROL_PLANE_TOLERATIONS = [
 _BUSYBOX = "docker.io/library/busybox"
 _BUSYBOX_TAG = "1.37.0"
 KNOWN = {
-    METRICS_SERVER: Named(
+    METRICS_SERVER: NamedAddon(
         METRICS_SERVER,
         chart=Chart(repository="https://kubernetes-sigs.github.io/metrics-server", name="metrics-server"),
         version="3.13.1",
@@ -70,7 +70,7 @@ KNOWN = {
             "podAnnotations": {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"},
         },
     ),
-    LOCAL_PATH: Named(
+    LOCAL_PATH: NamedAddon(
         LOCAL_PATH,
         chart=Chart(repository="oci://ghcr.io/rancher/local-path-provisioner/charts", name="local-path-provisioner"),
         version="0.0.37",
@@ -82,7 +82,7 @@ KNOWN = {
         },
         images=(f"{_BUSYBOX}:{_BUSYBOX_TAG}",),  # only a ConfigMap names the helper pod's image
     ),
-    ENFORCER: Named(
+    ENFORCER: NamedAddon(
         ENFORCER,
         url="https://raw.githubusercontent.com/kubernetes-sigs/kube-network-policies/{}/install.yaml",
         version="v1.1.1",
@@ -92,7 +92,7 @@ KNOWN = {
 }
 
 
-def definition_of(addon: Addon) -> Named | None:
+def definition_of(addon: Addon) -> NamedAddon | None:
     """Return what an entry's name stands for, or None if the name is unknown or the entry has a source of its own."""
     if addon.manifests or addon.chart:
         return None
@@ -143,4 +143,4 @@ def modules(addons: Iterable[Addon]) -> tuple[str, ...]:
 
 def is_enforcer(addon: Addon) -> bool:
     """Return whether a resolved add-on is the NetworkPolicy enforcer, chosen by its name."""
-    return isinstance(addon, Named) and addon.name == ENFORCER
+    return isinstance(addon, NamedAddon) and addon.name == ENFORCER
