@@ -51,7 +51,7 @@ from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.features.addons.records import AddonRecord
 from kubefort_coordinator.features.backups.backup_coverage import Receipt
 from kubefort_coordinator.features.backups.records import SnapshotRecord
-from kubefort_coordinator.features.backups.snapshots_s3 import Found, LastUpload
+from kubefort_coordinator.features.backups.snapshots_s3 import LastUpload, LocalBackup
 from kubefort_coordinator.features.power.bmc.call import BmcRequest
 from kubefort_coordinator.features.power.outage import BootRecord
 from kubefort_coordinator.features.registry import FEATURES
@@ -120,7 +120,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/restore-plan": RestorePlan,
     "files/stored-state": StoredState,
     "wire/replica-status": ReplicaStatus,
-    "files/downloaded-backup": Found,
+    "files/downloaded-backup": LocalBackup,
     "files/last-upload": LastUpload,
     "files/bundle-manifest": Manifest,
     "files/cluster": ClusterFile,

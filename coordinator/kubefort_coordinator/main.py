@@ -169,7 +169,7 @@ def write_backup(state_dir: Path, file: Path, secret: str) -> str:
     Return the text of its warning, which is empty if there is none.
     """
     with audit.local_command(state_dir, "Backup", file=str(file)):
-        return asyncio.run(backup.save(state_dir, file, secret))
+        return asyncio.run(backup.save(state_dir, file, secret)) or ""
 
 
 def restore_backup(state_dir: Path, file: Path, secret: str, address: str, trusted: Sequence[str] = ()) -> str:

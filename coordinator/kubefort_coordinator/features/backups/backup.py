@@ -7,6 +7,7 @@ import tempfile
 import time
 from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError, Refused, describe
@@ -15,139 +16,204 @@ from kubefort.system import files, paths
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.access import Records
-from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, RoutesRecord
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, HostRecord, RoutesRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.backups import backup_file, snapshots
-from kubefort_coordinator.features.backups.backup_file import MIGRATED, RECORD, REPLICA
+from kubefort_coordinator.features.backups.backup_file import DATABASE, MIGRATED, REPLICA
 from kubefort_coordinator.features.backups.records import SnapshotRecord
 
 
-async def save(directory: Path, file: Path, secret: str) -> str:
-    """Write a backup with a new etcd snapshot. The coordinator need not run, or lead. Return a warning, or "".
+class EncryptedSnapshot(NamedTuple):
+    """An etcd snapshot for a backup: its record, and a file with its encrypted data."""
 
+    record: SnapshotRecord
+    file: Path
+
+
+async def save(directory: Path, file: Path, secret: str) -> str | None:
+    """Write a backup with a new etcd snapshot. The coordinator need not run, or lead.
+
+    If no snapshot can be taken, fall back to an earlier one or to none, and return a warning that says so.
     Raises Refused if `file` exists, and is not a backup or may have newer etcd data than is at hand.
     """
     _require_replaceable(file)
+    database = copy_database(backup_file.database(directory))
     with (
-        backup_file.opened(directory, copy_database(backup_file.database(directory))) as store,
+        backup_file.opened(directory, database) as store,
         contextlib.closing(Coordinator(directory, store)) as coordinator,
     ):
-        async with snapshots.workspace(coordinator) as work:
-            encrypted = work / backup_file.SNAPSHOT
-            warning = ""
-            record: SnapshotRecord | None
+        async with snapshots.workspace(coordinator) as workspace:
+            plain = workspace / "snapshot.db"
+            encrypted = workspace / backup_file.SNAPSHOT
+            warning = None
+            snapshot: EncryptedSnapshot | None
             try:
-                record = await snapshots.take(coordinator, work / "snapshot.db")
-                encryption.encrypt_file(work / "snapshot.db", encrypted, coordinator.pki.snapshot_key)
+                record = await snapshots.take(coordinator, plain)
+                encryption.encrypt_file(plain, encrypted, coordinator.pki.snapshot_key)
+                snapshot = EncryptedSnapshot(record, encrypted)
             except KubefortError as error:
-                if file.exists() and file.stat().st_size:
+                if file.exists() and file.stat().st_size > 0:
                     hint = f"{file} was kept; to save a backup without a new snapshot, choose another file name"
                     raise Refused(error.message, hint) from error
-                record, warning = _earlier_snapshot(coordinator, encrypted, error.message)
-            write(directory, file, secret, (record, encrypted) if record else None)
+                snapshot = _copy_newest_intact_snapshot(coordinator, encrypted)
+                warning = f"{error.message}; {_describe_fallback(snapshot)}"
+            write(directory, file, secret, snapshot)
     return warning
 
 
-def _earlier_snapshot(coordinator: Coordinator, target: Path, why: str) -> tuple[SnapshotRecord | None, str]:
-    """Copy the newest intact snapshot to `target`, and return it with a warning."""
+def _copy_newest_intact_snapshot(coordinator: Coordinator, target: Path) -> EncryptedSnapshot | None:
+    """Copy the encrypted data of the newest intact snapshot to `target`. Return None if there is no such snapshot."""
     for record in reversed(snapshots.usable(coordinator)):
-        if files.sha256(file := snapshots.path(coordinator, record)) == record.sha256:
+        file = snapshots.path(coordinator, record)
+        if files.sha256(file) == record.sha256:
             backup_file.copy_snapshot(file, target)
-            taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(record.created))
-            return record, f"{why}; the backup has the snapshot {record.name} from {taken} instead"
-    return None, f"{why}; the backup has no etcd data, and can restore only the coordinator"
+            return EncryptedSnapshot(record, target)
+    return None
 
 
-def write(directory: Path, file: Path, secret: str, snapshot: tuple[SnapshotRecord, Path] | None = None) -> None:
+def _describe_fallback(snapshot: EncryptedSnapshot | None) -> str:
+    if snapshot is None:
+        return "the backup has no etcd data, and can restore only the coordinator"
+    taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(snapshot.record.created))
+    return f"the backup has the snapshot {snapshot.record.name} from {taken} instead"
+
+
+def write(directory: Path, file: Path, secret: str, snapshot: EncryptedSnapshot | None = None) -> None:
     """Write a backup, and record what it covers. `secret` is a passphrase, or age public keys separated by spaces.
 
-    `snapshot` has the record and the encrypted data. Raises Refused if `file` exists and is not a backup.
+    Without `snapshot`, the backup has no etcd data. Raises Refused if `file` exists and is not a backup.
     """
     _require_replaceable(file)
-    record, encrypted = snapshot or (None, None)
-    contents = backup_file.contents(directory, record)
+    snapshot_record = snapshot.record if snapshot else None
+    snapshot_file = snapshot.file if snapshot else None
+    state_files = backup_file.contents(directory, snapshot_record)
     try:
-        backup_file.write(file.absolute(), encrypted, encryption.encrypt(backup_file.archive(contents), secret))
+        encrypted_state = encryption.encrypt(backup_file.archive(state_files), secret)
+        backup_file.write(file.absolute(), snapshot_file, encrypted_state)
     except OSError as error:
         raise KubefortError(f"cannot write {file}: {describe(error)}", f"check `df -h {file.parent}`") from error
-    backup_file.keep_receipt(directory, contents)
+    backup_file.keep_receipt(directory, state_files)
 
 
 def _require_replaceable(file: Path) -> None:
-    if file.exists() and not (file.is_file() and (not file.stat().st_size or backup_file.is_own(file))):
+    if not file.exists():
+        return
+    is_empty_or_backup = file.is_file() and (file.stat().st_size == 0 or backup_file.has_backup_format(file))
+    if not is_empty_or_backup:
         raise Refused(f"{file} exists and is not a backup", "choose another file name, or move the existing file")
 
 
-def restore(found: Mapping[str, bytes], directory: Path, address: str) -> str:
-    """Write a backup's files to `directory`, as the state of a coordinator that supersedes the one that was backed up.
+def restore(state_files: Mapping[str, bytes], directory: Path, address: str) -> str:
+    """Write a backup's files to `directory`, as the state of a new coordinator at `address`.
 
-    Return the address of that one. The database is written last and with all its changes, so an interrupted restore
-    can be repeated.
+    Return the address of the coordinator that was backed up, which the new one supersedes. Raises Refused if
+    `directory` already has a database.
     """
-    if (directory / RECORD).exists() or (directory / REPLICA).exists():
-        hint = f"to replace it, run `systemctl stop kubefort-coordinator` and `mv {directory} {directory}.old`"
-        if not (directory / RECORD).exists():
-            hint = f"it is newer than a backup: run `kfctl restore` to use it; {hint}"
-        raise Refused(f"{directory} already contains coordinator state", hint)
-    contents = {name: content for name, content in found.items() if name != backup_file.SNAPSHOT_RECORD}
+    _require_no_state(directory)
     files.make_directory(directory, 0o700)
-    with backup_file.opened(directory, contents[RECORD]) as store:
-        former = Records(store).settings().address
-    contents[RECORD] = _as_restored(contents[RECORD], directory, address, "was restored from a backup")
-    for name in sorted(contents, key=lambda name: name == RECORD):
-        files.make_directory((directory / name).parent, 0o700)
-        if (directory / name).is_file() and (directory / name).read_bytes() != contents[name]:  # may be a newer key
-            files.set_aside(directory / name, f"{PurePosixPath(name).name}.replaced")
-        files.write(directory / name, contents[name], 0o600)
-    return former
+    with backup_file.opened(directory, state_files[DATABASE]) as store:
+        former_address = Records(store).settings().address
+    database = _as_restored(state_files[DATABASE], directory, address, "was restored from a backup")
+    for name, content in state_files.items():
+        if name not in (DATABASE, backup_file.SNAPSHOT_RECORD):
+            _restore_file(directory, name, content)
+    # The database is written last and with all its changes, so that an interrupted restore can be repeated.
+    _restore_file(directory, DATABASE, database)
+    return former_address
+
+
+def _require_no_state(directory: Path) -> None:
+    replace_hint = f"to replace it, run `systemctl stop kubefort-coordinator` and `mv {directory} {directory}.old`"
+    if (directory / DATABASE).exists():
+        raise Refused(f"{directory} already contains coordinator state", replace_hint)
+    if (directory / REPLICA).exists():
+        hint = f"it is newer than a backup: run `kfctl restore` to use it; {replace_hint}"
+        raise Refused(f"{directory} already contains coordinator state", hint)
+
+
+def _restore_file(directory: Path, name: str, content: bytes) -> None:
+    """Write a file from a backup. Set aside an existing file with other content, because it may be a newer key."""
+    target = directory / name
+    files.make_directory(target.parent, 0o700)
+    if target.is_file() and target.read_bytes() != content:
+        files.set_aside(target, f"{PurePosixPath(name).name}.replaced")
+    files.write(target, content, 0o600)
 
 
 def roll_back(directory: Path) -> None:
-    """Return to the state from before a migration, if the self-upgrade that migrated it is being rolled back.
+    """Return to the database from before a migration, if the self-upgrade that migrated it is being rolled back.
 
-    That copy is restored like a backup, but root keeps its key. Any other state that is too new is left alone,
-    because the copy may be old.
+    That database is restored like a backup, but root keeps its key. A database that is too new for any other reason
+    is left alone, because the one from before the migration may be old.
     """
-    database = directory / RECORD
-    copy = directory / paths.BEFORE_MIGRATION.name
-    if not database.exists() or not copy.exists():
+    database = directory / DATABASE
+    before_migration = directory / paths.BEFORE_MIGRATION.name
+    if not database.exists() or not before_migration.exists():
         return
-    with contextlib.suppress(Refused):
-        SqliteStore(database).close()
+    if not _is_too_new(database):
         return
-    with contextlib.closing(SqliteStore(copy)) as store:
+    with contextlib.closing(SqliteStore(before_migration)) as store:
         records = Records(store)
         address = records.settings().address
-        pending = [host.self_upgrade for host in records.hosts()]
-    states = (directory.parent / paths.self_upgrade(each.id).name / "state" for each in pending if each)
-    if any(state.exists() and state.read_text().startswith(("returning", "returned")) for state in states):
-        how = "returned to its state from before the self-upgrade"
-        restored = _as_restored(copy_database(copy), directory, address, how, running="self-upgrade")
-        files.write(directory / MIGRATED, copy_database(database), 0o600)
-        for suffix in ("-wal", "-shm"):
-            files.remove(directory / f"{RECORD}{suffix}")
-        files.write(database, restored, 0o600)
-        files.remove(copy)
+        upgrade_ids = [host.self_upgrade.id for host in records.hosts() if host.self_upgrade]
+    if not any(_is_rolled_back(directory, upgrade_id) for upgrade_id in upgrade_ids):
+        return
+
+    restored = _as_restored(
+        copy_database(before_migration),
+        directory,
+        address,
+        "returned to its state from before the self-upgrade",
+        is_rollback=True,
+    )
+    files.write(directory / MIGRATED, copy_database(database), 0o600)
+    for suffix in ("-wal", "-shm"):
+        files.remove(directory / f"{DATABASE}{suffix}")
+    files.write(database, restored, 0o600)
+    files.remove(before_migration)
 
 
-def _as_restored(database: bytes, directory: Path, address: str, how: str, running: str = "") -> bytes:
-    """Return an older database, prepared for a cluster that may have changed. Raises Refused for a newer schema."""
+def _is_too_new(database: Path) -> bool:
+    """Return whether a newer coordinator has migrated the database, so that this one refuses to open it."""
+    try:
+        SqliteStore(database).close()
+    except Refused:
+        return True
+    return False
+
+
+def _is_rolled_back(directory: Path, upgrade_id: str) -> bool:
+    """Return whether the agent's script has begun to roll back a self-upgrade on this host."""
+    state_file = directory.parent / paths.self_upgrade(upgrade_id).name / "state"
+    return state_file.exists() and state_file.read_text().startswith(("returning", "returned"))
+
+
+def _as_restored(
+    database: bytes, directory: Path, address: str, event_text: str, *, is_rollback: bool = False
+) -> bytes:
+    """Return an older database, prepared for a cluster that may have changed. Raises Refused for a newer schema.
+
+    See `_supersede` for `event_text` and `is_rollback`.
+    """
     with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
-        files.write(Path(temporary) / RECORD, database, 0o600)
+        database_file = Path(temporary) / DATABASE
+        files.write(database_file, database, 0o600)
         with contextlib.closing(Coordinator(Path(temporary))) as coordinator:
             records = coordinator.records
-            _supersede(coordinator, address, how, running)
-            for token in records.tokens():  # it may have been used or deleted since
+            _supersede(coordinator, address, event_text, is_rollback=is_rollback)
+            # A token may have been used or deleted since, and even root's key may have been revoked.
+            for token in records.tokens():
                 records.delete_token(token.id)
-            for operator in records.operators() if not running else ():  # even root's key may have been revoked since
-                records.put_operator(msgspec.structs.replace(operator, local_key=""))
+            if not is_rollback:
+                for operator in records.operators():
+                    records.put_operator(msgspec.structs.replace(operator, local_key=""))
             for addon in ADDON_TABLE.all(records):
                 ADDON_TABLE.put(records, msgspec.structs.replace(addon, from_backup=True))
             if (cluster := records.cluster()) is not None:
                 records.put_cluster(msgspec.structs.replace(cluster, unconfirmed=True, operators_unconfirmed=True))
-        return copy_database(Path(temporary) / RECORD)
+        return copy_database(database_file)
 
 
 def take_over(directory: Path, address: str) -> None:
@@ -156,29 +222,50 @@ def take_over(directory: Path, address: str) -> None:
         _supersede(coordinator, address, "took over from its copy of the state")
 
 
-def _supersede(coordinator: Coordinator, address: str, how: str, running: str = "") -> None:
-    """Start a new term (core.desired.terms). Abort operations, which may have finished, except the kind `running`."""
+def _supersede(coordinator: Coordinator, address: str, event_text: str, *, is_rollback: bool = False) -> None:
+    """Make this the coordinator at `address`, in a new term (see core.desired.terms).
+
+    Args:
+        event_text: Completes the event "the coordinator at ADDRESS ...".
+        is_rollback: The same coordinator returns from a self-upgrade. That operation keeps running.
+    """
     records = coordinator.records
     now = coordinator.clock()
     with records.transaction():
-        version = records.routes().version
-        former = records.settings().address
+        routes_version = records.routes().version
+        former_address = records.settings().address
         records.put_settings(CoordinatorSettings(address))
-        for operation in records.operations():
-            if operation.state.status == "running" and operation.state.kind != running:
-                hint = f"run `kfctl operation resume {operation.state.id}` if the operation is still needed"
-                state = msgspec.structs.replace(operation.state, status="aborted", ended=now, hint=hint)
-                records.put_operation(msgspec.structs.replace(operation, state=state))
-        for host in records.hosts():  # any of them may have been switched off since
-            generation = spec.generation if (spec := records.spec(host.name)) else host.restored_generation
-            superseded = host.power.superseded or (
-                not running and (host.role == CONTROL_PLANE or host.address == former)
-            )
-            power = msgspec.structs.replace(host.power, before_restore=True, superseded=superseded)
-            records.put_host(msgspec.structs.replace(host, restored_generation=generation, power=power))
+        _abort_running_operations(records, now, keep_self_upgrade=is_rollback)
+        for host in records.hosts():
+            may_have_old_state = not is_rollback and (host.role == CONTROL_PLANE or host.address == former_address)
+            _mark_host_restored(records, host, may_have_old_state=may_have_old_state)
         if (cluster := records.cluster()) is not None:
             term = max(int(now), cluster.term + 1)
             # No operation is left to shift the traffic back.
             records.put_cluster(msgspec.structs.replace(cluster, term=term, vip_holder="", drained_api_server=""))
-        records.put_routes(RoutesRecord(version + 1, restored_version=version))
-    coordinator.events.record("", "CoordinatorRestored", f"the coordinator at {address} {how}")
+        records.put_routes(RoutesRecord(routes_version + 1, restored_version=routes_version))
+    coordinator.events.record("", "CoordinatorRestored", f"the coordinator at {address} {event_text}")
+
+
+def _abort_running_operations(records: Records, now: float, *, keep_self_upgrade: bool) -> None:
+    """Abort the operations that an older state lists as running, because they may have finished since."""
+    for operation in records.operations():
+        if operation.state.status != "running":
+            continue
+        if keep_self_upgrade and operation.state.kind == "self-upgrade":
+            continue
+        hint = f"run `kfctl operation resume {operation.state.id}` if the operation is still needed"
+        state = msgspec.structs.replace(operation.state, status="aborted", ended=now, hint=hint)
+        records.put_operation(msgspec.structs.replace(operation, state=state))
+
+
+def _mark_host_restored(records: Records, host: HostRecord, *, may_have_old_state: bool) -> None:
+    """Record a host's spec generation at the restore, and that the host may have been switched off since.
+
+    `may_have_old_state` means that the host may still have the former coordinator or the former etcd.
+    """
+    spec = records.spec(host.name)
+    generation = spec.generation if spec else host.restored_generation
+    superseded = host.power.superseded or may_have_old_state
+    power = msgspec.structs.replace(host.power, before_restore=True, superseded=superseded)
+    records.put_host(msgspec.structs.replace(host, restored_generation=generation, power=power))

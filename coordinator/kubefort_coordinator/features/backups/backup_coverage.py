@@ -36,27 +36,43 @@ class Receipt(document.Document, frozen=True):
 
 def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Receipt:
     """Describe a coordinator by its files (relative path → content) and its stored state."""
+    state = _state_by_subject(records)
+    key_digests = {name: _sha256(content) for name, content in contents.items() if _is_irreplaceable_key(name)}
+    state_digests = {subject: _sha256(document.encode(value)) for subject, value in state.items()}
+    return Receipt(created=now, keys=key_digests, state=state_digests)
+
+
+def _state_by_subject(records: Records) -> dict[str, object]:
+    """Return the parts of the state whose change makes a backup out of date, by the name that an operator sees."""
     record = records.cluster()
-    state: dict[str, object] = {"hosts": sorted(host.name for host in records.hosts())}
+    state: dict[str, object] = {}
+    state["hosts"] = sorted(host.name for host in records.hosts())
     # A restore undoes revocations. Tokens are left out, because a restore deletes them.
     state["operators"] = sorted(
         (operator.name, operator.role, sorted(operator.key_hashes)) for operator in records.operators()
     )
     state["host keys"] = sorted((host.name, sorted(host.key_hashes)) for host in records.hosts())
-    if (fleet_ca := records.fleet_ca().version) > 1:
-        state["fleet CA"] = fleet_ca
-    if record is not None:
-        state["Kubernetes version"] = record.cluster.kubernetes_version
-        state["keys in use"] = (record.key_versions, record.rotation and (record.rotation.keys, record.rotation.done))
-        state["add-ons"] = record.cluster.all_addons
-        own = {host.name: (host.run_modes, host.kubelet, host.overrides) for host in records.hosts()}
-        rest = replace(record.cluster, kubernetes_version="", addons=())
-        state["settings"] = (rest, {name: each for name, each in own.items() if each != ({}, HostKubelet(), {})})
-    return Receipt(
-        now,
-        {name: hashlib.sha256(content).hexdigest() for name, content in contents.items() if _is_key(name)},
-        {name: hashlib.sha256(document.encode(value)).hexdigest() for name, value in state.items()},
-    )
+    fleet_ca_version = records.fleet_ca().version
+    if fleet_ca_version > 1:
+        state["fleet CA"] = fleet_ca_version
+    if record is None:
+        return state
+
+    state["Kubernetes version"] = record.cluster.kubernetes_version
+    rotation_progress = (record.rotation.keys, record.rotation.done) if record.rotation else None
+    state["keys in use"] = (record.key_versions, rotation_progress)
+    state["add-ons"] = record.cluster.all_addons
+    other_cluster_settings = replace(record.cluster, kubernetes_version="", addons=())
+    host_settings = {}
+    for host in records.hosts():
+        if host.run_modes or host.kubelet != HostKubelet() or host.overrides:
+            host_settings[host.name] = (host.run_modes, host.kubelet, host.overrides)
+    state["settings"] = (other_cluster_settings, host_settings)
+    return state
+
+
+def _sha256(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()
 
 
 def record(directory: Path, content: bytes) -> None:
@@ -69,18 +85,29 @@ def record(directory: Path, content: bytes) -> None:
 def last_backup(directory: Path, records: Records) -> BackupOverview | None:
     """Compare the last backup with the coordinator in `directory`; None if there is no readable receipt."""
     try:
-        then = document.decode((directory / RECEIPT).read_bytes(), Receipt, RECEIPT)
+        backed_up = document.decode((directory / RECEIPT).read_bytes(), Receipt, RECEIPT)
     except (OSError, InvalidInput):
         return None
-    found = (*directory.glob("pki/**/*"), *directory.glob("secrets/**/*"), directory / "s3-credentials")
-    names = (path.relative_to(directory).as_posix() for path in found if path.is_file())
-    now = receipt({name: (directory / name).read_bytes() for name in names if _is_key(name)}, records, 0.0)
-    return BackupOverview(then.created, _differing(now.keys, then.keys), _differing(now.state, then.state))
+    current = receipt(_read_irreplaceable_keys(directory), records, now=0.0)
+    return BackupOverview(
+        backed_up.created,
+        missing_keys=_new_or_changed(current.keys, backed_up.keys),
+        changed=_new_or_changed(current.state, backed_up.state),
+    )
 
 
-def _is_key(name: str) -> bool:
+def _read_irreplaceable_keys(directory: Path) -> dict[str, bytes]:
+    keys = {}
+    for path in (*directory.glob("pki/**/*"), *directory.glob("secrets/**/*"), directory / "s3-credentials"):
+        name = path.relative_to(directory).as_posix()
+        if path.is_file() and _is_irreplaceable_key(name):
+            keys[name] = path.read_bytes()
+    return keys
+
+
+def _is_irreplaceable_key(name: str) -> bool:
     return name.startswith(_KEYS) and not name.startswith(_REPLACEABLE) and not name.endswith(".tmp")
 
 
-def _differing(now: Mapping[str, str], then: Mapping[str, str]) -> tuple[str, ...]:
-    return tuple(sorted(name for name, digest in now.items() if then.get(name) != digest))
+def _new_or_changed(current: Mapping[str, str], backed_up: Mapping[str, str]) -> tuple[str, ...]:
+    return tuple(sorted(name for name, digest in current.items() if backed_up.get(name) != digest))

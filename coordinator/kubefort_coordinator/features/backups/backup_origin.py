@@ -18,41 +18,47 @@ from kubefort.model import document
 
 from kubefort_coordinator.features.backups.backup_coverage import RECEIPT, Receipt
 
-_KEY = re.compile(r"pki/fleet-ca(\.v[0-9]+)?\.key")
+_FLEET_CA_KEY = re.compile(r"pki/fleet-ca(\.v[0-9]+)?\.key")
 
 
 def ca_cert_hashes(state: Mapping[str, bytes]) -> list[str]:
     """Return the hashes of the fleet CAs whose private keys are in a backup, oldest first. Raises InvalidInput."""
-    found = []
-    for name in sorted(filter(_KEY.fullmatch, state), key=lambda name: (len(name), name)):
-        try:  # this also fails if the public key in the file does not belong to the private one
-            public = serialization.load_pem_private_key(state[name], None).public_key()
+    key_files = [name for name in state if _FLEET_CA_KEY.fullmatch(name)]
+    key_files.sort(key=lambda name: (len(name), name))  # by version: v9 comes before v10
+    hashes = []
+    for name in key_files:
+        try:
+            # This also fails if the public key in the file does not belong to the private one.
+            public_key = serialization.load_pem_private_key(state[name], None).public_key()
         except (ValueError, TypeError, UnsupportedAlgorithm):
             continue
-        info = public.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
-        found.append(f"sha256:{hashlib.sha256(info).hexdigest()}")
-    if not found:
+        encoded = public_key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+        hashes.append(f"sha256:{hashlib.sha256(encoded).hexdigest()}")
+    if not hashes:
         raise InvalidInput("the file is not a backup: it has no valid key of a fleet CA", "use another backup")
-    return found
+    return hashes
 
 
-def verify(state: Mapping[str, bytes], name: str, secret: str, trusted: Collection[str]) -> str:
-    """Check who wrote the backup `name`, which `secret` has decrypted. Return why that is unknown, or "".
+def verify(state: Mapping[str, bytes], name: str, secret: str, trusted: Collection[str]) -> str | None:
+    """Check that the cluster wrote the backup `name`, which `secret` has decrypted.
 
-    Raises Refused if it has none of the fleet CAs with the hashes `trusted`. Without any, only a passphrase is proof.
+    The proof is a fleet CA with one of the hashes in `trusted` or, if that is empty, a passphrase as the `secret`.
+    Return None if there is proof, and otherwise a warning. Raises Refused if no hash in `trusted` matches.
     """
-    found = ca_cert_hashes(state)
-    if trusted and set(trusted).isdisjoint(found):
+    hashes = ca_cert_hashes(state)
+    newest_hash = hashes[-1]
+    if trusted and set(trusted).isdisjoint(hashes):
         raise Refused(
-            f"cannot verify {name}: it has the CA certificate hash {found[-1]}, expected {' or '.join(trusted)}",
+            f"cannot verify {name}: it has the CA certificate hash {newest_hash}, expected {' or '.join(trusted)}",
             "it is forged, from another cluster, or older than a rotation of the fleet CA; use another backup, or, "
             "only if you know that your cluster had that hash, pass it with --ca-cert-hash",
         )
-    if trusted or not secret.startswith("AGE-SECRET-KEY-"):
-        return ""
+    is_passphrase = not secret.startswith("AGE-SECRET-KEY-")
+    if trusted or is_passphrase:
+        return None
     return (
         f"nothing verifies {name}: anyone with your public key could have written it, and would control the cluster; "
-        f"if you have kept a CA certificate hash or a join command, pass --ca-cert-hash (the backup has {found[-1]})"
+        f"if you have kept a CA certificate hash or a join command, pass --ca-cert-hash (the backup has {newest_hash})"
     )
 
 

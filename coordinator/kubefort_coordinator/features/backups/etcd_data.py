@@ -29,17 +29,21 @@ from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPS
 PREFIX = "/kubefort-marker/"
 """Followed by the cluster's `data_id`, because several clusters may share an external etcd."""
 
-_RESTORES = ("etcd-restore", "restore")
-_UPLOADS = "/uploads"
+_RESTORE_KINDS = ("etcd-restore", "restore")
+_UPLOADS_SUFFIX = "/uploads"
 """Follows the marker's key. The value counts the uploads to S3."""
 
 
 @dataclass
-class _Copies:
-    """The snapshots that hosts have and the coordinator has forgotten, and the time until which etcd's data goes."""
+class _ForgottenSnapshots:
+    """The snapshots that hosts have and the coordinator has no record of.
+
+    Attributes:
+        data_until: The time until which etcd's data goes, as YYYYMMDDhhmmss, or None if the marker was not read yet.
+    """
 
     names: set[str] = field(default_factory=set)
-    data_until: str = ""
+    data_until: str | None = None
 
 
 async def watch(coordinator: Coordinator) -> None:
@@ -47,111 +51,144 @@ async def watch(coordinator: Coordinator) -> None:
 
     Raises KubefortError if etcd cannot be read or written. The last result then stands.
     """
-    record = coordinator.records.cluster()
-    if record is None or not record.bootstrapped or _is_restoring(coordinator):
+    before = coordinator.records.cluster()
+    if before is None or not before.bootstrapped or _is_restoring(coordinator):
         return
     hosts = coordinator.hosts.control_planes("etcd")
-    hosts.sort(key=lambda host: not coordinator.sessions.session(host.name).connections)
+    hosts.sort(key=lambda host: not coordinator.sessions.session(host.name).connections)  # connected hosts first
     async with coordinator.etcd(*hosts) as etcd:
-        problem = await _problem(record, etcd)
-        newer = "" if problem else await _newer_copy(coordinator, etcd)
-        if _is_restoring(coordinator) or coordinator.records.require_cluster().revision_time != record.revision_time:
+        problem = await _compare_marker(before, etcd)
+        newer_snapshot = None
+        if problem is None:
+            newer_snapshot = await _find_newer_snapshot(coordinator, etcd)
+        if _is_restoring(coordinator) or coordinator.records.require_cluster().revision_time != before.revision_time:
             return  # an operator has replaced or accepted the data meanwhile
-        if newer:
-            _report_newer(coordinator, newer)
+
+        if newer_snapshot is not None:
+            _report_newer_snapshot(coordinator, newer_snapshot)
         if coordinator.records.require_cluster().newer_snapshot:
-            return
-        if problem and not record.data_problem:
-            coordinator.events.record("", "EtcdDataUnexpected", problem, warning=True)
-        if problem != record.data_problem:
-            coordinator.publisher.update_cluster(data_problem=problem)
-        if not problem and not record.unconfirmed:
-            await _mark(coordinator, etcd)
+            return  # this problem stays until an operator restores or accepts the data
+
+        _record_problem(coordinator, before, problem)
+        if problem is None and not before.unconfirmed:
+            await _renew_marker(coordinator, etcd)
+
+
+def _record_problem(coordinator: Coordinator, record: ClusterRecord, problem: str | None) -> None:
+    """Store `problem` in the cluster's record, or clear the stored one if it is None. Warn when a problem begins."""
+    if problem is not None and not record.data_problem:
+        coordinator.events.record("", "EtcdDataUnexpected", problem, warning=True)
+    data_problem = problem or ""
+    if data_problem != record.data_problem:
+        coordinator.publisher.update_cluster(data_problem=data_problem)
 
 
 def accept(coordinator: Coordinator) -> None:
-    """Take whatever data etcd has at the next `watch` for the cluster's, even if snapshots have later data."""
-    coordinator.forget(_Copies)
+    """Make the next `watch` accept the data that etcd has then, even if snapshots have later data."""
+    coordinator.forget(_ForgottenSnapshots)
     coordinator.publisher.update_cluster(revision_time=0.0, data_problem="", newer_snapshot="", data_accepted=True)
 
 
-def _marker(coordinator: Coordinator) -> str:
+def _ensure_marker_key(coordinator: Coordinator) -> str:
+    """Return the marker's key in etcd. Create the cluster's `data_id` if it has none yet."""
     if not coordinator.records.require_cluster().data_id:
         coordinator.publisher.update_cluster(data_id=secrets.token_hex(8))
     return PREFIX + coordinator.records.require_cluster().data_id
 
 
-async def _mark(coordinator: Coordinator, etcd: EtcdClient) -> None:
+async def _renew_marker(coordinator: Coordinator, etcd: EtcdClient) -> None:
     now = coordinator.clock()
-    revision = await etcd.put(_marker(coordinator), utc(now).encode())
+    revision = await etcd.put(_ensure_marker_key(coordinator), utc(now).encode())
     coordinator.publisher.update_cluster(revision=revision, revision_time=now)
 
 
 async def count_upload(coordinator: Coordinator) -> int:
     """Count an upload to S3 in etcd, and return the new count. Raises KubefortError."""
     async with coordinator.etcd() as etcd:
-        count = await _uploads(coordinator, etcd) + 1
-        await etcd.put(_marker(coordinator) + _UPLOADS, str(count).encode())
+        count = await _read_upload_count(coordinator, etcd) + 1
+        await etcd.put(_ensure_marker_key(coordinator) + _UPLOADS_SUFFIX, str(count).encode())
     return count
 
 
-async def compare_uploads(coordinator: Coordinator, count: int, snapshot: str) -> None:
-    """Report `snapshot` as newer if etcd has counted fewer uploads than the `count` that S3 has. Raises KubefortError.
+async def compare_uploads(coordinator: Coordinator, s3_count: int, snapshot: str) -> None:
+    """Detect a rollback of etcd: report `snapshot` as newer if etcd has counted fewer uploads than S3 has.
 
     The count is in etcd, so a rollback of only the coordinator changes nothing. It depends on no clock, and unlike a
-    revision it cannot catch up, because it grows only after a comparison.
+    revision it cannot catch up, because it grows only after a comparison. Raises KubefortError.
     """
     before = coordinator.records.require_cluster()
     async with coordinator.etcd() as etcd:
-        is_behind = await _uploads(coordinator, etcd) < count
-        if is_behind and before.data_accepted:
-            await etcd.put(_marker(coordinator) + _UPLOADS, str(count).encode())
-        is_reported = await _problem(before, etcd)  # if only etcd is older, the right disks still end the error
-    record = coordinator.records.require_cluster()
-    if _is_restoring(coordinator) or (record.restored, record.data_accepted) != (before.restored, before.data_accepted):
-        return  # an operator has replaced or accepted the data meanwhile
-    if record.data_accepted:
-        coordinator.publisher.update_cluster(data_accepted=False)
-    elif is_behind and not is_reported and not record.data_problem:
-        _report_newer(coordinator, snapshot)
+        is_etcd_behind = await _read_upload_count(coordinator, etcd) < s3_count
+        if is_etcd_behind and before.data_accepted:
+            # An operator has chosen this data, so it continues with the count in S3.
+            await etcd.put(_ensure_marker_key(coordinator) + _UPLOADS_SUFFIX, str(s3_count).encode())
+        marker_problem = await _compare_marker(before, etcd)
 
-
-async def _uploads(coordinator: Coordinator, etcd: EtcdClient) -> int:
-    entry = await etcd.entry(_marker(coordinator) + _UPLOADS)
-    return int(entry.value) if entry and re.fullmatch(rb"[0-9]{1,18}", entry.value) else 0
-
-
-def notice_copies(coordinator: Coordinator, name: str, held: NodeSpec) -> None:
-    """Keep the snapshots of a control-plane host whose spec is ahead of the coordinator's without a restore."""
-    spec = coordinator.publisher.spec(name)
-    host = coordinator.records.require_host(name)
-    if not spec.is_control_plane or not host.joined or held.term != spec.term or held.generation <= spec.generation:
+    after = coordinator.records.require_cluster()
+    was_replaced_or_accepted = after.restored != before.restored or after.data_accepted != before.data_accepted
+    if _is_restoring(coordinator) or was_replaced_or_accepted:
         return
-    known = {snapshot.name for snapshot in host.snapshots}
-    if unknown := [snapshot for snapshot in held.snapshots if snapshot.name not in known]:
-        coordinator.publisher.update_host(name, snapshots=(*host.snapshots, *unknown))
-        coordinator.memory(_Copies).names |= {each.name.removesuffix(SNAPSHOT_SUFFIX) for each in unknown}
+    if after.data_accepted:
+        coordinator.publisher.update_cluster(data_accepted=False)
+        return
+    # A problem that the marker shows is left to `watch`, which clears it when the right disks are back.
+    if is_etcd_behind and marker_problem is None and not after.data_problem:
+        _report_newer_snapshot(coordinator, snapshot)
 
 
-async def _newer_copy(coordinator: Coordinator, etcd: EtcdClient) -> str:
-    """Return a forgotten snapshot from after the end of etcd's data, or "" if only the coordinator is older."""
-    copies = coordinator.memory(_Copies)
+async def _read_upload_count(coordinator: Coordinator, etcd: EtcdClient) -> int:
+    entry = await etcd.entry(_ensure_marker_key(coordinator) + _UPLOADS_SUFFIX)
+    if entry is None or not re.fullmatch(rb"[0-9]{1,18}", entry.value):
+        return 0
+    return int(entry.value)
+
+
+def notice_copies(coordinator: Coordinator, name: str, host_spec: NodeSpec) -> None:
+    """Keep the snapshots that a control-plane host has and the coordinator has forgotten.
+
+    `host_spec` is the spec that the host `name` reported when it connected. If it has a later generation in the same
+    term, the coordinator's state was rolled back without a restore.
+    """
+    published = coordinator.publisher.spec(name)
+    host = coordinator.records.require_host(name)
+    is_host_ahead = host_spec.term == published.term and host_spec.generation > published.generation
+    if not (published.is_control_plane and host.joined and is_host_ahead):
+        return
+    recorded_names = {snapshot.name for snapshot in host.snapshots}
+    forgotten = [snapshot for snapshot in host_spec.snapshots if snapshot.name not in recorded_names]
+    if forgotten:
+        coordinator.publisher.update_host(name, snapshots=(*host.snapshots, *forgotten))
+        forgotten_names = {snapshot.name.removesuffix(SNAPSHOT_SUFFIX) for snapshot in forgotten}
+        coordinator.memory(_ForgottenSnapshots).names |= forgotten_names
+
+
+async def _find_newer_snapshot(coordinator: Coordinator, etcd: EtcdClient) -> str | None:
+    """Return the newest forgotten snapshot if it was saved after the end of etcd's data, and otherwise None."""
+    forgotten = coordinator.memory(_ForgottenSnapshots)
     record = coordinator.records.require_cluster()
-    if (marker := await etcd.entry(PREFIX + record.data_id)) is None:
-        return ""
-    if not copies.data_until or marker.mod_revision > record.revision:  # otherwise this process wrote the marker
-        copies.data_until = _digits(marker.value.decode(errors="replace"))
-    names = copies.names - {each.name for each in SNAPSHOT_TABLE.all(coordinator.records)}
-    newest = max(filter(retention.series_of, names), key=_digits, default="")
-    return newest if _digits(newest) > copies.data_until else ""
+    marker = await etcd.entry(PREFIX + record.data_id)
+    if marker is None:
+        return None
+    # A marker that this process has renewed no longer tells where the data ended.
+    is_from_another_process = marker.mod_revision > record.revision
+    if not forgotten.data_until or is_from_another_process:
+        forgotten.data_until = _sortable_time(marker.value.decode(errors="replace"))
+
+    recorded_names = {snapshot.name for snapshot in SNAPSHOT_TABLE.all(coordinator.records)}
+    # Only the name of a snapshot in a series has a time.
+    timed_names = [name for name in forgotten.names - recorded_names if retention.series_of(name)]
+    if not timed_names:
+        return None
+    newest = max(timed_names, key=_sortable_time)
+    return newest if _sortable_time(newest) > forgotten.data_until else None
 
 
-def _digits(text: str) -> str:
+def _sortable_time(text: str) -> str:
     """Return the time in a marker or in a snapshot's name as YYYYMMDDhhmmss."""
     return re.sub("[^0-9]", "", text)
 
 
-def _report_newer(coordinator: Coordinator, snapshot: str) -> None:
+def _report_newer_snapshot(coordinator: Coordinator, snapshot: str) -> None:
     problem = f"etcd has gone back to older data than this cluster saved in the snapshot {snapshot}"
     coordinator.publisher.update_cluster(newer_snapshot=snapshot, data_problem=problem)
     coordinator.events.record("", "EtcdDataUnexpected", problem, warning=True)
@@ -159,28 +196,30 @@ def _report_newer(coordinator: Coordinator, snapshot: str) -> None:
 
 async def require_expected(coordinator: Coordinator, etcd: EtcdClient) -> None:
     """Raise Refused if etcd has unexpected data now, whose snapshots would replace good ones."""
-    if problem := await _problem(coordinator.records.require_cluster(), etcd):
+    if problem := await _compare_marker(coordinator.records.require_cluster(), etcd):
         raise Refused(f"cannot save a snapshot: {problem}", "run `kfctl doctor` to see how to continue")
 
 
-async def _problem(record: ClusterRecord, etcd: EtcdClient) -> str:
-    """Return how etcd's data differs from what the record expects, or "" if it does not."""
+async def _compare_marker(record: ClusterRecord, etcd: EtcdClient) -> str | None:
+    """Return how etcd's data differs from what the record expects, or None if it does not."""
     if record.newer_snapshot:
-        return record.data_problem
-    if not record.data_id or not record.revision_time:
-        return ""
+        return record.data_problem or None
+    accepts_any_data = not record.data_id or not record.revision_time
+    if accepts_any_data:
+        return None
     marker = await etcd.entry(PREFIX + record.data_id)
     if marker is None:
         return "etcd has the data of a new or another cluster"
     if marker.mod_revision >= record.revision:
-        return ""
-    found = one_line(marker.value.decode(errors="replace"), 32)
-    return f"etcd has gone back to its data from {found}, and has lost the writes until {utc(record.revision_time)}"
+        return None
+    marker_time = one_line(marker.value.decode(errors="replace"), 32)
+    expected_time = utc(record.revision_time)
+    return f"etcd has gone back to its data from {marker_time}, and has lost the writes until {expected_time}"
 
 
 def _is_restoring(coordinator: Coordinator) -> bool:
     return any(
-        operation.state.kind in _RESTORES and operation.state.status == "running"
+        operation.state.kind in _RESTORE_KINDS and operation.state.status == "running"
         for operation in coordinator.records.operations()
     )
 

@@ -54,15 +54,17 @@ class Backups(Feature):
             case UpgradeArguments():
                 snapshots.restore_tool(coordinator)
             case ResetArguments():
-                _check_snapshots(coordinator.records.require_host(request.host), coordinator)
-            case hooks.LostEtcd(host) if not any(each.verified for each in SNAPSHOT_TABLE.all(coordinator.records)):
+                _require_no_only_copy(coordinator.records.require_host(request.host), coordinator)
+            case hooks.LostEtcd(host) if not _has_verified_snapshot(coordinator):
                 raise Refused(
                     f"cannot recover the cluster: {host} lost the only etcd member, and no snapshot exists",
                     f"run `kfctl node remove {host} --force --no-drain`, then `kfctl init` for a new cluster",
                 )
 
     def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
-        return (SnapshotEtcd(), *replication_phases(coordinator)) if isinstance(point, hooks.BeforeUpgrade) else ()
+        if isinstance(point, hooks.BeforeUpgrade):
+            return (SnapshotEtcd(), *replication_phases(coordinator))
+        return ()
 
     async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:
         match step:
@@ -80,35 +82,41 @@ class Backups(Feature):
             etcd_data.notice_copies(coordinator, event.host, event.held)
 
     def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
-        saved = snapshots.listed(coordinator.directory, coordinator.records)
-        fields = SnapshotOverview.__struct_fields__
+        records = snapshots.listed(coordinator.directory, coordinator.records)
         return replace(
             overview,
-            snapshots=tuple(SnapshotOverview(*(getattr(each, name) for name in fields)) for each in saved),
+            snapshots=tuple(_overview_of(record) for record in records),
             backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
         )
 
     async def file(self, coordinator: Coordinator, host: str, sha256: str, cleanup: AsyncExitStack) -> Path | None:
-        """Only a host that must restore a snapshot gets it decrypted, because it has Secrets."""
+        """Return the snapshot file with this checksum for `host` to download, or None if there is none.
+
+        Only a host that must restore a snapshot gets it decrypted, because it has Secrets.
+        """
         records = snapshots.listed(coordinator.directory, coordinator.records)
-        for record in sorted(records, key=lambda each: not each.verified):  # two names can have the same content
+        # Two names can have the same content, so try the verified snapshots first.
+        for record in sorted(records, key=lambda record: not record.verified):
             if sha256 == record.sha256:
-                return await _encrypted(coordinator, host, record)
+                return await _require_encrypted_file(coordinator, host, record)
             if sha256 == record.data_sha256 and record.data in coordinator.publisher.spec(host).restored_snapshots:
                 audit_call(coordinator, "FetchSnapshot", "name", record.name)
                 return await cleanup.enter_async_context(snapshots.decrypted(coordinator, record))
         return None
 
 
-async def _encrypted(coordinator: Coordinator, host: str, record: SnapshotRecord) -> Path:
-    """Return a snapshot's file. Raises Refused, at which the host goes on without it, unless the file is intact."""
+async def _require_encrypted_file(coordinator: Coordinator, host: str, record: SnapshotRecord) -> Path:
+    """Return a snapshot's encrypted file for `host` to keep.
+
+    Raises Refused if the host may not have it, or if the file is not intact. The host then goes on without it.
+    """
     spec = coordinator.publisher.spec(host)
     if not (spec.is_control_plane and spec.reaches("prepared")):
         raise Refused(f"{spec.node.name} ({spec.node.role}) may not fetch etcd snapshots")
     if not snapshots.path(coordinator, record).exists():
-        lost = f"the file of snapshot {record.name} is missing on this coordinator (another one saved it)"
-        coordinator.events.warn_rarely(host, "SnapshotMissing", lost)
-        raise Refused(lost)
+        missing = f"the file of snapshot {record.name} is missing on this coordinator (another one saved it)"
+        coordinator.events.warn_rarely(host, "SnapshotMissing", missing)
+        raise Refused(missing)
     if not record.verified:
         raise Refused(f"the coordinator's file of the snapshot {record.name} failed verification")
     try:
@@ -123,7 +131,16 @@ async def _encrypted(coordinator: Coordinator, host: str, record: SnapshotRecord
     return snapshots.path(coordinator, record)
 
 
-def _check_snapshots(host: HostRecord, coordinator: Coordinator) -> None:
+def _has_verified_snapshot(coordinator: Coordinator) -> bool:
+    return any(record.verified for record in SNAPSHOT_TABLE.all(coordinator.records))
+
+
+def _overview_of(record: SnapshotRecord) -> SnapshotOverview:
+    """Return only those fields of a snapshot's record that clients see."""
+    return SnapshotOverview(**{name: getattr(record, name) for name in SnapshotOverview.__struct_fields__})
+
+
+def _require_no_only_copy(host: HostRecord, coordinator: Coordinator) -> None:
     if names := snapshots.only_on(coordinator, host):
         raise Refused(
             f"cannot reset {host.name}: it has the only copy of the etcd snapshot {format_names(names)}",

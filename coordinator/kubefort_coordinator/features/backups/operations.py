@@ -36,28 +36,41 @@ def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
     snapshots.restore_tool(coordinator)
     if "\0" in arguments.file:
         raise InvalidInput(f"the file name {arguments.file!r} has a null byte", "specify the file's path")
-    if arguments.name and arguments.file:  # the name may be that of the same snapshot
+    if arguments.name and arguments.file:
+        # The name need not be free: an import may bring back the file of a recorded snapshot.
         snapshots.check_syntax(arguments.name)
     elif arguments.name:
         snapshots.check_name(arguments.name, coordinator)
 
 
-def _phases(arguments: SnapshotArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    series = retention.SCHEDULED if arguments.scheduled else retention.MANUAL
-    series = retention.AFTER_CHANGE if arguments.after_change else series
-    first = (
-        ImportSnapshot(snapshot=arguments.name, file=arguments.file)
-        if arguments.file
-        else SaveSnapshot(snapshot=arguments.name, series=series)
-    )
-    return (first, *replication_phases(coordinator))
+def _series_for(arguments: SnapshotArguments) -> str:
+    if arguments.after_change:
+        return retention.AFTER_CHANGE
+    if arguments.scheduled:
+        return retention.SCHEDULED
+    return retention.MANUAL
+
+
+def _save_phases(arguments: SnapshotArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    name = arguments.name or None
+    save_or_import: Phase
+    if arguments.file:
+        save_or_import = ImportSnapshot(snapshot=name, file=arguments.file)
+    else:
+        save_or_import = SaveSnapshot(snapshot=name, series=_series_for(arguments))
+    return (save_or_import, *replication_phases(coordinator))
+
+
+def _save_title(arguments: SnapshotArguments) -> str:
+    verb = "Import" if arguments.file else "Save"
+    return f"{verb} etcd snapshot {arguments.name}".strip()
 
 
 SAVE: OperationType[SnapshotArguments] = OperationType(
     name="etcd-snapshot",
     arguments=SnapshotArguments,
-    title=lambda arguments: f"{'Import' if arguments.file else 'Save'} etcd snapshot {arguments.name}".strip(),
-    phases=_phases,
+    title=_save_title,
+    phases=_save_phases,
     admission=Admission(check=check),
     resumption=Resumption(
         # A request without a name asks for the data of now, which the stopped operation may not save again.
@@ -71,33 +84,33 @@ VERIFY: OperationType[VerifySnapshotArguments] = OperationType(
     arguments=VerifySnapshotArguments,
     title=lambda arguments: f"Verify etcd snapshot {arguments.name}",
     phases=lambda arguments, _: (VerifySnapshot(snapshot=arguments.name),),
-    admission=Admission(check=lambda arguments, coordinator: _exists(arguments.name, coordinator)),
+    admission=Admission(check=lambda arguments, coordinator: _require_exists(arguments.name, coordinator)),
 )
 
 
-async def _stored(arguments: FetchSnapshotArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    return (
-        f"{snapshots_s3.bucket(coordinator)} has {', '.join(await snapshots_s3.stored(coordinator)) or 'no snapshot'}",
-    )
+async def _describe_s3_contents(arguments: FetchSnapshotArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    bucket = snapshots_s3.bucket(coordinator)
+    names = ", ".join(await snapshots_s3.stored(coordinator))
+    return (f"{bucket} has {names or 'no snapshot'}",)
 
 
 FETCH: OperationType[FetchSnapshotArguments] = OperationType(
     name="etcd-snapshot-fetch",
     arguments=FetchSnapshotArguments,
     title=lambda arguments: f"Fetch etcd snapshot {arguments.name}".strip() + " from S3",
-    phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name),),
+    phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name or None),),
     admission=Admission(check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator)),
-    preview=Preview(live_warnings=_stored),
+    preview=Preview(live_warnings=_describe_s3_contents),
 )
 
 
 def _check_delete(arguments: DeleteSnapshotArguments, coordinator: Coordinator) -> None:
     coordinator.records.require_cluster()
     snapshots.check_syntax(arguments.name)
-    if restore := snapshots.being_restored(coordinator).get(arguments.name):
+    if restore_id := snapshots.being_restored(coordinator).get(arguments.name):
         raise Refused(
             f"cannot delete snapshot {arguments.name}: an unfinished restore needs it",
-            f"if you no longer want that restore, run `kfctl operation abort {restore}`",
+            f"if you no longer want that restore, run `kfctl operation abort {restore_id}`",
         )
 
 
@@ -111,7 +124,7 @@ DELETE: OperationType[DeleteSnapshotArguments] = OperationType(
 )
 
 
-def _exists(name: str, coordinator: Coordinator) -> None:
+def _require_exists(name: str, coordinator: Coordinator) -> None:
     require_snapshot(coordinator.records, name)
 
 
@@ -129,14 +142,15 @@ class CreateSnapshotKey(Phase):
 
 
 def _rotation_warnings(arguments: RotateSnapshotKeyArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    backup = "no existing backup can decrypt future snapshots; run `kfctl backup FILE` right afterwards"
-    if not (names := [each.name for each in SNAPSHOT_TABLE.all(coordinator.records)]):
-        return (backup,)
-    readable = (
+    backup_warning = "no existing backup can decrypt future snapshots; run `kfctl backup FILE` right afterwards"
+    names = [record.name for record in SNAPSHOT_TABLE.all(coordinator.records)]
+    if not names:
+        return (backup_warning,)
+    old_key_warning = (
         f"an earlier key still decrypts the snapshots {format_names(names)}; if it was stolen, save a new snapshot "
         "afterwards, and then delete these with `kfctl etcd snapshot delete NAME`"
     )
-    return backup, readable
+    return backup_warning, old_key_warning
 
 
 ROTATE_KEY: OperationType[RotateSnapshotKeyArguments] = OperationType(

@@ -23,28 +23,29 @@ TIMEOUT_S = 60.0
 
 @dataclass(frozen=True)
 class SaveSnapshot(Phase):
-    """Save an etcd snapshot as `snapshot`, or as the next of `series`. It is recorded after a test restore."""
+    """Save an etcd snapshot as `snapshot` or, if None, as the next of `series`. It is recorded after a test restore."""
 
-    snapshot: str = ""
+    snapshot: str | None = None
     series: str = retention.MANUAL
     name: ClassVar[str] = "save-snapshot"
     title: ClassVar[str] = "Save and verify an etcd snapshot"
     exclusive: ClassVar[bool] = True
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if not self.snapshot or all(each.name != self.snapshot for each in SNAPSHOT_TABLE.all(coordinator.records)):
-            record = await snapshots.create(coordinator, self.snapshot, self.series)
-            if record.backup and self.series == retention.MANUAL:
-                flag = f"--ca-cert-hash {coordinator.pki.ca_cert_hash}"
-                return Done(f"keep this flag with your private key, so that a restore can verify backups: {flag}")
+        if self.snapshot and SNAPSHOT_TABLE.get(coordinator.records, self.snapshot) is not None:
+            return DONE
+        record = await snapshots.create(coordinator, self.snapshot, self.series)
+        if record.backup and self.series == retention.MANUAL:
+            flag = f"--ca-cert-hash {coordinator.pki.ca_cert_hash}"
+            return Done(f"keep this flag with your private key, so that a restore can verify backups: {flag}")
         return DONE
 
 
 @dataclass(frozen=True)
 class ImportSnapshot(Phase):
-    """Import a snapshot file. It is recorded after a successful test restore."""
+    """Import a snapshot file as `snapshot` or, if None, under a derived name. It is recorded after a test restore."""
 
-    snapshot: str = ""
+    snapshot: str | None = None
     file: str = ""
     name: ClassVar[str] = "import-snapshot"
     exclusive: ClassVar[bool] = True
@@ -78,18 +79,21 @@ class CopySnapshots(Phase):
             if coordinator.hosts.is_paused(host.name):
                 warnings.append(f"{host.name} is paused, and fetches the snapshots afterwards")
                 continue
-            wait = not_converged(coordinator, host.name)
-            online = coordinator.sessions.disconnected_for(host.name) <= OFFLINE_AFTER_S
-            if wait and online and coordinator.timers.elapsed("snapshot-copy", host.name) < TIMEOUT_S:
-                return Wait(wait, 1.0)
-            warnings += [f"{host.name} may not have all snapshots yet: still waiting for {wait}"] if wait else []
+            waiting_for = not_converged(coordinator, host.name)
+            is_online = coordinator.sessions.disconnected_for(host.name) <= OFFLINE_AFTER_S
+            if not waiting_for:
+                continue
+            if is_online and coordinator.timers.elapsed("snapshot-copy", host.name) < TIMEOUT_S:
+                return Wait(waiting_for, 1.0)
+            warnings.append(f"{host.name} may not have all snapshots yet: still waiting for {waiting_for}")
         return Done("\n".join(warnings))
 
 
 def replication_phases(coordinator: Coordinator) -> tuple[Phase, ...]:
     """Return the phases that copy snapshots to the control-plane hosts and, if configured, to S3."""
-    s3 = coordinator.records.require_cluster().cluster.etcd_snapshots.s3
-    return (CopySnapshots(), *((UploadSnapshots(),) if s3 else ()))
+    if coordinator.records.require_cluster().cluster.etcd_snapshots.s3 is None:
+        return (CopySnapshots(),)
+    return (CopySnapshots(), UploadSnapshots())
 
 
 @dataclass(frozen=True)
@@ -104,21 +108,21 @@ class UploadSnapshots(Phase):
         try:
             await within(self.deadline / 2, snapshots_s3.upload(coordinator))
         except KubefortError as error:
-            why = f"{error.message}; {error.hint}"
+            reason = f"{error.message}; {error.hint}"
         except TimeoutError:
-            why = f"timed out after {self.deadline / 2:.0f} s"
+            reason = f"timed out after {self.deadline / 2:.0f} s"
         else:
             return DONE
-        message = f"the S3 store is not up to date: {why}"
+        message = f"the S3 store is not up to date: {reason}"
         coordinator.events.record("", "SnapshotUploadFailed", message, warning=True)
         return Done(message)
 
 
 @dataclass(frozen=True)
 class FetchSnapshot(Phase):
-    """Download a snapshot from S3 and verify it."""
+    """Download a snapshot from S3 and verify it. If `snapshot` is None, that is the last upload."""
 
-    snapshot: str = ""
+    snapshot: str | None = None
     name: ClassVar[str] = "fetch-snapshot"
     deadline: ClassVar[float] = 3600.0
     exclusive: ClassVar[bool] = True
@@ -145,10 +149,11 @@ class DeleteSnapshot(Phase):
         return f"Delete snapshot {self.snapshot} from the coordinator, the control-plane hosts and S3"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        found = await snapshots.delete(coordinator, self.snapshot)
+        was_local = await snapshots.delete(coordinator, self.snapshot)
+        was_in_s3 = False
         if coordinator.records.require_cluster().cluster.etcd_snapshots.s3 is not None:
-            found |= await snapshots_s3.delete(coordinator, self.snapshot)
-        if not found:
+            was_in_s3 = await snapshots_s3.delete(coordinator, self.snapshot)
+        if not was_local and not was_in_s3:
             return Done(f"no snapshot named {self.snapshot} was found; see `kfctl etcd snapshot list`")
         coordinator.events.record("", "SnapshotDeleted", f"the snapshot {self.snapshot} was deleted on request")
         return DONE

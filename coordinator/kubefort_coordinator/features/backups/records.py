@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from kubefort.errors import Refused
-from kubefort.model.hosts.spec import (
-    Artifact,
-)
+from kubefort.model.hosts.spec import Artifact
 from kubefort.model.reports.overview import SnapshotOverview
 
 from kubefort_coordinator.core.state.records.access import Records
@@ -43,7 +41,7 @@ class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):
         return Artifact(kind="snapshot", name=f"{self.name}{SNAPSHOT_SUFFIX}", sha256=self.sha256, size=self.size)
 
 
-SNAPSHOT_TABLE = Table("snapshot", SnapshotRecord, key=lambda each: each.name, order=lambda each: each.created)
+SNAPSHOT_TABLE = Table("snapshot", SnapshotRecord, key=lambda record: record.name, order=lambda record: record.created)
 
 
 def require_snapshot(records: Records, name: str) -> SnapshotRecord:

@@ -12,13 +12,18 @@ import re
 import time
 from collections.abc import Iterable
 
-SERIES = ("etcd", "manual", "before-upgrade", "before-restore", "after-change", "before-shutdown")
-SCHEDULED, MANUAL, BEFORE_UPGRADE, BEFORE_RESTORE, AFTER_CHANGE, BEFORE_SHUTDOWN = SERIES
+SCHEDULED = "etcd"
+MANUAL = "manual"
+BEFORE_UPGRADE = "before-upgrade"
+BEFORE_RESTORE = "before-restore"
+AFTER_CHANGE = "after-change"
+BEFORE_SHUTDOWN = "before-shutdown"
+SERIES = (SCHEDULED, MANUAL, BEFORE_UPGRADE, BEFORE_RESTORE, AFTER_CHANGE, BEFORE_SHUTDOWN)
 
 MAX_NAMED = 20
 """The most snapshots that can be saved with a name. They never expire, and they share a disk with etcd."""
 
-_TIME = "%Y%m%dT%H%M%SZ"
+_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _MAX_AHEAD_S = 2 * 86400.0
 
 
@@ -27,32 +32,47 @@ def next_name(prefix: str, names: Iterable[str], now: float) -> str:
 
     Names therefore sort in the order of creation, and a clock that was set back does not expire the newest snapshots.
     """
+    name_format = f"{prefix}-{_TIME_FORMAT}"
+    timestamp = now
     for name in names:
-        with contextlib.suppress(ValueError):
-            now = max(now, calendar.timegm(time.strptime(name, f"{prefix}-{_TIME}")) + 1)
-    return time.strftime(f"{prefix}-{_TIME}", time.gmtime(now))
+        with contextlib.suppress(ValueError):  # the name has another prefix, or no time
+            existing_timestamp = calendar.timegm(time.strptime(name, name_format))
+            timestamp = max(timestamp, existing_timestamp + 1)
+    return time.strftime(name_format, time.gmtime(timestamp))
 
 
-def series_of(name: str) -> str:
-    """Return the series of a snapshot, or "" for one that never expires."""
+def series_of(name: str) -> str | None:
+    """Return the series of a snapshot, or None for a named snapshot, which never expires."""
     match = re.fullmatch(r"(.+)-[0-9]{8}T[0-9]{6}Z", name)
-    return match[1] if match and match[1] in SERIES else ""
+    if match is None or match[1] not in SERIES:
+        return None
+    return match[1]
 
 
-def current(names: Iterable[str], now: float) -> list[str]:
-    """Return `names` without those that are days ahead of `now`, which neither expire nor count until then.
+def without_future(names: Iterable[str], now: float) -> list[str]:
+    """Return `names` without those whose time is days ahead of `now`. These neither expire nor count until then.
 
     Either the clock is behind, and they are the newest, or it was ahead, and they would dictate all later names.
     """
-    limit = time.strftime(_TIME, time.gmtime(now + _MAX_AHEAD_S))
-    return [name for name in names if not series_of(name) or name.rpartition("-")[2] <= limit]
+    latest_time = time.strftime(_TIME_FORMAT, time.gmtime(now + _MAX_AHEAD_S))
+    return [name for name in names if series_of(name) is None or _time_of(name) <= latest_time]
+
+
+def _time_of(name: str) -> str:
+    return name.rpartition("-")[2]
 
 
 def expired(names: Iterable[str], verified: Iterable[str], retention: int) -> set[str]:
     """Return the snapshots among `names` that are older than `retention` verified snapshots of their series."""
-    good = set(verified)
-    return {
-        name
-        for name in names
-        if (series := series_of(name)) and sum(each > name and series_of(each) == series for each in good) >= retention
-    }
+    verified_names = set(verified)
+    expired_names = set()
+    for name in names:
+        series = series_of(name)
+        if series is None:
+            continue
+        newer_in_series = [
+            candidate for candidate in verified_names if candidate > name and series_of(candidate) == series
+        ]
+        if len(newer_in_series) >= retention:
+            expired_names.add(name)
+    return expired_names

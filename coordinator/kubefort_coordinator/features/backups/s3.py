@@ -19,6 +19,7 @@ from kubefort.system import tls
 
 if TYPE_CHECKING:
     from minio import Minio
+    from urllib3 import PoolManager
 
 T = TypeVar("T")
 
@@ -27,7 +28,7 @@ READ_S = 60.0
 
 
 @dataclass(frozen=True)
-class Stored:
+class S3Object:
     """An S3 object: its name within the directory, its size in bytes, and its upload time in seconds since 1970."""
 
     name: str
@@ -49,53 +50,59 @@ class Bucket:
     environment: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
 
     def __str__(self) -> str:
-        return f"s3://{self.settings.bucket}/{self._key('')}"
+        return f"s3://{self.settings.bucket}/{self._object_key('')}"
 
-    async def contents(self, below: str | None = None) -> list[Stored]:
+    async def contents(self, below: str | None = None) -> list[S3Object]:
         """List the objects, oldest first. With `below`, list all whose names start with it, also in subdirectories."""
-        prefix = self._key(below or "")
-        deep = below is not None
-        found = await self._call(lambda client: list(client.list_objects(self.settings.bucket, prefix, recursive=deep)))
-        stored = (
-            Stored(each.object_name.removeprefix(self._key("")), each.size or 0, each.last_modified.timestamp())
-            for each in found
-            if each.object_name and each.last_modified
+        prefix = self._object_key(below or "")
+        is_recursive = below is not None
+        entries = await self._call(
+            lambda client: list(client.list_objects(self.settings.bucket, prefix, recursive=is_recursive))
         )
-        return sorted(stored, key=lambda each: each.time)
+        objects = []
+        for entry in entries:
+            if entry.object_name and entry.last_modified:  # a subdirectory has no time
+                name = entry.object_name.removeprefix(self._object_key(""))
+                objects.append(S3Object(name, size=entry.size or 0, time=entry.last_modified.timestamp()))
+        return sorted(objects, key=lambda s3_object: s3_object.time)
 
     async def put(self, file: Path) -> None:
         """Upload a file atomically, under its own name."""
-        await self._call(lambda client: client.fput_object(self.settings.bucket, self._key(file.name), str(file)))
+        await self._call(
+            lambda client: client.fput_object(self.settings.bucket, self._object_key(file.name), str(file))
+        )
 
     async def get(self, name: str, file: Path) -> None:
-        await self._call(lambda client: client.fget_object(self.settings.bucket, self._key(name), str(file)))
+        await self._call(lambda client: client.fget_object(self.settings.bucket, self._object_key(name), str(file)))
 
-    async def read(self, stored: Stored, size: int) -> bytes:
+    async def read(self, s3_object: S3Object, size: int) -> bytes:
         """Return at most the first `size` bytes of an object."""
 
         def read(client: Minio) -> bytes:
-            with client.get_object(self.settings.bucket, self._key(stored.name), length=size) as response:
+            with client.get_object(self.settings.bucket, self._object_key(s3_object.name), length=size) as response:
                 return response.read(size)
 
-        return await self._call(read) if stored.size and size else b""  # the store refuses an empty range
+        if s3_object.size == 0 or size == 0:  # the store refuses an empty range
+            return b""
+        return await self._call(read)
 
     async def remove(self, name: str) -> None:
-        await self._call(lambda client: client.remove_object(self.settings.bucket, self._key(name)))
+        await self._call(lambda client: client.remove_object(self.settings.bucket, self._object_key(name)))
 
-    def _key(self, name: str) -> str:
+    def _object_key(self, name: str) -> str:
         return f"{self.settings.prefix.strip('/')}/{self.directory}/{name}".lstrip("/")
 
-    def _keys(self) -> tuple[str, str]:
+    def _read_credentials(self) -> tuple[str, str]:
         """Return the access key and the secret key. Errors never quote the file, because it contains secrets."""
-        access = os.environ.get("AWS_ACCESS_KEY_ID")
-        secret = os.environ.get("AWS_SECRET_ACCESS_KEY")
-        if self.credentials is None and access and secret:
-            return access, secret
-        file = configparser.ConfigParser(interpolation=None)
+        access_key = os.environ.get("AWS_ACCESS_KEY_ID")
+        secret_key = os.environ.get("AWS_SECRET_ACCESS_KEY")
+        if self.credentials is None and access_key and secret_key:
+            return access_key, secret_key
+        parser = configparser.ConfigParser(interpolation=None)
         path = self.credentials or Path.home() / ".aws/credentials"
         try:
-            file.read(path)
-            return file.get("default", "aws_access_key_id"), file.get("default", "aws_secret_access_key")
+            parser.read(path)
+            return parser.get("default", "aws_access_key_id"), parser.get("default", "aws_secret_access_key")
         except (configparser.Error, UnicodeError):
             raise KubefortError(
                 f"{path} is missing, or has no keys for {self}",
@@ -103,64 +110,83 @@ class Bucket:
             ) from None
 
     async def _call(self, work: Callable[[Minio], T]) -> T:
-        return await asyncio.to_thread(self._blocking, work)
+        return await asyncio.to_thread(self._run_with_client, work)
 
-    def _proxy(self) -> dict[str, Any]:
-        """Return the arguments of urllib3's ProxyManager, or nothing. Its URL has no login, because errors quote it."""
+    def _proxy_arguments(self) -> dict[str, Any]:
+        """Return the arguments for urllib3's ProxyManager, or an empty dict if the store is reached without a proxy.
+
+        The login goes into a header instead of the proxy's URL, because error messages quote that URL.
+        """
         try:
-            parts = urlsplit(proxy_for(self.settings.endpoint, self.environment) or "")
-            if not parts.scheme:
+            proxy_url = urlsplit(proxy_for(self.settings.endpoint, self.environment) or "")
+            if not proxy_url.scheme:
                 return {}
-            if parts.scheme not in ("http", "https") or parts.port == 0:
-                raise ValueError(parts.scheme)
+            if proxy_url.scheme not in ("http", "https") or proxy_url.port == 0:
+                raise ValueError(proxy_url.scheme)
         except ValueError:
             raise Refused(
                 f"cannot reach {self.settings.endpoint}: expected valid URLs, and an http or https proxy",
                 "use such a proxy, or add the store to proxy.noProxy in cluster.yaml or to no_proxy",
             ) from None
-        login, _, server = parts.netloc.rpartition("@")
-        basic = base64.b64encode(unquote_to_bytes(login)).decode()
+        login, _, server = proxy_url.netloc.rpartition("@")
+        encoded_login = base64.b64encode(unquote_to_bytes(login)).decode()
         return {
-            "proxy_url": f"{parts.scheme}://{server}",
-            "proxy_headers": {"Proxy-Authorization": f"Basic {basic}"} if login else {},
+            "proxy_url": f"{proxy_url.scheme}://{server}",
+            "proxy_headers": {"Proxy-Authorization": f"Basic {encoded_login}"} if login else {},
             "proxy_ssl_context": tls.client_context(),
         }
 
-    def _blocking(self, work: Callable[[Minio], T]) -> T:
+    def _run_with_client(self, work: Callable[[Minio], T]) -> T:
+        """Call `work` with a new client, and translate its failures to KubefortError. Blocks."""
         import urllib3
         from minio import Minio
         from minio.error import MinioException, S3Error
 
-        url, (access, secret) = urlsplit(self.settings.endpoint), self._keys()
-        secure = url.scheme == "https"
+        endpoint = urlsplit(self.settings.endpoint)
+        access_key, secret_key = self._read_credentials()
+        uses_tls = endpoint.scheme == "https"
         region = self.settings.region or None
-
-        proxy = self._proxy()
-        manager: Any = urllib3.ProxyManager if proxy else urllib3.PoolManager
-
-        class Pool(manager):  # type: ignore[misc]
-            def urlopen(self, method: str, url: str, redirect: bool = True, **kw: Any) -> Any:
-                if secure and urlsplit(url).scheme != "https":
-                    raise Refused(
-                        f"the S3 store redirects to {urlsplit(url).hostname} without TLS; expected an https URL",
-                        "fix the redirect on that server, or change etcdSnapshots.s3.endpoint in cluster.yaml",
-                    )
-                # Only reads follow redirects. A redirected write loses its signature, and a 303 turns it into a GET
-                # whose 200 would count as a stored snapshot.
-                return super().urlopen(method, url, redirect and method in ("GET", "HEAD"), **kw)
-
-        retries = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
-        timeout = urllib3.Timeout(connect=CONNECT_S, read=READ_S)
-        # A custom pool trusts the host's CAs, including corporate ones. minio's default trusts only public CAs.
-        with Pool(timeout=timeout, retries=retries, ssl_context=tls.client_context(), **proxy) as pool:
+        proxy = self._proxy_arguments()
+        with _connection_pool(proxy, require_tls=uses_tls) as pool:
             try:
-                return work(Minio(url.netloc, access, secret, secure=secure, region=region, http_client=pool))
+                client = Minio(
+                    endpoint.netloc, access_key, secret_key, secure=uses_tls, region=region, http_client=pool
+                )
+                return work(client)
             except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError, SyntaxError) as error:
-                why = f"{error.code}: {error.message}" if isinstance(error, S3Error) else describe(error)[:300]
-                through = f" through the proxy {proxy['proxy_url']}" if proxy else ""
-                raise KubefortError(
-                    f"{self} at {self.settings.endpoint}{through}: {why}",
-                    f"check etcdSnapshots.s3 in cluster.yaml, and {self.credentials}"
-                    if self.credentials
-                    else "check --s3-endpoint, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
-                ) from error
+                reason = f"{error.code}: {error.message}" if isinstance(error, S3Error) else describe(error)[:300]
+                through_proxy = f" through the proxy {proxy['proxy_url']}" if proxy else ""
+                message = f"{self} at {self.settings.endpoint}{through_proxy}: {reason}"
+                raise KubefortError(message, self._settings_hint()) from error
+
+    def _settings_hint(self) -> str:
+        if self.credentials is None:
+            return "check --s3-endpoint, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        return f"check etcdSnapshots.s3 in cluster.yaml, and {self.credentials}"
+
+
+def _connection_pool(proxy_arguments: Mapping[str, Any], *, require_tls: bool) -> PoolManager:
+    """Return a pool for minio that restricts redirects, and that trusts the host's CAs, including corporate ones.
+
+    minio's default pool trusts only public CAs.
+    """
+    import urllib3
+
+    base_class: Any = urllib3.ProxyManager if proxy_arguments else urllib3.PoolManager
+
+    class RedirectCheckingPool(base_class):  # type: ignore[misc]
+        # urllib3 calls this again for each redirect.
+        def urlopen(self, method: str, url: str, redirect: bool = True, **kw: Any) -> Any:  # noqa: FBT001, FBT002
+            if require_tls and urlsplit(url).scheme != "https":
+                raise Refused(
+                    f"the S3 store redirects to {urlsplit(url).hostname} without TLS; expected an https URL",
+                    "fix the redirect on that server, or change etcdSnapshots.s3.endpoint in cluster.yaml",
+                )
+            # Only reads follow redirects. A redirected write loses its signature, and a 303 turns it into a GET
+            # whose 200 would count as a stored snapshot.
+            follows_redirects = redirect and method in ("GET", "HEAD")
+            return super().urlopen(method, url, follows_redirects, **kw)
+
+    retries = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
+    timeout = urllib3.Timeout(connect=CONNECT_S, read=READ_S)
+    return RedirectCheckingPool(timeout=timeout, retries=retries, ssl_context=tls.client_context(), **proxy_arguments)

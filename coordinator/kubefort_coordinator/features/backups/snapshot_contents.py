@@ -25,14 +25,19 @@ LOG = log.get("snapshots")
 
 _HEADER = struct.Struct("<8xHHI")  # flags, number of elements, number of additional pages
 _META = struct.Struct("<16xI4xI4xQ")  # magic number, page size, root page
-_BRANCH_ELEMENT = struct.Struct("<8xQ")
-_LEAF_ELEMENT = struct.Struct("<4xIII")
+_BRANCH_ELEMENT = struct.Struct("<8xQ")  # child page
+_LEAF_ELEMENT = struct.Struct("<4xIII")  # offset of the key from this element, key size, value size
+_ELEMENT_SIZE = 16
+_BUCKET_HEADER_SIZE = 16
 _MAGIC = 0xED0CDAED
-_BRANCH = 1
+_BRANCH_PAGE = 1
 _TOMBSTONE_LENGTH = 18
+"""The length of a revision that deletes a key: etcd appends a "t" to the usual 17 bytes."""
+_SECRET_START_BYTES = 128
+_PROTOBUF_PREFIX = b"k8s\0"
 
 _SECRETS = b"/registry/secrets/"
-_CONFIG = b"/registry/configmaps/kube-system/kubeadm-config"
+_KUBEADM_CONFIG = b"/registry/configmaps/kube-system/kubeadm-config"
 _ROOT_CA = b"/registry/configmaps/kube-system/kube-root-ca.crt"
 _LEASE = b"/registry/leases/kube-system/kube-controller-manager"
 
@@ -65,25 +70,45 @@ def read(snapshot: Path) -> SnapshotContents:
 
 def ca_digests(data: bytes) -> tuple[str, ...]:
     """Return a digest of each PEM certificate in `data`."""
-    found = re.findall(rb"-----BEGIN CERTIFICATE-----([\w\s+/=]+)-----END", data)
-    return tuple(hashlib.sha256(b"".join(each.split())).hexdigest() for each in found)
+    bodies = re.findall(rb"-----BEGIN CERTIFICATE-----([\w\s+/=]+)-----END", data)
+    return tuple(hashlib.sha256(b"".join(body.split())).hexdigest() for body in bodies)
 
 
 def _contents(values: dict[bytes, bytes]) -> SnapshotContents:
-    secrets = {value for key, value in values.items() if key.startswith(_SECRETS)}
-    keys = filter(None, (re.match(rb"k8s:enc:(\w+):v\d:([\w.-]+):", secret) for secret in secrets))
-    version = re.search(rb"\nkubernetesVersion: (v\d+\.\d+\.\d+[\w.+-]{0,40})\n", values.get(_CONFIG, b""))
-    # runtime.Unknown.raw, Lease.spec, LeaseSpec.renewTime, MicroTime.seconds
-    renewed = _field(values[_LEASE][4:], 2, 2, 4, 1) if values.get(_LEASE, b"").startswith(b"k8s\0") else None
+    kubeadm_config = values.get(_KUBEADM_CONFIG, b"")
+    version = re.search(rb"\nkubernetesVersion: (v\d+\.\d+\.\d+[\w.+-]{0,40})\n", kubeadm_config)
     return SnapshotContents(
         kubernetes_version=version[1].decode() if version else "",
-        taken=float(renewed) if isinstance(renewed, int) and renewed < LATEST_TIME else 0.0,
-        encryption_keys=tuple(sorted({b":".join(key.groups()).decode() for key in keys})),
+        taken=_renew_time(values.get(_LEASE, b"")) or 0.0,
+        encryption_keys=_encryption_keys(values),
         cas=ca_digests(values.get(_ROOT_CA, b"")),
     )
 
 
-def _field(message: Any, *numbers: int) -> Any:
+def _encryption_keys(values: dict[bytes, bytes]) -> tuple[str, ...]:
+    """Return PROVIDER:NAME of each key that encrypts a Secret. Such a value starts with k8s:enc:PROVIDER:v1:NAME:."""
+    names = set()
+    for key, value in values.items():
+        if not key.startswith(_SECRETS):
+            continue
+        if match := re.match(rb"k8s:enc:(\w+):v\d:([\w.-]+):", value):
+            provider, name = match.groups()
+            names.add(f"{provider.decode()}:{name.decode()}")
+    return tuple(sorted(names))
+
+
+def _renew_time(lease: bytes) -> float | None:
+    """Return when a stored Lease was renewed, in seconds since 1970, or None if it does not say."""
+    if not lease.startswith(_PROTOBUF_PREFIX):
+        return None
+    # runtime.Unknown.raw, Lease.spec, LeaseSpec.renewTime, MicroTime.seconds
+    seconds = _protobuf_field(lease.removeprefix(_PROTOBUF_PREFIX), 2, 2, 4, 1)
+    if isinstance(seconds, int) and seconds < LATEST_TIME:
+        return float(seconds)
+    return None
+
+
+def _protobuf_field(message: Any, *numbers: int) -> Any:
     """Return a nested field of a protobuf message, or None."""
     for number in numbers:
         if not isinstance(message, bytes):
@@ -96,18 +121,18 @@ def _field(message: Any, *numbers: int) -> Any:
 def _current_values(file: BinaryIO) -> dict[bytes, bytes]:
     """Return the latest values of the keys that matter here. Of a Secret, only the start is kept."""
     values: dict[bytes, bytes] = {}
-    for revision, encoded in _Database(file).bucket(b"key"):
+    for revision, encoded in _BoltFile(file).bucket(b"key"):
         entry = KeyValue.FromString(encoded)
         if len(revision) == _TOMBSTONE_LENGTH:
             values.pop(entry.key, None)
         elif entry.key.startswith(_SECRETS):
-            values[entry.key] = entry.value[:128]
-        elif entry.key in (_CONFIG, _ROOT_CA, _LEASE):
+            values[entry.key] = entry.value[:_SECRET_START_BYTES]
+        elif entry.key in (_KUBEADM_CONFIG, _ROOT_CA, _LEASE):
             values[entry.key] = entry.value
     return values
 
 
-class _Database:
+class _BoltFile:
     """Reads a bbolt file once. Raises ValueError or struct.error if it is malformed."""
 
     def __init__(self, file: BinaryIO) -> None:
@@ -119,25 +144,36 @@ class _Database:
 
     def bucket(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys and values of a top-level bucket in order."""
-        header = dict(self._items(self._page(self._root))).get(name, b"")
-        (root,) = struct.unpack_from("<Q", header)
-        return self._items(self._page(root) if root else header[16:])  # a small bucket is stored inline
+        top_level = dict(self._items(self._page(self._root)))
+        bucket = top_level.get(name, b"")
+        (root_page,) = struct.unpack_from("<Q", bucket)
+        if root_page == 0:  # a small bucket is stored inline, after its header
+            return self._items(bucket[_BUCKET_HEADER_SIZE:])
+        return self._items(self._page(root_page))
 
     def _page(self, number: int) -> bytes:
-        self._file.seek(number * self._page_size)
-        size = (1 + _HEADER.unpack(self._file.read(_HEADER.size))[2]) * self._page_size
+        """Read a page together with its additional pages."""
+        offset = number * self._page_size
+        self._file.seek(offset)
+        _, _, additional_pages = _HEADER.unpack(self._file.read(_HEADER.size))
+        size = (1 + additional_pages) * self._page_size
+        # No page is needed twice, so reading more bytes than the file has means that it is malformed.
         self._unread -= size
         if self._unread < 0:
             raise ValueError("its pages overlap or form a loop")
-        self._file.seek(number * self._page_size)
+        self._file.seek(offset)
         return self._file.read(size)
 
     def _items(self, page: bytes) -> Iterator[tuple[bytes, bytes]]:
-        flags, count, _ = _HEADER.unpack_from(page)
-        for at in range(_HEADER.size, _HEADER.size + count * _LEAF_ELEMENT.size, _LEAF_ELEMENT.size):
-            if flags == _BRANCH:
-                yield from self._items(self._page(_BRANCH_ELEMENT.unpack_from(page, at)[0]))
+        """Yield the keys and values in the B+ tree below `page`, in order."""
+        flags, element_count, _ = _HEADER.unpack_from(page)
+        for index in range(element_count):
+            element_start = _HEADER.size + index * _ELEMENT_SIZE
+            if flags == _BRANCH_PAGE:
+                (child_page,) = _BRANCH_ELEMENT.unpack_from(page, element_start)
+                yield from self._items(self._page(child_page))
             else:
-                offset, key_size, value_size = _LEAF_ELEMENT.unpack_from(page, at)
-                value = at + offset + key_size
-                yield page[at + offset : value], page[value : value + value_size]
+                key_offset, key_size, value_size = _LEAF_ELEMENT.unpack_from(page, element_start)
+                key_start = element_start + key_offset
+                value_start = key_start + key_size
+                yield page[key_start:value_start], page[value_start : value_start + value_size]

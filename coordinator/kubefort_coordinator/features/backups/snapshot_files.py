@@ -13,8 +13,11 @@ from kubefort.errors import KubefortError
 from kubefort.system import files
 from kubefort.system.etcdutl import DatabaseSummary, content, restore
 
-_DIGEST = 32
-_PAGE = 512
+_TEST_NAME = "check"
+_TEST_PEER_URL = "http://localhost:2380"
+_DIGEST_SIZE = 32
+_BLOCK_SIZE = 512
+"""The size of the database in a snapshot is a multiple of this."""
 
 
 async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
@@ -23,7 +26,8 @@ async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
     The stream ends with the SHA-256 of its content. Raises KubefortError on a checksum mismatch or a write error.
     """
     files.make_directory(target.parent, 0o700)
-    for leftover in target.parent.glob(".*.new"):  # left by a killed coordinator; each is as large as the database
+    # A killed coordinator leaves these behind, and each is as large as the database.
+    for leftover in target.parent.glob(".*.new"):
         leftover.unlink()
     temporary = target.with_name(f".{target.name}.new")
     digest = hashlib.sha256()
@@ -37,12 +41,14 @@ async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
                 size += len(chunk)
                 if files.is_sync_due(len(chunk), size):
                     await asyncio.to_thread(os.fsync, writer.fileno())
+                # Hash all but the last bytes so far, which are the expected digest if the stream ends here.
                 tail += chunk
-                digest.update(tail[:-_DIGEST])
-                tail = tail[-_DIGEST:]
+                digest.update(tail[:-_DIGEST_SIZE])
+                tail = tail[-_DIGEST_SIZE:]
             writer.flush()
             await asyncio.to_thread(os.fsync, writer.fileno())
-        if size % _PAGE != _DIGEST or digest.digest() != tail:
+        ends_with_digest = size % _BLOCK_SIZE == _DIGEST_SIZE
+        if not ends_with_digest or digest.digest() != tail:
             raise KubefortError("the etcd snapshot is damaged: its checksum does not match", "try again")
         os.replace(temporary, target)
         files.sync_directory(target.parent)
@@ -62,10 +68,10 @@ async def check(tool: Path, snapshot: Path) -> DatabaseSummary:
     directory = snapshot.with_name(f"{snapshot.name}.restored")
     await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
     try:
-        await restore(tool, snapshot, directory, name="check", peer_url="http://localhost:2380", token="check", bump=0)
-        found = await content(tool, directory / "member/snap/db")
+        await restore(tool, snapshot, directory, name=_TEST_NAME, peer_url=_TEST_PEER_URL, token=_TEST_NAME, bump=0)
+        summary = await content(tool, directory / "member/snap/db")
     finally:
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
-    if not found.keys:
+    if not summary.keys:
         raise KubefortError("the etcd snapshot can be restored, but contains no keys", "try again")
-    return found
+    return summary

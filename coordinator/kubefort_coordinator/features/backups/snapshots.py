@@ -53,35 +53,46 @@ def path(coordinator: Coordinator, record: SnapshotRecord) -> Path:
     return _path(coordinator.directory, record)
 
 
-def _path(state: Path, record: SnapshotRecord) -> Path:
-    own = state / "snapshots" / record.artifact.name
-    agents = SNAPSHOTS / record.artifact.name
-    return agents if not os.path.exists(own) and os.path.exists(agents) else own
+def _path(state_directory: Path, record: SnapshotRecord) -> Path:
+    coordinator_copy = state_directory / "snapshots" / record.artifact.name
+    agent_copy = SNAPSHOTS / record.artifact.name
+    if not os.path.exists(coordinator_copy) and os.path.exists(agent_copy):
+        return agent_copy
+    return coordinator_copy
 
 
-def listed(state: Path, records: Records) -> list[SnapshotRecord]:
+def listed(state_directory: Path, records: Records) -> list[SnapshotRecord]:
     """Return all snapshots, oldest first. One counts as verified only while its file is on this host.
 
-    A restored coordinator has the records but not the files. `state` is the coordinator's directory.
+    A restored coordinator has the records but not the files.
     """
-    return [
-        each if _path(state, each).exists() else msgspec.structs.replace(each, verified=0.0)
-        for each in SNAPSHOT_TABLE.all(records)
-    ]
+    snapshots = []
+    for record in SNAPSHOT_TABLE.all(records):
+        if _path(state_directory, record).exists():
+            snapshots.append(record)
+        else:
+            snapshots.append(_as_unverified(record))
+    return snapshots
+
+
+def _as_unverified(record: SnapshotRecord) -> SnapshotRecord:
+    return msgspec.structs.replace(record, verified=0.0)
 
 
 def usable(coordinator: Coordinator) -> list[SnapshotRecord]:
     """Return the snapshots that are verified and at hand, oldest first."""
-    return [each for each in listed(coordinator.directory, coordinator.records) if each.verified]
+    return [record for record in listed(coordinator.directory, coordinator.records) if record.verified]
 
 
-def expired(coordinator: Coordinator, names: Iterable[str], newer: Iterable[SnapshotRecord]) -> set[str]:
-    """Return those of `names` that the snapshots `newer` expire. An import expires none: its name proves no age."""
+def expired(coordinator: Coordinator, names: Iterable[str], verified: Iterable[SnapshotRecord]) -> set[str]:
+    """Return those of `names` that have expired, because enough of the `verified` snapshots are newer."""
     record = coordinator.records.require_cluster()
     if record.data_problem:  # any of them may have the data that the operator will choose
         return set()
-    verified = retention.current((each.name for each in newer if not each.imported), coordinator.clock())
-    return retention.expired(names, verified, record.cluster.etcd_snapshots.retention)
+    # An imported snapshot does not count, because its name does not prove its age.
+    saved_names = [snapshot.name for snapshot in verified if not snapshot.imported]
+    counted_names = retention.without_future(saved_names, coordinator.clock())
+    return retention.expired(names, counted_names, record.cluster.etcd_snapshots.retention)
 
 
 def check_syntax(name: str) -> None:
@@ -95,13 +106,10 @@ def check_name(name: str, coordinator: Coordinator) -> None:
     check_syntax(name)
     if retention.series_of(name):
         raise InvalidInput(f"the name {name} is reserved for snapshots that expire", "choose another name, or omit it")
-    if any(record.name == name for record in SNAPSHOT_TABLE.all(coordinator.records)):
+    records = SNAPSHOT_TABLE.all(coordinator.records)
+    if any(record.name == name for record in records):
         raise Refused(f"snapshot {name} already exists", "choose another name; see `kfctl etcd snapshot list`")
-    named = [
-        each
-        for each in SNAPSHOT_TABLE.all(coordinator.records)
-        if not each.imported and not retention.series_of(each.name)
-    ]
+    named = [record for record in records if not record.imported and retention.series_of(record.name) is None]
     if len(named) >= retention.MAX_NAMED:
         raise Refused(
             f"cannot save snapshot {name}: {len(named)} named snapshots exist (the limit is {retention.MAX_NAMED})",
@@ -118,85 +126,115 @@ def ensure_key(coordinator: Coordinator) -> None:
         coordinator.pki.ensure_snapshot_key()
 
 
-async def create(coordinator: Coordinator, name: str = "", series: str = retention.MANUAL) -> SnapshotRecord:
-    """Save a snapshot as `name`, or as the next of a series, and delete the expired ones.
+async def create(coordinator: Coordinator, name: str | None = None, series: str = retention.MANUAL) -> SnapshotRecord:
+    """Save a snapshot as `name` or, without one, as the next of `series`. Then delete the expired snapshots.
 
     Raises Unavailable if no member is healthy, and Refused if etcd has unexpected data.
     """
     async with workspace(coordinator) as work:
-        record = await take(coordinator, work / "snapshot.db", name, series)
-        record = await _store(coordinator, work / "snapshot.db", record)
+        plain = work / "snapshot.db"
+        record = await take(coordinator, plain, name, series)
+        record = await _encrypt_and_record(coordinator, plain, record)
     await _drop_expired(coordinator)
     return record
 
 
-async def take(coordinator: Coordinator, plain: Path, name: str = "", series: str = retention.MANUAL) -> SnapshotRecord:
+async def take(
+    coordinator: Coordinator, plain: Path, name: str | None = None, series: str = retention.MANUAL
+) -> SnapshotRecord:
     """Write a new snapshot to `plain` in a workspace, verify it, and return a record that is not stored yet."""
     version = coordinator.records.require_cluster().cluster.kubernetes_version
     async with coordinator.etcd() as etcd:
-        source = await _healthy_endpoint(coordinator, etcd)
+        endpoint = await _healthy_endpoint(coordinator, etcd)
         await etcd_data.require_expected(coordinator, etcd)
-        require_space_for(coordinator, (await etcd.status(source)).db_size)
-        await save(etcd.snapshot(source), plain)
-    found = await _examine(coordinator, plain)
-    name = name or _free_name(coordinator, series)
-    return msgspec.structs.replace(found, name=name, created=found.verified, kubernetes_version=version)
+        require_space_for(coordinator, (await etcd.status(endpoint)).db_size)
+        await save(etcd.snapshot(endpoint), plain)
+    record = await _examine(coordinator, plain)
+    name = name or _next_name(coordinator, series)
+    return msgspec.structs.replace(record, name=name, created=record.verified, kubernetes_version=version)
 
 
-async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted_only: bool = False) -> SnapshotRecord:
+async def add(
+    coordinator: Coordinator, file: Path, name: str | None = None, *, encrypted_only: bool = False
+) -> SnapshotRecord:
     """Import a snapshot file from this host: a snapshot or backup of this cluster, or one from `etcdctl snapshot save`.
 
-    Without `name`, it gets the name of the snapshot with the same digest, or else the name in Kubefort's file name.
-
     Args:
+        name: The name of the snapshot. See `_import_name` for the default.
         encrypted_only: Reject unencrypted files, which anyone with write access to their source could have forged.
     """
     try:
-        size, created = file.stat().st_size, file.stat().st_mtime
-        is_encrypted = backup_file.is_own(file) or encrypted_only
+        file_status = file.stat()
+        is_encrypted = backup_file.has_backup_format(file) or encrypted_only
     except OSError as error:
         raise InvalidInput(f"{file}: {error.strerror}", "check the path of the file") from error
-    require_space_for(coordinator, size * (COMPRESSION_RATIO if is_encrypted else 1))
+    data_size = file_status.st_size * COMPRESSION_RATIO if is_encrypted else file_status.st_size
+    require_space_for(coordinator, data_size)
     async with workspace(coordinator) as work:
         plain = work / "snapshot.db"
-        encrypted = work / "snapshot.encrypted"
-        if is_encrypted:  # kept byte for byte, so that the copies on the hosts and in S3 still match
-            await asyncio.to_thread(_copy, file, encrypted)
-            key = coordinator.pki.snapshot_key
-            try:  # decrypt the copy, because the original may still be growing
-                await asyncio.to_thread(backup_file.decrypt_snapshot, encrypted, plain, key)
-            except KubefortError as error:
-                raise KubefortError(
-                    f"{file} cannot be decrypted: {error.__cause__ or error.message}", error.hint
-                ) from error
+        if is_encrypted:
+            await _copy_and_decrypt(coordinator, file, plain)
         else:
-            await asyncio.to_thread(_copy, file, plain)
-        found = await _examine(coordinator, plain)
-        name = name or _import_name(coordinator, file, found.data_sha256)
-        found = msgspec.structs.replace(found, name=name, created=found.created or created, imported=True)
-        return await _store(coordinator, plain, found)
+            await asyncio.to_thread(_copy_durably, file, plain)
+        record = await _examine(coordinator, plain)
+        record = msgspec.structs.replace(
+            record,
+            name=name or _import_name(coordinator, file, record.data_sha256),
+            created=record.created or file_status.st_mtime,
+            imported=True,
+        )
+        return await _encrypt_and_record(coordinator, plain, record)
+
+
+def _encrypted_path(plain: Path) -> Path:
+    """Return where the workspace has the encrypted file of the snapshot `plain`."""
+    return plain.with_suffix(".encrypted")
+
+
+async def _copy_and_decrypt(coordinator: Coordinator, file: Path, plain: Path) -> None:
+    """Copy an encrypted snapshot into the workspace, and write its data to `plain`.
+
+    The copy is the file that gets stored, so that it still matches the copies on the hosts and in S3 byte for byte.
+    """
+    encrypted = _encrypted_path(plain)
+    await asyncio.to_thread(_copy_durably, file, encrypted)
+    key = coordinator.pki.snapshot_key
+    try:
+        # Decrypt the copy, because the original may still be growing.
+        await asyncio.to_thread(backup_file.decrypt_snapshot, encrypted, plain, key)
+    except KubefortError as error:
+        raise KubefortError(f"{file} cannot be decrypted: {error.__cause__ or error.message}", error.hint) from error
 
 
 def _import_name(coordinator: Coordinator, file: Path, data_sha256: str) -> str:
+    """Name an imported snapshot after a recorded one with the same data, or after its file NAME.tar, or added-TIME."""
     records = SNAPSHOT_TABLE.all(coordinator.records)
-    own = file.name.removesuffix(SNAPSHOT_SUFFIX) if file.name.endswith(SNAPSHOT_SUFFIX) else ""
-    if same := [record.name for record in records if record.data_sha256 == data_sha256]:
-        return own if own in same else same[0]
-    is_free = _NAME.fullmatch(own) and all(record.name != own for record in records)
-    return own if is_free else _free_name(coordinator, "added")
+    name_from_file = file.name.removesuffix(SNAPSHOT_SUFFIX) if file.name.endswith(SNAPSHOT_SUFFIX) else None
+    names_with_same_data = [record.name for record in records if record.data_sha256 == data_sha256]
+    if name_from_file is not None and name_from_file in names_with_same_data:
+        return name_from_file
+    if names_with_same_data:
+        return names_with_same_data[0]
+    is_taken = any(record.name == name_from_file for record in records)
+    if name_from_file is not None and _NAME.fullmatch(name_from_file) and not is_taken:
+        return name_from_file
+    return _next_name(coordinator, "added")
 
 
 async def _examine(coordinator: Coordinator, plain: Path) -> SnapshotRecord:
-    """Verify a snapshot in the workspace, and return a record of what the file itself says. It has no name yet."""
-    found = await check(restore_tool(coordinator), plain)
+    """Verify a snapshot in the workspace, and return a record of what the file itself says.
+
+    The record still lacks the name, and the size and checksum of the encrypted file.
+    """
+    summary = await check(restore_tool(coordinator), plain)
     contents = await asyncio.to_thread(snapshot_contents.read, plain)
     return SnapshotRecord(
         name="",
         created=contents.taken,
         verified=coordinator.clock(),
         size=0,
-        revision=found.revision,
-        keys=found.keys,
+        revision=summary.revision,
+        keys=summary.keys,
         kubernetes_version=contents.kubernetes_version,
         sha256="",
         data_size=plain.stat().st_size,
@@ -206,57 +244,77 @@ async def _examine(coordinator: Coordinator, plain: Path) -> SnapshotRecord:
     )
 
 
-async def _store(coordinator: Coordinator, plain: Path, record: SnapshotRecord) -> SnapshotRecord:
-    """Encrypt a verified snapshot unless an encrypted copy is next to it, and record it with that file's checksum.
+async def _encrypt_and_record(coordinator: Coordinator, plain: Path, record: SnapshotRecord) -> SnapshotRecord:
+    """Move the encrypted file of a verified snapshot out of the workspace, and store and return its complete record.
 
     If the cluster has recipients, a new snapshot gets the coordinator's state, which makes it a backup.
     Raises Refused if a different snapshot has its name.
     """
     ensure_key(coordinator)
-    encrypted = plain.with_suffix(".encrypted")
     recipients = " ".join(coordinator.records.require_cluster().cluster.etcd_snapshots.recipients)
-    state: dict[str, bytes] = {}
+    state_files = None
     if recipients and not record.imported:
         record = msgspec.structs.replace(record, backup=True)
         await coordinator.records.store.durable()
-        state = await asyncio.to_thread(backup_file.contents, coordinator.directory, record)
-    if not encrypted.exists():
-        await asyncio.to_thread(_pack, plain, encrypted, coordinator.pki.snapshot_key, state, recipients)
+        state_files = await asyncio.to_thread(backup_file.contents, coordinator.directory, record)
+
+    encrypted = _encrypted_path(plain)
+    if not encrypted.exists():  # the import of an encrypted file has put it there
+        key = coordinator.pki.snapshot_key
+        await asyncio.to_thread(_write_encrypted, plain, encrypted, key, state_files, recipients)
     size = encrypted.stat().st_size
     sha256 = await asyncio.to_thread(files.sha256, encrypted)
     record = msgspec.structs.replace(record, size=size, sha256=sha256)
-    for known in SNAPSHOT_TABLE.all(coordinator.records):
-        if (known.name, known.data_sha256) == (record.name, record.data_sha256):
-            record = msgspec.structs.replace(record, created=known.created, uploaded=known.uploaded)
-            record = msgspec.structs.replace(record, backup=known.backup) if known.sha256 == sha256 else record
+    record = _with_earlier_history(coordinator, record)
+
     await _protect_existing(coordinator, record)
     os.replace(encrypted, directory(coordinator) / record.artifact.name)
     files.sync_directory(directory(coordinator))
     SNAPSHOT_TABLE.put(coordinator.records, record)
-    if state:
-        backup_file.keep_receipt(coordinator.directory, state)
+    if state_files is not None:
+        backup_file.keep_receipt(coordinator.directory, state_files)
     coordinator.events.record(
         "", "SnapshotSaved", f"saved and verified etcd snapshot {record.name} ({record.size >> 10} KiB)"
     )
     return record
 
 
-def _pack(plain: Path, target: Path, key: str, state: dict[str, bytes], recipients: str) -> None:
-    member = plain.with_name(backup_file.SNAPSHOT)
-    encryption.encrypt_file(plain, member, key)
-    backup_file.write(target, member, encryption.encrypt(backup_file.archive(state), recipients) if state else b"")
+def _with_earlier_history(coordinator: Coordinator, record: SnapshotRecord) -> SnapshotRecord:
+    """If a recorded snapshot is imported again, return `record` with what only its earlier record knows."""
+    earlier = SNAPSHOT_TABLE.get(coordinator.records, record.name)
+    if earlier is None or earlier.data_sha256 != record.data_sha256:
+        return record
+    is_same_file = earlier.sha256 == record.sha256
+    is_backup = earlier.backup if is_same_file else record.backup
+    return msgspec.structs.replace(record, created=earlier.created, uploaded=earlier.uploaded, backup=is_backup)
+
+
+def _write_encrypted(
+    plain: Path, target: Path, key: str, state_files: dict[str, bytes] | None, recipients: str
+) -> None:
+    """Write `plain`, encrypted with `key`, and any `state_files`, encrypted for `recipients`, to `target`. Blocks."""
+    encrypted_data = plain.with_name(backup_file.SNAPSHOT)
+    encryption.encrypt_file(plain, encrypted_data, key)
+    encrypted_state = None
+    if state_files is not None:
+        encrypted_state = encryption.encrypt(backup_file.archive(state_files), recipients)
+    backup_file.write(target, encrypted_data, encrypted_state)
 
 
 async def require_intact(coordinator: Coordinator, record: SnapshotRecord) -> None:
     """Mark a snapshot bad and raise Refused if its file is missing or its checksum has changed."""
-    source = path(coordinator, record)
-    found = await asyncio.to_thread(files.sha256, source) if source.exists() else ""
-    if found == record.sha256:
+    file = path(coordinator, record)
+    if not file.exists():
+        problem = "missing"
+    elif await asyncio.to_thread(files.sha256, file) != record.sha256:
+        problem = "damaged: its checksum has changed"
+    else:
         return
+    # Leave the record alone if the snapshot was deleted or added again while the file was read.
     current = SNAPSHOT_TABLE.get(coordinator.records, record.name)
-    if current is not None and current.verified == record.verified:  # else it was deleted or added again meanwhile
-        SNAPSHOT_TABLE.put(coordinator.records, msgspec.structs.replace(current, verified=0.0))
-    raise Refused(f"{source} is {'damaged: its checksum has changed' if found else 'missing'}", how_to_recover(record))
+    if current is not None and current.verified == record.verified:
+        SNAPSHOT_TABLE.put(coordinator.records, _as_unverified(current))
+    raise Refused(f"{file} is {problem}", how_to_recover(record))
 
 
 async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
@@ -274,9 +332,9 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
                 raise KubefortError("it has other etcd data than was saved")
             await check(tool, plain)
     except (KubefortError, OSError) as error:
-        why = error.message if isinstance(error, KubefortError) else str(error)
+        reason = error.message if isinstance(error, KubefortError) else str(error)
         raise KubefortError(
-            f"the file of {record.name} is intact, but the test restore did not finish: {why}",
+            f"the file of {record.name} is intact, but the test restore did not finish: {reason}",
             f"check disk space, memory and the snapshot key, then run `kfctl etcd snapshot verify {record.name}`",
         ) from error
     SNAPSHOT_TABLE.put(coordinator.records, msgspec.structs.replace(record, verified=coordinator.clock()))
@@ -291,15 +349,17 @@ def how_to_recover(record: SnapshotRecord) -> str:
 
 async def delete(coordinator: Coordinator, name: str) -> bool:
     """Delete a snapshot from the coordinator and from the hosts' specs, and return whether there was one."""
-    file = f"{name}{SNAPSHOT_SUFFIX}"
-    found = False
+    file_name = f"{name}{SNAPSHOT_SUFFIX}"
+    was_on_a_host = False
     with coordinator.publisher.transaction():
         for host in coordinator.records.hosts():
-            rest = tuple(snapshot for snapshot in host.snapshots if snapshot.name != file)
-            found |= rest != host.snapshots
-            coordinator.publisher.update_host(host.name, snapshots=rest)
-        found |= SNAPSHOT_TABLE.delete(coordinator.records, name)
-    return await _remove_file(coordinator, name) or found
+            remaining = tuple(snapshot for snapshot in host.snapshots if snapshot.name != file_name)
+            if remaining != host.snapshots:
+                was_on_a_host = True
+            coordinator.publisher.update_host(host.name, snapshots=remaining)
+        had_record = SNAPSHOT_TABLE.delete(coordinator.records, name)
+    had_file = await _remove_file(coordinator, name)
+    return was_on_a_host or had_record or had_file
 
 
 async def collect(coordinator: Coordinator, host: HostRecord) -> None:
@@ -308,35 +368,43 @@ async def collect(coordinator: Coordinator, host: HostRecord) -> None:
     A restored or newly elected coordinator reads them there (see `path`), and a reset deletes that directory.
     Raises KubefortError if there is not enough disk space.
     """
-    for each in host.snapshots:
-        source = SNAPSHOTS / each.name
-        target = directory(coordinator) / each.name
+    for snapshot in host.snapshots:
+        source = SNAPSHOTS / snapshot.name
+        target = directory(coordinator) / snapshot.name
         if source.exists() and not target.exists():
-            require_disk_space(directory(coordinator), each.size, f"keeping the snapshot {each.name}")
+            require_disk_space(directory(coordinator), snapshot.size, f"keeping the snapshot {snapshot.name}")
             async with workspace(coordinator) as work:
-                await asyncio.to_thread(_copy, source, work / each.name)
-                os.replace(work / each.name, target)
+                await asyncio.to_thread(_copy_durably, source, work / snapshot.name)
+                os.replace(work / snapshot.name, target)
             files.sync_directory(target.parent)
 
 
 def only_on(coordinator: Coordinator, host: HostRecord) -> list[str]:
     """Return the snapshots of which `host` has the only copy, as after a coordinator was restored elsewhere."""
-    others = (other for other in coordinator.records.control_plane_hosts() if other.name != host.name)
-    elsewhere = {snapshot.name for other in others for snapshot in other.snapshots}
-    elsewhere |= {each.artifact.name for each in SNAPSHOT_TABLE.all(coordinator.records) if each.uploaded}
-    return [
-        snapshot.name.removesuffix(SNAPSHOT_SUFFIX)
-        for snapshot in host.snapshots
-        if snapshot.name not in elsewhere
-        and not any(os.path.exists(place / snapshot.name) for place in (directory(coordinator), SNAPSHOTS))
-    ]
+    files_elsewhere = {record.artifact.name for record in SNAPSHOT_TABLE.all(coordinator.records) if record.uploaded}
+    for other_host in coordinator.records.control_plane_hosts():
+        if other_host.name != host.name:
+            files_elsewhere.update(snapshot.name for snapshot in other_host.snapshots)
+
+    names = []
+    for snapshot in host.snapshots:
+        if snapshot.name in files_elsewhere:
+            continue
+        if os.path.exists(directory(coordinator) / snapshot.name) or os.path.exists(SNAPSHOTS / snapshot.name):
+            continue
+        names.append(snapshot.name.removesuffix(SNAPSHOT_SUFFIX))
+    return names
 
 
 def being_restored(coordinator: Coordinator) -> dict[str, str]:
-    """Return the IDs of unfinished restores, by the name of the snapshot that they need."""
+    """Return {snapshot name: operation ID} if the latest etcd restore is unfinished, and otherwise an empty dict."""
     restores = [operation for operation in coordinator.records.operations() if operation.state.kind == "etcd-restore"]
-    unfinished = (restore for restore in restores[-1:] if restore.state.status in ("running", "paused", "failed"))
-    return {str(each.arguments.get("snapshot", "")): each.state.id for each in unfinished}
+    if not restores:
+        return {}
+    latest = restores[-1]
+    if latest.state.status not in ("running", "paused", "failed"):
+        return {}
+    return {str(latest.arguments.get("snapshot", "")): latest.state.id}
 
 
 def for_host(coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]:
@@ -344,12 +412,16 @@ def for_host(coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]
 
     The host's copy may be the only good one: the coordinator's is damaged, or its state is older than the snapshot.
     """
-    records = SNAPSHOT_TABLE.all(coordinator.records)
-    good = usable(coordinator)
-    verified = {each.name: each.artifact for each in good}
-    held = {snapshot.name.removesuffix(SNAPSHOT_SUFFIX): snapshot for snapshot in host.snapshots}
-    gone = expired(coordinator, held, good) - {record.name for record in records}
-    return (*(each for name, each in held.items() if name not in {*gone, *verified}), *verified.values())
+    recorded_names = {record.name for record in SNAPSHOT_TABLE.all(coordinator.records)}
+    usable_records = usable(coordinator)
+    verified = {record.name: record.artifact for record in usable_records}
+    on_host = {snapshot.name.removesuffix(SNAPSHOT_SUFFIX): snapshot for snapshot in host.snapshots}
+    # A snapshot that still has a record stays: `_drop_expired` decides about those.
+    expired_names = expired(coordinator, on_host, usable_records) - recorded_names
+    kept_on_host = [
+        artifact for name, artifact in on_host.items() if name not in expired_names and name not in verified
+    ]
+    return (*kept_on_host, *verified.values())
 
 
 @contextlib.asynccontextmanager
@@ -387,20 +459,22 @@ def clear(coordinator: Coordinator) -> None:
 
 async def _healthy_endpoint(coordinator: Coordinator, etcd: EtcdClient) -> str:
     members = await list_members(etcd, coordinator.records)
-    voters = {view.id for view in await member_health(etcd, members) if view.healthy and not view.learner}
-    source = next((member for member in members if member.id in voters and member.client_urls), None)
-    if source is None:
-        raise Unavailable("cannot save a snapshot: no etcd member is healthy")
-    return source.client_urls[0]
+    healthy_voters = {
+        health.id for health in await member_health(etcd, members) if health.healthy and not health.learner
+    }
+    for member in members:
+        if member.id in healthy_voters and member.client_urls:
+            return member.client_urls[0]
+    raise Unavailable("cannot save a snapshot: no etcd member is healthy")
 
 
-def _free_name(coordinator: Coordinator, prefix: str) -> str:
+def _next_name(coordinator: Coordinator, prefix: str) -> str:
     names = (record.name for record in SNAPSHOT_TABLE.all(coordinator.records))
     now = coordinator.clock()
-    return retention.next_name(prefix, retention.current(names, now), now)
+    return retention.next_name(prefix, retention.without_future(names, now), now)
 
 
-def _copy(source: Path, target: Path) -> None:
+def _copy_durably(source: Path, target: Path) -> None:
     with source.open("rb") as reader, files.open_large(target) as writer:
         os.fchmod(writer.fileno(), 0o600)
         shutil.copyfileobj(reader, writer)
@@ -410,21 +484,27 @@ def _copy(source: Path, target: Path) -> None:
 
 async def _protect_existing(coordinator: Coordinator, new: SnapshotRecord) -> None:
     """Raise Refused if storing a snapshot would overwrite a different one; rename a file that has no record."""
-    known = next((each for each in SNAPSHOT_TABLE.all(coordinator.records) if each.name == new.name), None)
-    held = (
-        snapshot
-        for host in coordinator.records.hosts()
-        for snapshot in host.snapshots
-        if snapshot.name == new.artifact.name
-    )
-    if known.data_sha256 != new.data_sha256 if known else any(each.sha256 != new.sha256 for each in held):
+    existing = SNAPSHOT_TABLE.get(coordinator.records, new.name)
+    if existing is not None:
+        is_conflict = existing.data_sha256 != new.data_sha256
+    else:
+        is_conflict = _has_different_file_on_a_host(coordinator, new)
+    if is_conflict:
         raise Refused(
             f"a different snapshot named {new.name} exists on the coordinator or on a control-plane host",
             f"choose another name, or run `kfctl etcd snapshot delete {new.name}` first",
         )
     file = directory(coordinator) / new.artifact.name
-    if known is None and file.exists() and await asyncio.to_thread(files.sha256, file) != new.sha256:
+    if existing is None and file.exists() and await asyncio.to_thread(files.sha256, file) != new.sha256:
         files.set_aside(file, f"{new.name}-replaced{SNAPSHOT_SUFFIX}")
+
+
+def _has_different_file_on_a_host(coordinator: Coordinator, record: SnapshotRecord) -> bool:
+    for host in coordinator.records.hosts():
+        for snapshot in host.snapshots:
+            if snapshot.name == record.artifact.name and snapshot.sha256 != record.sha256:
+                return True
+    return False
 
 
 async def _drop_expired(coordinator: Coordinator) -> None:
@@ -432,13 +512,15 @@ async def _drop_expired(coordinator: Coordinator) -> None:
     records = SNAPSHOT_TABLE.all(coordinator.records)
     names = {file.name.removesuffix(SNAPSHOT_SUFFIX) for file in directory(coordinator).glob(f"*{SNAPSHOT_SUFFIX}")}
     names |= {record.name for record in records}
-    kept = {record.name for record in records if record.imported} | being_restored(coordinator).keys()
-    if upgrade := coordinator.records.require_cluster().upgrade:  # the last resort if a rollback is impossible
-        kept.add(upgrade.snapshot)
-    gone = expired(coordinator, names, usable(coordinator)) - kept
-    for name in gone:  # all before the first wait, during which a restore could choose one
+    protected = {record.name for record in records if record.imported}
+    protected.update(being_restored(coordinator).keys())
+    if upgrade := coordinator.records.require_cluster().upgrade:
+        protected.add(upgrade.snapshot)  # the last resort if a rollback is impossible
+    expired_names = expired(coordinator, names, usable(coordinator)) - protected
+    # Delete all records before the first await, during which a restore could choose one of them.
+    for name in expired_names:
         SNAPSHOT_TABLE.delete(coordinator.records, name)
-    for name in gone:
+    for name in expired_names:
         await _remove_file(coordinator, name)
 
 

@@ -13,8 +13,10 @@ import os
 import re
 import tarfile
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused
@@ -30,9 +32,10 @@ from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 from kubefort_coordinator.features.backups import backup_file, backup_origin, etcd_data, snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPSHOT_TABLE, SnapshotRecord
-from kubefort_coordinator.features.backups.s3 import Bucket, Stored
+from kubefort_coordinator.features.backups.s3 import Bucket, S3Object
 
-_COPY = re.compile(r"-restored-[0-9]{8}T[0-9]{6}Z$")
+_RESTORED_SUFFIX = re.compile(r"-restored-[0-9]{8}T[0-9]{6}Z$")
+"""Ends the directory name of a cluster that was restored on a new host; see `bucket`."""
 LAST_UPLOAD = "last-upload.age"
 MAX_LAST_UPLOAD_BYTES = 4096
 SKEW_S = 900.0
@@ -55,9 +58,10 @@ class UploadWatch(Controller):
 
     async def check(self) -> None:
         record = self._coordinator.records.cluster()
-        if record and record.bootstrapped and record.cluster.etcd_snapshots.s3 and not record.unconfirmed:
-            with contextlib.suppress(KubefortError):  # the next upload reports a store that fails
-                await compare(self._coordinator)
+        if record is None or not record.bootstrapped or record.unconfirmed or not record.cluster.etcd_snapshots.s3:
+            return
+        with contextlib.suppress(KubefortError):  # the next upload reports a store that fails
+            await compare(self._coordinator)
 
 
 async def compare(coordinator: Coordinator) -> LastUpload:
@@ -65,15 +69,26 @@ async def compare(coordinator: Coordinator) -> LastUpload:
 
     Raises KubefortError if the store or etcd cannot be read.
     """
+    last_upload = await _read_last_upload(coordinator)
+    await etcd_data.compare_uploads(coordinator, last_upload.count, last_upload.snapshot)
+    return last_upload
+
+
+async def _read_last_upload(coordinator: Coordinator) -> LastUpload:
+    """Return the store's record of this cluster's last upload, or one with the count 0 if it has no valid record."""
     store = bucket(coordinator)
-    last = LastUpload()
-    if found := next((each for each in await store.contents() if each.name == LAST_UPLOAD), None):
-        content = await store.read(found, MAX_LAST_UPLOAD_BYTES)
-        with contextlib.suppress(InvalidInput):  # someone else wrote it
-            last = document.decode(encryption.decrypt(content, _first_key(coordinator)), LastUpload, LAST_UPLOAD)
-    last = last if last.data_id == coordinator.records.require_cluster().data_id else LastUpload()
-    await etcd_data.compare_uploads(coordinator, last.count, last.snapshot)
-    return last
+    objects = {s3_object.name: s3_object for s3_object in await store.contents()}
+    if LAST_UPLOAD not in objects:
+        return LastUpload()
+    encrypted = await store.read(objects[LAST_UPLOAD], MAX_LAST_UPLOAD_BYTES)
+    try:
+        content = encryption.decrypt(encrypted, _oldest_snapshot_key(coordinator))
+        last_upload = document.decode(content, LastUpload, LAST_UPLOAD)
+    except InvalidInput:  # someone else wrote it
+        return LastUpload()
+    if last_upload.data_id != coordinator.records.require_cluster().data_id:
+        return LastUpload()
+    return last_upload
 
 
 async def _record_upload(coordinator: Coordinator, name: str) -> None:
@@ -81,11 +96,13 @@ async def _record_upload(coordinator: Coordinator, name: str) -> None:
     count = await etcd_data.count_upload(coordinator)
     content = document.encode(LastUpload(coordinator.records.require_cluster().data_id, count, name))
     async with snapshots.workspace(coordinator) as work:
-        files.write(work / LAST_UPLOAD, encryption.encrypt(content, encryption.public_key(_first_key(coordinator))))
+        files.write(
+            work / LAST_UPLOAD, encryption.encrypt(content, encryption.public_key(_oldest_snapshot_key(coordinator)))
+        )
         await bucket(coordinator).put(work / LAST_UPLOAD)
 
 
-def _first_key(coordinator: Coordinator) -> str:
+def _oldest_snapshot_key(coordinator: Coordinator) -> str:
     """Return the oldest snapshot key, which a coordinator still has after it was rolled back to before a rotation."""
     return coordinator.pki.snapshot_key.split()[-1]
 
@@ -108,46 +125,41 @@ def bucket(coordinator: Coordinator, *, original: bool = False) -> Bucket:
     return Bucket(cluster.etcd_snapshots.s3, directory, credentials, proxy_variables(coordinator, cluster))
 
 
-async def stored(coordinator: Coordinator, *, original: bool = False) -> dict[str, Stored]:
+async def stored(coordinator: Coordinator, *, original: bool = False) -> dict[str, S3Object]:
     """Return the snapshots in the store by name, oldest first."""
-    found = (
-        each for each in await bucket(coordinator, original=original).contents() if each.name.endswith(SNAPSHOT_SUFFIX)
-    )
-    return {each.name.removesuffix(SNAPSHOT_SUFFIX): each for each in found}
+    objects = await bucket(coordinator, original=original).contents()
+    return {
+        s3_object.name.removesuffix(SNAPSHOT_SUFFIX): s3_object
+        for s3_object in objects
+        if s3_object.name.endswith(SNAPSHOT_SUFFIX)
+    }
 
 
 async def upload(coordinator: Coordinator) -> None:
     """Upload the verified snapshots that the store lacks, then delete the expired ones from it.
 
-    Imported snapshots are left out, because `fetch` would take the last upload for the latest snapshot.
     No object is overwritten. Raises Refused, after the rest is done, if a different snapshot there has a local name,
     and at once if the store has a snapshot of later data than etcd's.
     """
-    last = await compare(coordinator)
-    if coordinator.records.require_cluster().newer_snapshot:
-        raise Refused(coordinator.records.require_cluster().data_problem, "run `kfctl doctor` to see how to continue")
+    last_upload = await compare(coordinator)
+    cluster_record = coordinator.records.require_cluster()
+    if cluster_record.newer_snapshot:
+        raise Refused(cluster_record.data_problem, "run `kfctl doctor` to see how to continue")
     store = bucket(coordinator)
-    remote = await stored(coordinator)
-    conflicts = []
-    for record in snapshots.usable(coordinator):
-        file = snapshots.path(coordinator, record)
-        if record.imported or not file.exists() or (record.uploaded and record.name in remote):
-            continue
-        if record.name not in remote:
-            await store.put(file)
-        elif not await _is_same(coordinator, record, remote[record.name]):
-            conflicts.append(record.name)
-            continue
-        _mark_uploaded(coordinator, record)
+    conflicts = await _upload_missing(coordinator, store)
+
     records = SNAPSHOT_TABLE.all(coordinator.records)
-    remote = await stored(coordinator)
-    own = [record.name for record in records if record.uploaded and not record.imported]
-    if own and own[-1] != last.snapshot and not coordinator.records.require_cluster().data_problem:
-        await _record_upload(coordinator, own[-1])
-    safe = (record for record in records if record.verified and record.name in remote)
-    for name in sorted(snapshots.expired(coordinator, remote, safe) - {record.name for record in records}):
+    in_store = await stored(coordinator)
+    uploaded_names = [record.name for record in records if record.uploaded and not record.imported]
+    has_new_upload = bool(uploaded_names) and uploaded_names[-1] != last_upload.snapshot
+    if has_new_upload and not coordinator.records.require_cluster().data_problem:
+        await _record_upload(coordinator, uploaded_names[-1])
+
+    verified_in_store = [record for record in records if record.verified and record.name in in_store]
+    recorded_names = {record.name for record in records}
+    for name in sorted(snapshots.expired(coordinator, in_store, verified_in_store) - recorded_names):
         await coordinator.records.store.durable()
-        await store.remove(remote[name].name)
+        await store.remove(in_store[name].name)
     if conflicts:
         raise Refused(
             f"{store} already has a different snapshot named {', '.join(conflicts)}",
@@ -155,50 +167,76 @@ async def upload(coordinator: Coordinator) -> None:
         )
 
 
+async def _upload_missing(coordinator: Coordinator, store: Bucket) -> list[str]:
+    """Upload the verified snapshots that the store lacks. Return the names under which it has different content."""
+    in_store = await stored(coordinator)
+    conflicts = []
+    for record in snapshots.usable(coordinator):
+        file = snapshots.path(coordinator, record)
+        # An imported snapshot is left out, because `fetch` would take the last upload for the latest snapshot.
+        if record.imported or not file.exists():
+            continue
+        if record.name not in in_store:
+            await store.put(file)
+            _mark_uploaded(coordinator, record)
+        elif not record.uploaded:
+            if await _has_same_content(coordinator, record, in_store[record.name]):
+                _mark_uploaded(coordinator, record)
+            else:
+                conflicts.append(record.name)
+    return conflicts
+
+
 async def delete(coordinator: Coordinator, name: str) -> bool:
     """Delete a snapshot from the store, and return whether it was there. Raises KubefortError if the store fails."""
-    found = (await stored(coordinator)).get(name)
-    if found is not None:
-        await coordinator.records.store.durable()
-        await bucket(coordinator).remove(found.name)
-    return found is not None
-
-
-async def _is_same(coordinator: Coordinator, record: SnapshotRecord, found: Stored) -> bool:
-    if found.size != record.size:
+    in_store = await stored(coordinator)
+    if name not in in_store:
         return False
-    snapshots.require_space_for(coordinator, found.size)
+    await coordinator.records.store.durable()
+    await bucket(coordinator).remove(in_store[name].name)
+    return True
+
+
+async def _has_same_content(coordinator: Coordinator, record: SnapshotRecord, s3_object: S3Object) -> bool:
+    if s3_object.size != record.size:
+        return False
+    snapshots.require_space_for(coordinator, s3_object.size)
     async with snapshots.workspace(coordinator) as work:
-        await bucket(coordinator).get(found.name, work / "fetched")
+        await bucket(coordinator).get(s3_object.name, work / "fetched")
         return await asyncio.to_thread(files.sha256, work / "fetched") == record.sha256
 
 
-async def fetch(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
-    """Download and verify a snapshot, the latest if `name` is "". Raises Refused if it does not exist.
+async def fetch(coordinator: Coordinator, name: str | None = None) -> SnapshotRecord:
+    """Download and verify a snapshot, by default the last upload. Raises Refused if it does not exist.
 
     A restored cluster can also fetch a snapshot of its original, by name.
     """
     store = bucket(coordinator)
-    remote = await stored(coordinator)
-    name = name or next(reversed(remote), "")
-    if name not in remote:
-        if name not in (earlier := await stored(coordinator, original=True)):
-            hint = f"available snapshots: {', '.join(earlier | remote) or 'none'}"
-            raise Refused(f"{store} has no snapshot {name}".strip(), hint)
+    in_store = await stored(coordinator)
+    if name is None and in_store:
+        name = list(in_store)[-1]
+    if name is None or name not in in_store:
+        in_original = await stored(coordinator, original=True)
+        if name is None or name not in in_original:
+            message = f"{store} has no snapshot {name}" if name else f"{store} has no snapshot"
+            raise Refused(message, f"available snapshots: {', '.join(in_original | in_store) or 'none'}")
         store = bucket(coordinator, original=True)
-        remote = earlier
-    snapshots.require_space_for(coordinator, remote[name].size)
+        in_store = in_original
+
+    s3_object = in_store[name]
+    snapshots.require_space_for(coordinator, s3_object.size)
     async with snapshots.workspace(coordinator) as work:
         file = work / "fetched"
-        await store.get(remote[name].name, file)
-        os.utime(file, (remote[name].time, remote[name].time))
+        await store.get(s3_object.name, file)
+        # `add` dates a snapshot by its file if the data has no time.
+        os.utime(file, (s3_object.time, s3_object.time))
         record = await snapshots.add(coordinator, file, name, encrypted_only=True)
     if store == bucket(coordinator):
         _mark_uploaded(coordinator, record)
     return record
 
 
-class Found(document.Document, frozen=True):
+class LocalBackup(document.Document, frozen=True):
     """A backup: its path on this host, its name for messages, and what to know before it is restored."""
 
     file: str
@@ -206,90 +244,182 @@ class Found(document.Document, frozen=True):
     notes: tuple[str, ...] = ()
 
 
-async def download_backup(url: str, endpoint: str, directory: Path, secret: str, trusted: Collection[str]) -> Found:
-    """Download the object s3://BUCKET/KEY, or the newest one below s3://BUCKET/PREFIX, unless `directory` has it.
+class _Selection(NamedTuple):
+    """The object to restore, and what to tell the operator about that choice."""
 
-    Raises Refused if there is none. Only the operator can tell a test from a real restore, so it also does if several
-    clusters have backups below the prefix, or only a restored one that the URL does not name. `secret` decrypts the
-    backups, and `trusted` has the CA certificate hashes that verify them.
+    backup: S3Object
+    notes: tuple[str, ...] = ()
+
+
+async def download_backup(
+    url: str, endpoint: str, directory: Path, secret: str, trusted: Collection[str]
+) -> LocalBackup:
+    """Download the object s3://BUCKET/KEY, or the newest backup below s3://BUCKET/PREFIX, unless `directory` has it.
+
+    `secret` decrypts the backups, and `trusted` has the CA certificate hashes that verify them.
+    Raises Refused if there is no backup, or if the URL does not identify one cluster.
     """
     receipt = directory / "found.json"
     target = directory / "backup"
     if receipt.exists():
-        return document.decode(receipt.read_bytes(), Found, receipt.name)
-    name, _, prefix = url.removeprefix("s3://").strip("/").partition("/")
-    store = Bucket(S3(name, endpoint, os.environ.get("AWS_REGION", "")), "", None, os.environ)
-    listed = await store.contents(prefix)
-    newest = {each.name.rpartition("/")[0]: each for each in listed if each.name.endswith(SNAPSHOT_SUFFIX)}
-    below = [each for each in newest if f"/{each}/".startswith(f"/{prefix}/" if prefix else "/")]
+        return document.decode(receipt.read_bytes(), LocalBackup, receipt.name)
 
-    def describe(place: str) -> str:
-        whose = "a restored cluster or a test" if _COPY.search(place) else "an original cluster"
-        uploaded = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(newest[place].time))
-        return f"s3://{name}/{place} ({whose}, last upload at {uploaded})"
-
+    bucket_name, _, prefix = url.removeprefix("s3://").strip("/").partition("/")
+    settings = S3(bucket_name, endpoint, os.environ.get("AWS_REGION", ""))
+    store = Bucket(settings, directory="", credentials=None, environment=os.environ)
+    objects = await store.contents(prefix)
+    last_uploads = _last_upload_by_directory(objects)
+    cluster_directories = [name for name in last_uploads if _is_within(name, prefix)]
     files.make_directory(directory, 0o700)
-    notes: tuple[str, ...] = ()
-    found = next((each for each in listed if each.name == prefix), None)
-    if found is None or (below and not prefix.endswith(SNAPSHOT_SUFFIX)):  # an object can have a directory's name
-        if not below:
-            raise Refused(f"there is no backup at {url}", "pass the bucket and the prefix from etcdSnapshots.s3")
-        if len(below) > 1 or (below != [prefix] and _COPY.search(below[0])):
-            whose = "several clusters" if len(below) > 1 else "only a restored cluster"
-            choices = format_names(list(map(describe, sorted(below))), 20)
-            raise Refused(f"{url} has the backups of {whose}", f"pass one of {choices}")
-        inside = [each for each in listed if each.name.rpartition("/")[0] == below[0]]
-        found, notes = await _newest_backup(store, inside, target, secret, trusted)
-    require_disk_space(directory, found.size, "downloading the backup")
-    await store.get(found.name, target)
-    later = (each for each in newest if _COPY.sub("", each) == prefix and newest[each].time > found.time)
-    notes += tuple(f"a newer one is in {describe(each)}" for each in later)
-    result = Found(str(target), f"s3://{name}/{found.name}", notes)
-    files.write(receipt, document.encode(result), 0o600)
-    return result
+
+    named_object = next((s3_object for s3_object in objects if s3_object.name == prefix), None)
+    # An object can have the name of a directory. The URL then means the directory, unless it ends like a backup.
+    means_directory = bool(cluster_directories) and not prefix.endswith(SNAPSHOT_SUFFIX)
+    if named_object is not None and not means_directory:
+        selection = _Selection(named_object)
+    else:
+        cluster_directory = _require_one_cluster(url, bucket_name, prefix, cluster_directories, last_uploads)
+        candidates = [s3_object for s3_object in objects if _directory_of(s3_object) == cluster_directory]
+        selection = await _select_newest_backup(store, candidates, target, secret, trusted)
+    require_disk_space(directory, selection.backup.size, "downloading the backup")
+    await store.get(selection.backup.name, target)
+
+    notes = list(selection.notes)
+    for name, last_upload in last_uploads.items():
+        is_same_cluster_or_restored_copy = _RESTORED_SUFFIX.sub("", name) == prefix
+        if is_same_cluster_or_restored_copy and last_upload.time > selection.backup.time:
+            notes.append(f"a newer one is in {_describe_directory(bucket_name, last_upload)}")
+    backup = LocalBackup(file=str(target), name=f"s3://{bucket_name}/{selection.backup.name}", notes=tuple(notes))
+    files.write(receipt, document.encode(backup), 0o600)
+    return backup
 
 
-async def _newest_backup(
-    store: Bucket, objects: Sequence[Stored], scratch: Path, secret: str, trusted: Collection[str]
-) -> tuple[Stored, tuple[str, ...]]:
-    """Return the verified backup that was saved last, and a note about later uploads. Only their states are read.
+def _directory_of(s3_object: S3Object) -> str:
+    return s3_object.name.rpartition("/")[0]
+
+
+def _is_within(directory: str, prefix: str) -> bool:
+    """Return whether `directory` is `prefix` or is below it. An empty prefix is the whole bucket."""
+    return not prefix or directory == prefix or directory.startswith(f"{prefix}/")
+
+
+def _last_upload_by_directory(oldest_first: Sequence[S3Object]) -> dict[str, S3Object]:
+    last_uploads = {}
+    for s3_object in oldest_first:
+        if s3_object.name.endswith(SNAPSHOT_SUFFIX):
+            last_uploads[_directory_of(s3_object)] = s3_object
+    return last_uploads
+
+
+def _describe_directory(bucket_name: str, last_upload: S3Object) -> str:
+    """Describe the directory of a cluster, given its last upload."""
+    directory = _directory_of(last_upload)
+    owner = "a restored cluster or a test" if _RESTORED_SUFFIX.search(directory) else "an original cluster"
+    uploaded = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(last_upload.time))
+    return f"s3://{bucket_name}/{directory} ({owner}, last upload at {uploaded})"
+
+
+def _require_one_cluster(
+    url: str, bucket_name: str, prefix: str, directories: Sequence[str], last_uploads: Mapping[str, S3Object]
+) -> str:
+    """Return the only one of the `directories` with backups below `url`. Raises Refused if there is not exactly one.
+
+    The URL must name the directory of a restored cluster in full: only the operator can tell a test from a real
+    restore.
+    """
+    if not directories:
+        raise Refused(f"there is no backup at {url}", "pass the bucket and the prefix from etcdSnapshots.s3")
+    if len(directories) > 1:
+        owners = "several clusters"
+    elif _RESTORED_SUFFIX.search(directories[0]) and directories[0] != prefix:
+        owners = "only a restored cluster"
+    else:
+        return directories[0]
+    choices = [_describe_directory(bucket_name, last_uploads[directory]) for directory in sorted(directories)]
+    raise Refused(f"{url} has the backups of {owners}", f"pass one of {format_names(choices, 20)}")
+
+
+@dataclass
+class _ExaminedBackups:
+    """The result of reading the coordinator state in each backup of a directory.
+
+    Attributes:
+        saved_at: When each usable backup was saved, in seconds since 1970.
+        errors: Why each of the other backups is not usable.
+        unverified_writers: For the backups that nothing verifies: hash of the first fleet CA → URL of its last backup.
+    """
+
+    saved_at: dict[S3Object, float] = field(default_factory=dict)
+    errors: dict[S3Object, KubefortError] = field(default_factory=dict)
+    unverified_writers: dict[str, str] = field(default_factory=dict)
+
+
+async def _select_newest_backup(
+    store: Bucket, objects: Sequence[S3Object], scratch: Path, secret: str, trusted: Collection[str]
+) -> _Selection:
+    """Select the verified backup that was saved last among `objects`, which are in the order of their upload.
 
     Raises the error of the last upload if none is usable. Raises Refused if nothing tells which writer is the cluster,
     or if the store does not return a later upload.
     """
-    saved = dict[Stored, float]()
-    writers = dict[str, str]()
-    errors = dict[Stored, KubefortError]()
-    for each in (each for each in objects if each.name.endswith(SNAPSHOT_SUFFIX)):
-        url = f"s3://{store.settings.bucket}/{one_line(each.name, 300)}"
-        try:
-            size = min(backup_file.state_end(await store.read(each, tarfile.BLOCKSIZE), url), each.size)
-            require_disk_space(scratch.parent, size, "reading the backups")
-            files.write(scratch, await store.read(each, size), 0o600)
-            state = backup_file.read_state(scratch, secret)
-            is_unverified = backup_origin.verify(state, url, secret, trusted)
-            saved[each] = min(backup_origin.created(state), each.time + SKEW_S)  # the clock may have been ahead
-            writers |= {backup_origin.ca_cert_hashes(state)[0]: url} if is_unverified else {}
-        except KubefortError as error:
-            errors[each] = type(error)(error.message.replace(str(scratch), url), error.hint)
-    if not saved:
-        raise list(errors.values())[-1]
-    if len(writers) > 1:
-        choices = format_names([f"{url} ({writer})" for writer, url in writers.items()], 20)
+    backups = [s3_object for s3_object in objects if s3_object.name.endswith(SNAPSHOT_SUFFIX)]
+    examined = await _examine_backups(store, backups, scratch, secret, trusted)
+    if not examined.saved_at:
+        raise examined.errors[backups[-1]]
+    if len(examined.unverified_writers) > 1:
+        choices = format_names([f"{url} ({ca_hash})" for ca_hash, url in examined.unverified_writers.items()], 20)
         raise Refused(
             "the backups have different fleet CAs, so some are forged or from another cluster",
             f"pass your cluster's --ca-cert-hash, or the URL of a backup that you trust; the last of each: {choices}",
         )
-    best = max(saved, key=saved.__getitem__)  # of two with the same state, the later upload is a copy
-    later = [each for each in objects[objects.index(best) + 1 :] if each in saved or each in errors]
-    for each in later:
-        if each in errors and not isinstance(errors[each], InvalidInput | Refused):
+    # Of two backups with the same time, `max` takes the earlier upload. The later one is a copy.
+    newest = max(examined.saved_at, key=lambda backup: examined.saved_at[backup])
+
+    skip_reasons = []
+    for later_upload in backups[backups.index(newest) + 1 :]:
+        name = one_line(later_upload.name, 300)
+        error = examined.errors.get(later_upload)
+        if error is None:
+            skip_reasons.append(f"{name} is not newer")
+        elif isinstance(error, InvalidInput | Refused):  # it is damaged or forged
+            skip_reasons.append(error.message)
+        else:
             raise Refused(
-                f"cannot read {one_line(each.name, 300)}, which may be the newest backup: {errors[each].message}",
-                f"try again, or pass s3://{store.settings.bucket}/{one_line(best.name, 300)}",
+                f"cannot read {name}, which may be the newest backup: {error.message}",
+                f"try again, or pass {_printable_url(store, newest)}",
             )
-    whys = [errors[each].message if each in errors else f"{one_line(each.name, 300)} is not newer" for each in later]
-    return best, (f"later uploads were skipped: {format_names(whys, 5)}",) if whys else ()
+    if not skip_reasons:
+        return _Selection(newest)
+    return _Selection(newest, notes=(f"later uploads were skipped: {format_names(skip_reasons, 5)}",))
+
+
+async def _examine_backups(
+    store: Bucket, backups: Sequence[S3Object], scratch: Path, secret: str, trusted: Collection[str]
+) -> _ExaminedBackups:
+    """Download only the coordinator state of each backup to the file `scratch`, and decrypt and verify it."""
+    examined = _ExaminedBackups()
+    for backup in backups:
+        url = _printable_url(store, backup)
+        try:
+            tar_header = await store.read(backup, tarfile.BLOCKSIZE)
+            state_size = min(backup_file.state_end(tar_header, url), backup.size)
+            require_disk_space(scratch.parent, state_size, "reading the backups")
+            files.write(scratch, await store.read(backup, state_size), 0o600)
+            state = backup_file.read_state(scratch, secret)
+            unverified_warning = backup_origin.verify(state, url, secret, trusted)
+            # No backup was saved after its upload, but the writer's clock may have been ahead.
+            examined.saved_at[backup] = min(backup_origin.created(state), backup.time + SKEW_S)
+            if unverified_warning is not None:
+                first_ca_hash = backup_origin.ca_cert_hashes(state)[0]
+                examined.unverified_writers[first_ca_hash] = url
+        except KubefortError as error:
+            # Name the object in the message, instead of the scratch file.
+            examined.errors[backup] = type(error)(error.message.replace(str(scratch), url), error.hint)
+    return examined
+
+
+def _printable_url(store: Bucket, s3_object: S3Object) -> str:
+    return f"s3://{store.settings.bucket}/{one_line(s3_object.name, 300)}"
 
 
 def _mark_uploaded(coordinator: Coordinator, record: SnapshotRecord) -> None:

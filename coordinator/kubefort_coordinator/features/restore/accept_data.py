@@ -8,10 +8,11 @@ from typing import ClassVar
 from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview, Resumption
+from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview, Resumption, Risk
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases.nodes import RegisterNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.features.backups import etcd_data
 from kubefort_coordinator.features.restore.etcd import accept_data, after_snapshot
 
@@ -39,7 +40,7 @@ def _phases(arguments: AcceptEtcdDataArguments, coordinator: Coordinator) -> tup
 
 
 def _resolve(_: AcceptEtcdDataArguments, coordinator: Coordinator) -> AcceptEtcdDataArguments:
-    """Wait only for the hosts that can follow."""
+    """Limit the operation to the hosts that are connected and not paused, so that it waits for no others."""
     names = (host.name for host in coordinator.hosts.members() if not coordinator.hosts.is_paused(host.name))
     return AcceptEtcdDataArguments(tuple(name for name in names if coordinator.sessions.session(name).connections))
 
@@ -47,6 +48,12 @@ def _resolve(_: AcceptEtcdDataArguments, coordinator: Coordinator) -> AcceptEtcd
 def _warnings(_: AcceptEtcdDataArguments, coordinator: Coordinator) -> tuple[str, ...]:
     problem = coordinator.records.require_cluster().data_problem
     return (f"{problem}; new snapshots of this data will expire all other snapshots",) if problem else ()
+
+
+def _resume_risk(stopped: OperationRecord, _: Coordinator) -> Risk:
+    """Allow a resume only after the first phase, AcceptData, which would accept whatever data etcd has by now."""
+    has_accepted = stopped.state.phases[0].status == "done"
+    return "none" if has_accepted else "refused"
 
 
 OPERATION_TYPE: OperationType[AcceptEtcdDataArguments] = OperationType(
@@ -60,5 +67,5 @@ OPERATION_TYPE: OperationType[AcceptEtcdDataArguments] = OperationType(
         is_satisfied=lambda _, coordinator: not coordinator.records.require_bootstrapped_cluster().data_problem,
     ),
     preview=Preview(warnings=_warnings),
-    resumption=Resumption(risk=lambda stopped, _: "none" if stopped.state.phases[0].status == "done" else "refused"),
+    resumption=Resumption(risk=_resume_risk),
 )

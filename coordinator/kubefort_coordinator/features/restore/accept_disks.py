@@ -27,16 +27,18 @@ class AcceptDisks(Phase):
         return f"Accept the disks of {self.host} as they are"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        missing = _missing(coordinator, self.host)
-        if missing is None:
+        reported = _reported_missing_data(coordinator, self.host)
+        if reported is None:
             return Wait(f"the agent on {self.host} to connect")
-        missing = tuple(each for each in missing if each.directory in self.directories)
-        require_acceptable(self.host, missing)
-        coordinator.publisher.update_host(self.host, accepted_data=tuple(each.token for each in missing))
-        return Wait(f"{self.host} to accept {', '.join(each.directory for each in missing)}") if missing else DONE
+        to_accept = tuple(missing for missing in reported if missing.directory in self.directories)
+        require_acceptable(self.host, to_accept)
+        coordinator.publisher.update_host(self.host, accepted_data=tuple(missing.token for missing in to_accept))
+        if not to_accept:
+            return DONE
+        return Wait(f"{self.host} to accept {', '.join(missing.directory for missing in to_accept)}")
 
 
-def _missing(coordinator: Coordinator, host: str) -> tuple[MissingData, ...] | None:
+def _reported_missing_data(coordinator: Coordinator, host: str) -> tuple[MissingData, ...] | None:
     """Return what the host reports as missing, or None if its agent is not connected."""
     status = coordinator.sessions.status_of(host)
     return status.missing_data if status else None
@@ -46,7 +48,7 @@ def check(arguments: AcceptDataArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the host is unknown, paused or not connected, or a disk is still expected there."""
     host = coordinator.records.require_host(arguments.host).name
     coordinator.hosts.require_unpaused(host)
-    if (missing := _missing(coordinator, host)) is None:
+    if (missing := _reported_missing_data(coordinator, host)) is None:
         raise Refused(
             f"cannot accept the disks of {host}: its agent is not connected",
             f"run `kfctl accept-data {host}` as root on that host; the agent waits if its own state is missing",
@@ -55,8 +57,19 @@ def check(arguments: AcceptDataArguments, coordinator: Coordinator) -> None:
 
 
 def resolve(arguments: AcceptDataArguments, coordinator: Coordinator) -> AcceptDataArguments:
-    missing = _missing(coordinator, arguments.host) or ()
-    return AcceptDataArguments(arguments.host, tuple(each.directory for each in missing))
+    """Fill in the directories that the host reports as missing now."""
+    reported = _reported_missing_data(coordinator, arguments.host) or ()
+    return AcceptDataArguments(arguments.host, tuple(missing.directory for missing in reported))
+
+
+def _has_nothing_missing(arguments: AcceptDataArguments, coordinator: Coordinator) -> bool:
+    reported = _reported_missing_data(coordinator, arguments.host)
+    return reported is not None and not reported
+
+
+def _warnings(arguments: AcceptDataArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    reported = _reported_missing_data(coordinator, arguments.host) or ()
+    return tuple(missing.loss for missing in reported)
 
 
 def phases(arguments: AcceptDataArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -69,13 +82,7 @@ OPERATION_TYPE: OperationType[AcceptDataArguments] = OperationType(
     title=lambda arguments: f"Accept the data on {arguments.host}",
     phases=phases,
     hosts=lambda arguments: (arguments.host,),
-    admission=Admission(
-        resolve=resolve,
-        check=check,
-        is_satisfied=lambda arguments, coordinator: _missing(coordinator, arguments.host) == (),
-    ),
-    preview=Preview(
-        warnings=lambda arguments, coordinator: tuple(each.loss for each in _missing(coordinator, arguments.host) or ())
-    ),
+    admission=Admission(resolve=resolve, check=check, is_satisfied=_has_nothing_missing),
+    preview=Preview(warnings=_warnings),
     resumption=Resumption(risk=lambda stopped, coordinator: "destructive"),
 )

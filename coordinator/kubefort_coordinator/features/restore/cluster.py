@@ -76,7 +76,8 @@ class DeleteLostNodes(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
         for node in self.nodes:
-            if (found := await kubernetes.get("Node", node)) and lost_role_taint(found):
+            node_object = await kubernetes.get("Node", node)
+            if node_object and lost_role_taint(node_object):
                 coordinator.publisher.update_host(self.host, untainted=True)
             await kubernetes.delete_node(node)
             for pod in await kubernetes.list("Pod", fields=f"spec.nodeName={node}"):
@@ -88,29 +89,29 @@ class DeleteLostNodes(Phase):
 def phases(arguments: RestoreClusterArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     host = arguments.host
     snapshot = arguments.snapshot
-    from_snapshot = (
-        etcd.TryRestore(host, snapshot, (host,)),
-        etcd.RestoreEtcd(host, snapshot=snapshot),
-        ReleaseLeases(),
-        *((DeleteOldState(),) if replication.wanted(coordinator) else ()),
-    )
-    # Add-ons may run on workers, which the restore does not wait for.
-    is_alone = all(each.name == host for each in coordinator.records.hosts())
-    return (
-        Preflight(hosts=(host,)),
-        PrepareHosts(hosts=(host,)),
-        *(from_snapshot if snapshot else (StartControlPlane(host),)),
-        WaitForApiServer(host),
-        *((DeleteLostNodes(host, nodes=arguments.lost),) if arguments.lost else ()),
-        ApplyObjects(is_repair=True),
-        StartNodes(hosts=(host,)),
-        ApplyCoreComponents(is_repair=True),
-        *(InstallAddon(addon=name) for name in arguments.addons),
-        RegisterNodes(hosts=(host,), is_repair=True),
-        *(etcd.after_snapshot(coordinator) if snapshot else ()),
-        ConfirmRestore(),
-        *((final_check(coordinator.records.require_cluster().cluster, (host,), joining=True),) if is_alone else ()),
-    )
+    steps: list[Phase] = [Preflight(hosts=(host,)), PrepareHosts(hosts=(host,))]
+    if snapshot:
+        steps.append(etcd.TryRestore(host, snapshot=snapshot, hosts=(host,)))
+        steps.append(etcd.RestoreEtcd(host, snapshot=snapshot))
+        steps.append(ReleaseLeases())
+        if replication.wanted(coordinator):
+            steps.append(DeleteOldState())
+    else:  # an external etcd has kept its data
+        steps.append(StartControlPlane(host))
+    steps.append(WaitForApiServer(host))
+    if arguments.lost:
+        steps.append(DeleteLostNodes(host, nodes=arguments.lost))
+    steps += [ApplyObjects(is_repair=True), StartNodes(hosts=(host,)), ApplyCoreComponents(is_repair=True)]
+    steps += [InstallAddon(addon=name) for name in arguments.addons]
+    steps.append(RegisterNodes(hosts=(host,), is_repair=True))
+    if snapshot:
+        steps += etcd.after_snapshot(coordinator)
+    steps.append(ConfirmRestore())
+    # The final check needs the add-ons. They may run on workers, which the restore does not wait for.
+    has_workers = any(record.name != host for record in coordinator.records.hosts())
+    if not has_workers:
+        steps.append(final_check(coordinator.records.require_cluster().cluster, (host,), joining=True))
+    return tuple(steps)
 
 
 def check(arguments: RestoreClusterArguments, coordinator: Coordinator) -> None:
@@ -118,8 +119,9 @@ def check(arguments: RestoreClusterArguments, coordinator: Coordinator) -> None:
     if not coordinator.records.is_unconfirmed() or coordinator.hosts.control_planes("prepared"):
         raise Refused("the cluster has control-plane hosts", "run `kfctl restore` on a new host")
     cluster = coordinator.records.require_cluster().cluster
-    for addon in (each for each in cluster.all_addons if each.name in arguments.addons):
-        charts.require_installable(coordinator, cluster, addon)
+    for addon in cluster.all_addons:
+        if addon.name in arguments.addons:
+            charts.require_installable(coordinator, cluster, addon)
     if arguments.snapshot:
         etcd.check_snapshot(require_snapshot(coordinator.records, arguments.snapshot), coordinator)
 

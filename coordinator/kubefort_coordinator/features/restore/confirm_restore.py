@@ -51,40 +51,48 @@ class ConfirmOperators(Phase):
 def operators_with_access(coordinator: Coordinator) -> str:
     """Return the names and roles of the operators that have a valid key, admins first."""
     operators = [operator for operator in coordinator.records.operators() if operator.key_hashes]
-    return ", ".join(
-        f"{operator.name} ({role})" for role in reversed(ROLES) for operator in operators if operator.role == role
-    )
+    descriptions: list[str] = []
+    for role in reversed(ROLES):
+        descriptions += [f"{operator.name} ({role})" for operator in operators if operator.role == role]
+    return ", ".join(descriptions)
+
+
+def _is_confirmed(_: ConfirmRestoreArguments, coordinator: Coordinator) -> bool:
+    return not coordinator.records.is_unconfirmed() and not coordinator.records.are_operators_unconfirmed()
 
 
 def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """List what the backup has brought back, although an operator may have revoked or removed it since."""
     records = coordinator.records
-    found = []
-    found.append(
+    messages = []
+    messages.append(
         f"these operators have access: {operators_with_access(coordinator)}; "
         "if you revoked one after the backup, first run `kfctl operator revoke NAME`"
     )
-    hosts = sorted((host for host in records.hosts() if host.key_hashes), key=lambda host: host.role != CONTROL_PLANE)
+    hosts = [host for host in records.hosts() if host.key_hashes]
+    hosts.sort(key=lambda host: host.role != CONTROL_PLANE)  # control-plane hosts first: a long list is cut off
     if hosts:
-        found.append(
+        messages.append(
             f"these hosts have access: {format_names([host.name for host in hosts], LISTED_HOSTS)}; "
             "if you revoked or removed one after the backup, first run `kfctl node revoke HOST`"
         )
-    if away := [host.name for host in hosts if not coordinator.sessions.session(host.name).connections]:
-        found.append(f"these hosts are not connected: {format_names(away, LISTED_HOSTS)}; wait unless they are lost")
+    if disconnected := [host.name for host in hosts if not coordinator.sessions.session(host.name).connections]:
+        messages.append(
+            f"these hosts are not connected: {format_names(disconnected, LISTED_HOSTS)}; wait unless they are lost"
+        )
     if not records.is_unconfirmed():  # the rest is in effect already
-        return tuple(found)
+        return tuple(messages)
     if addons := [addon.name for addon in records.require_cluster().cluster.all_addons]:
-        found.append(
+        messages.append(
             f"the backup has these add-ons: {', '.join(addons)}; "
             "if you changed or removed one after the backup, run `kfctl apply` with your current cluster.yaml"
         )
     if pool := records.require_cluster().cluster.service_load_balancer:
-        found.append(
+        messages.append(
             f"Services lose any address outside the pool {format_names(pool.ranges())}; "
             "if you changed the pool after the backup, first run `kfctl apply` with your current cluster.yaml"
         )
-    return tuple(found)
+    return tuple(messages)
 
 
 OPERATION_TYPE: OperationType[ConfirmRestoreArguments] = OperationType(
@@ -92,10 +100,6 @@ OPERATION_TYPE: OperationType[ConfirmRestoreArguments] = OperationType(
     arguments=ConfirmRestoreArguments,
     title=lambda arguments: "Confirm the restored coordinator state",
     phases=lambda arguments, coordinator: (LearnKeys(), LearnHosts(), ConfirmRestore(), ConfirmOperators()),
-    admission=Admission(
-        is_satisfied=lambda arguments, coordinator: (
-            not (coordinator.records.is_unconfirmed() or coordinator.records.are_operators_unconfirmed())
-        )
-    ),
+    admission=Admission(is_satisfied=_is_confirmed),
     preview=Preview(warnings=warnings),
 )

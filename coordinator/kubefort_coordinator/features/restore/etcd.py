@@ -44,7 +44,7 @@ from kubefort_coordinator.core.phases.control_plane import (
 from kubefort_coordinator.core.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
-from kubefort_coordinator.core.state.records.documents import OperationRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.backups import etcd_data, snapshots
 from kubefort_coordinator.features.backups.phases import CopySnapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord, require_snapshot
@@ -62,7 +62,7 @@ UNREACHABLE_S = 20.0
 """How long etcd must be unreachable before quorum counts as lost: longer than an election or a member restart."""
 
 
-def _is_replaced(coordinator: Coordinator) -> bool:
+def _has_restore_started(coordinator: Coordinator) -> bool:
     """Return whether a host has already been told to start the restored cluster."""
     record = coordinator.records.require_cluster()
     members = (host.etcd for host in coordinator.hosts.control_planes("etcd") if host.etcd)
@@ -71,12 +71,12 @@ def _is_replaced(coordinator: Coordinator) -> bool:
 
 @dataclass(frozen=True)
 class TryRestore(Phase):
-    """Have the host download and test-restore `snapshot`, or its own data if that is "". Nothing stops meanwhile.
+    """Have the host download and test-restore `snapshot`, or its own data if that is None. Nothing stops meanwhile.
 
     `hosts` are the control-plane hosts in the restore. All of them must be able to follow it.
     """
 
-    snapshot: str = ""
+    snapshot: str | None = None
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "try-restore"
     deadline: ClassVar[float] = 1800.0
@@ -89,28 +89,39 @@ class TryRestore(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         token = coordinator.records.require_cluster().etcd_token
-        if _is_replaced(coordinator):
+        if _has_restore_started(coordinator):
             return DONE
-        coordinator.hosts.require_unpaused(*self.hosts)
-        if away := [name for name in self.hosts if 0 < coordinator.sessions.disconnected_for(name) < RECONNECT_S]:
-            return Wait(f"the agent on {format_names(away)} to reconnect", 1.0)  # the coordinator may have restarted
-        _require_connected(coordinator, self.hosts)
-        if blocker := next(filter(None, map(coordinator.terms.blocker, self.hosts)), ""):
-            return Wait(blocker)
-        source = require_snapshot(coordinator.records, self.snapshot).data if self.snapshot else None
+        if wait := self._wait_for_hosts(coordinator):
+            return wait
+
+        snapshot = require_snapshot(coordinator.records, self.snapshot).data if self.snapshot else None
         with coordinator.publisher.transaction():
-            coordinator.publisher.update_host(self.host, restore_check=RestoreCheck(token, source))
+            coordinator.publisher.update_host(self.host, restore_check=RestoreCheck(token, snapshot))
             coordinator.publisher.advance_stage(self.host, "etcd")
+
         status = coordinator.sessions.session(self.host).status
         if status is not None and status.observed_generation == coordinator.publisher.generation(self.host):
-            if status.restore_check == token:
+            if status.restore_check == token:  # the host reports the token once the test has passed
                 return DONE
-            for failure in status.pending_with(reasons.RESTORE_CHECK_FAILED):
+            if failures := status.pending_with(reasons.RESTORE_CHECK_FAILED):
                 raise KubefortError(
-                    f"cannot restore etcd on {self.host}, so nothing was stopped: {failure.message}",
+                    f"cannot restore etcd on {self.host}, so nothing was stopped: {failures[0].message}",
                     "fix the cause and re-run the command, or restore from another snapshot or host",
                 )
         return Wait(not_converged(coordinator, self.host) or f"{self.host} to test the restore", POLL_INTERVAL_S)
+
+    def _wait_for_hosts(self, coordinator: Coordinator) -> Wait | None:
+        """Return None if all `hosts` can follow the restore. Raises Refused if one is paused, or stays disconnected."""
+        coordinator.hosts.require_unpaused(*self.hosts)
+        # The coordinator may have restarted, so an agent gets time to reconnect.
+        reconnecting = [name for name in self.hosts if 0 < coordinator.sessions.disconnected_for(name) < RECONNECT_S]
+        if reconnecting:
+            return Wait(f"the agent on {format_names(reconnecting)} to reconnect", 1.0)
+        _require_connected(coordinator, self.hosts)
+        for name in self.hosts:
+            if blocker := coordinator.terms.blocker(name):
+                return Wait(blocker)
+        return None
 
 
 def _require_connected(coordinator: Coordinator, hosts: tuple[str, ...]) -> None:
@@ -149,26 +160,29 @@ class RequireLostQuorum(Phase):
     deadline: ClassVar[float] = 300.0
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if _is_replaced(coordinator) or not coordinator.hosts.control_planes("etcd"):
+        if _has_restore_started(coordinator) or not coordinator.hosts.control_planes("etcd"):
             return DONE
         token = coordinator.records.require_cluster().etcd_token
         try:
             async with coordinator.etcd() as etcd:
                 members = await etcd.members()
         except Unavailable as error:
-            healthy = [host.name for host in coordinator.hosts.control_planes() if _serves(coordinator, host.name)]
-            if coordinator.timers.elapsed("etcd-unreachable", token, active=not healthy) >= UNREACHABLE_S:
+            control_planes = coordinator.hosts.control_planes()
+            ready_hosts = [host.name for host in control_planes if _is_api_server_ready(coordinator, host.name)]
+            # A ready API server shows that etcd has quorum, so the time counts only while there is none.
+            unreachable_s = coordinator.timers.elapsed("etcd-unreachable", token, active=not ready_hosts)
+            if unreachable_s >= UNREACHABLE_S:
                 _require_connected(coordinator, self.hosts)
                 return DONE
-            why = f"the API server is still healthy on {', '.join(healthy)}" if healthy else error.message
-            return Wait(f"etcd to respond, or to stay unreachable for {UNREACHABLE_S:.0f} s ({why})", 1.0)
+            reason = f"the API server is still healthy on {', '.join(ready_hosts)}" if ready_hosts else error.message
+            return Wait(f"etcd to respond, or to stay unreachable for {UNREACHABLE_S:.0f} s ({reason})", 1.0)
         raise Refused(
             f"etcd still has quorum ({len(members)} members): a restore would discard its current data",
             "run `kfctl doctor` to diagnose the problem, or pass --discard-current-data to restore anyway",
         )
 
 
-def _serves(coordinator: Coordinator, name: str) -> bool:
+def _is_api_server_ready(coordinator: Coordinator, name: str) -> bool:
     """Return whether the host's API server is ready, which requires etcd quorum."""
     condition = coordinator.sessions.condition_of(name, "kube-apiserver")
     return condition is not None and condition.ok
@@ -190,34 +204,44 @@ class StopControlPlanes(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
-        former = coordinator.hosts.control_planes("etcd") if record.restored != record.etcd_token else ()
+        is_restored = record.restored == record.etcd_token
+        etcd_hosts = [] if is_restored else coordinator.hosts.control_planes("etcd")
         with coordinator.publisher.transaction():
-            for host in former:
+            for host in etcd_hosts:
+                # A member with the token of this restore belongs to the new cluster.
                 if host.etcd is not None and host.etcd.token != record.etcd_token:
                     coordinator.publisher.update_host(host.name, etcd=None)
-        stopped = [name for name in self.hosts if coordinator.records.require_host(name).etcd is None]
-        return wait_for_all([_not_stopped(coordinator, name) for name in stopped], POLL_INTERVAL_S)
+        blockers = []
+        for name in self.hosts:
+            if coordinator.records.require_host(name).etcd is not None:
+                continue  # it is a member of the new cluster already
+            if blocker := _stop_blocker(coordinator, name):
+                blockers.append(blocker)
+        return wait_for_all(blockers, POLL_INTERVAL_S)
 
 
-def _not_stopped(coordinator: Coordinator, name: str) -> str:
-    """Return what to wait for until a host has removed its control plane, or "".
+def _stop_blocker(coordinator: Coordinator, name: str) -> str | None:
+    """Return what to wait for until a host has removed its control plane, or None if it has.
 
-    An agent removes before it applies, and what it reports until then names no resource. So a resource that keeps
-    failing, such as a snapshot copy on a full disk, does not hold up the restore with etcd stopped.
+    The host need not converge. Otherwise a resource that keeps failing, such as a snapshot copy on a full disk, would
+    hold up the restore with etcd stopped.
     """
-    wait = not_converged(coordinator, name)
+    blocker = not_converged(coordinator, name)
     status = coordinator.sessions.session(name).status
     if status is None or status.observed_generation != coordinator.publisher.generation(name):
-        return wait
-    removed = status.pending and all(each.resource and each.reason != reasons.UNWANTED for each in status.pending)
-    return "" if removed else wait
+        return blocker
+    # An agent removes before it applies, and what it reports until then names no resource.
+    is_only_applying = all(pending.resource and pending.reason != reasons.UNWANTED for pending in status.pending)
+    if status.pending and is_only_applying:
+        return None
+    return blocker
 
 
 @dataclass(frozen=True)
 class RestoreEtcd(Phase):
-    """Start a one-member cluster from `snapshot`, or from the host's own data if it is "". The old data is kept."""
+    """Start a one-member cluster from `snapshot`, or from the host's own data if it is None. The old data is kept."""
 
-    snapshot: str = ""
+    snapshot: str | None = None
     name: ClassVar[str] = "restore-etcd"
     exclusive: ClassVar[bool] = True
 
@@ -229,63 +253,76 @@ class RestoreEtcd(Phase):
         record = coordinator.records.require_cluster()
         host = coordinator.records.require_host(self.host)
         if host.etcd is None:
-            members = ((host.name, peer_url(host)),)
-            membership = EtcdMembership(members, "new", record.etcd_token, self._source(coordinator))
-            with coordinator.publisher.transaction():
-                self._move_endpoint(coordinator)
-                coordinator.publisher.update_host(host.name, etcd=membership)
-                coordinator.publisher.advance_stage(host.name, "control-plane")
+            self._request_restore(coordinator, host, record.etcd_token)
             return Wait(f"{host.name} to start the restore", POLL_INTERVAL_S)
+
         async with coordinator.etcd(host) as etcd:
             try:
-                await etcd.members()
+                await etcd.members()  # only to check that etcd responds
                 revision = await etcd.revision()
             except Unavailable as error:
-                return Wait(
-                    not_converged(coordinator, host.name) or f"etcd on {host.name} ({error.message})", POLL_INTERVAL_S
-                )
-        if record.restored != record.etcd_token:
+                waiting_for = not_converged(coordinator, host.name) or f"etcd on {host.name} ({error.message})"
+                return Wait(waiting_for, POLL_INTERVAL_S)
+
+        is_recorded = record.restored == record.etcd_token
+        if not is_recorded:
+            membership = msgspec.structs.replace(host.etcd, restore=None)
             with coordinator.publisher.transaction():
-                coordinator.publisher.update_host(
-                    host.name, etcd=msgspec.structs.replace(host.etcd, restore=None), restore_check=None
-                )
+                coordinator.publisher.update_host(host.name, etcd=membership, restore_check=None)
                 coordinator.publisher.update_cluster(restored=record.etcd_token, first=host.name, revision=revision)
                 accept_data(coordinator)
         return DONE
 
+    def _request_restore(self, coordinator: Coordinator, host: HostRecord, token: str) -> None:
+        """Give the host a spec in which it is the only member of a new etcd cluster, with the restored data."""
+        membership = EtcdMembership(
+            initial_cluster=((host.name, peer_url(host)),),
+            initial_cluster_state="new",
+            token=token,
+            restore=self._source(coordinator),
+        )
+        with coordinator.publisher.transaction():
+            self._move_endpoint(coordinator)
+            coordinator.publisher.update_host(host.name, etcd=membership)
+            coordinator.publisher.advance_stage(host.name, "control-plane")
+
     def _source(self, coordinator: Coordinator) -> EtcdRestore:
-        """Return the source. Earlier restores have raised the revision far above that of an older snapshot."""
+        """Return the data to restore, and by how many revisions the cluster is known to have been ahead of it."""
         if not self.snapshot:
             return EtcdRestore()
         snapshot = require_snapshot(coordinator.records, self.snapshot)
-        known = (
-            coordinator.records.require_cluster().revision,
-            *(each.revision for each in SNAPSHOT_TABLE.all(coordinator.records)),
-        )
-        return EtcdRestore(snapshot.data, max(known) - snapshot.revision)
+        # Earlier restores have raised the revision far above that of an older snapshot.
+        revisions = [coordinator.records.require_cluster().revision]
+        revisions += [record.revision for record in SNAPSHOT_TABLE.all(coordinator.records)]
+        return EtcdRestore(snapshot.data, behind=max(revisions) - snapshot.revision)
 
     def _move_endpoint(self, coordinator: Coordinator) -> None:
         """Point the API endpoint at this host if it is the address of a disconnected control-plane host."""
-        record = coordinator.records.require_cluster()
+        cluster = coordinator.records.require_cluster().cluster
         host = coordinator.records.require_host(self.host)
-        known = split_endpoint(record.cluster.endpoint)[0] if record.cluster.endpoint else ""
-        disconnected = [
-            plane
+        if not cluster.endpoint:
+            return
+        endpoint_address, _ = split_endpoint(cluster.endpoint)
+        disconnected_addresses = [
+            plane.address
             for plane in coordinator.hosts.control_planes()
             if coordinator.sessions.disconnected_for(plane.name) > 0
         ]
-        if any(known == each.address for each in disconnected):
-            cluster = msgspec.structs.replace(record.cluster, endpoint="")
-            here = endpoint(cluster, node_of(cluster, host))
-            coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=here))
+        if endpoint_address in disconnected_addresses:
+            without_endpoint = msgspec.structs.replace(cluster, endpoint="")
+            new_endpoint = endpoint(without_endpoint, node_of(without_endpoint, host))
+            coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=new_endpoint))
 
 
 def accept_data(coordinator: Coordinator) -> None:
-    """Continue with etcd's data. A kubelet registers its node, and forgets newer objects, only when it restarts."""
+    """Accept the data in etcd as the cluster's, and restart all kubelets.
+
+    A kubelet registers its node, and forgets newer objects, only when it restarts.
+    """
     with coordinator.publisher.transaction():
         etcd_data.accept(coordinator)
-        for each in coordinator.records.hosts():
-            coordinator.publisher.update_host(each.name, restarts={**each.restarts, "kubelet": now(coordinator)})
+        for host in coordinator.records.hosts():
+            coordinator.publisher.update_host(host.name, restarts={**host.restarts, "kubelet": now(coordinator)})
 
 
 @dataclass(frozen=True)
@@ -296,19 +333,28 @@ class ReportOldNodes(Phase):
     title: ClassVar[str] = "Compare the restored nodes with the hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        removed = list[str]()
-        cordoned = list[str]()
+        removed: list[str] = []
+        cordoned: list[str] = []
         async for page in coordinator.kubernetes().pages("Node"):
             for node in page:
-                if coordinator.records.host(name := node["metadata"]["name"]) is None:
+                name = node["metadata"]["name"]
+                node_spec = node.get("spec") or {}
+                if coordinator.records.host(name) is None:
                     removed.append(name)
-                elif (node.get("spec") or {}).get("unschedulable"):
+                elif node_spec.get("unschedulable"):
                     cordoned.append(name)
-        found = (
-            (removed, "are not hosts of this cluster; delete each with `kubectl delete node NAME`"),
-            (cordoned, "are cordoned in the restored data; run `kubectl uncordon NAME` unless that is intended"),
-        )
-        return Done("\n".join(f"the nodes {format_names(names)} {what}" for names, what in found if names))
+        notes = []
+        if removed:
+            notes.append(
+                f"the nodes {format_names(removed)} are not hosts of this cluster; "
+                "delete each with `kubectl delete node NAME`"
+            )
+        if cordoned:
+            notes.append(
+                f"the nodes {format_names(cordoned)} are cordoned in the restored data; "
+                "run `kubectl uncordon NAME` unless that is intended"
+            )
+        return Done("\n".join(notes))
 
 
 async def check_liveness(coordinator: Coordinator) -> None:
@@ -317,15 +363,22 @@ async def check_liveness(coordinator: Coordinator) -> None:
     A dead host looks connected for some seconds, and a restore that included it would wait for it with etcd stopped.
     Raises Unavailable if an agent stays connected without reporting.
     """
-    session = coordinator.sessions.session
-    last_seen = {host.name: session(host.name).last_seen for host in coordinator.records.hosts()}
-    for name in last_seen:  # the workers of a large fleet report only changes, unless they are asked
-        session(name).asked += 1
+    sessions = coordinator.sessions
+    seen_before = {host.name: sessions.session(host.name).last_seen for host in coordinator.records.hosts()}
+    # The workers of a large fleet report only changes, unless they are asked.
+    for name in seen_before:
+        sessions.session(name).asked += 1
         coordinator.publisher.notifier(name).notify()
+
+    def is_connected_but_silent(name: str) -> bool:
+        session = sessions.session(name)
+        return session.connections > 0 and session.last_seen == seen_before[name]
+
     deadline = coordinator.monotonic() + LIVENESS_TIMEOUT_S
-    while silent := [
-        name for name, at in last_seen.items() if session(name).connections and session(name).last_seen == at
-    ]:
+    while True:
+        silent = [name for name in seen_before if is_connected_but_silent(name)]
+        if not silent:
+            return
         if coordinator.monotonic() > deadline:
             raise Unavailable(
                 f"{', '.join(silent)}: the agent is connected but has not reported for {LIVENESS_TIMEOUT_S:.0f} s",
@@ -340,50 +393,58 @@ def resolve(arguments: RestoreArguments, coordinator: Coordinator) -> RestoreArg
         host.name for host in coordinator.records.hosts() if coordinator.sessions.session(host.name).connections
     ]
     arguments = msgspec.structs.replace(arguments, hosts=arguments.hosts or tuple(connected))
-    planes = _control_planes(arguments, coordinator)
-    if not planes:
+    control_planes = _control_plane_names(arguments, coordinator)
+    if not control_planes:
         raise Refused(
             "no control-plane host is connected", "run `kfctl token create --role control-plane` to join a new one"
         )
-    return msgspec.structs.replace(arguments, host=arguments.host or planes[0])
+    return msgspec.structs.replace(arguments, host=arguments.host or control_planes[0])
 
 
 def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    first = arguments.host
-    others = tuple(name for name in _control_planes(arguments, coordinator) if name != first)
-    work = (
-        StopControlPlanes(hosts=(first, *others)),
-        RestoreEtcd(first, snapshot=arguments.snapshot),
-        *((DeleteOldState(),) if replication.wanted(coordinator) else ()),
-        WaitForApiServer(first),
-        ApplyObjects(is_repair=True),
-        StartNodes(hosts=(first,)),
-        *(phase for host in others for phase in (JoinEtcd(host), StartControlPlane(host))),
-        *((StartNodes(hosts=others),) if others else ()),
-        ApplyCoreComponents(is_repair=True),
-        RegisterNodes(hosts=arguments.hosts, is_repair=True),
-        *(after_snapshot(coordinator) if arguments.snapshot else ()),
-        *((CopySnapshots(),) if arguments.discard else ()),
-    )
-    return (
-        TryRestore(first, arguments.snapshot, (first, *others)),
-        SaveCurrentData() if arguments.discard else RequireLostQuorum(hosts=arguments.hosts),
-        *alone(coordinator, *work),
-    )
+    """Return the phases that test the restore, replace etcd on one host, and join the other hosts to it."""
+    first_host = arguments.host
+    other_hosts = tuple(name for name in _control_plane_names(arguments, coordinator) if name != first_host)
+    control_planes = (first_host, *other_hosts)
+    snapshot = arguments.snapshot or None
+
+    checks: list[Phase] = [TryRestore(first_host, snapshot=snapshot, hosts=control_planes)]
+    if arguments.discard:
+        checks.append(SaveCurrentData())
+    else:
+        checks.append(RequireLostQuorum(hosts=arguments.hosts))
+
+    steps: list[Phase] = [StopControlPlanes(hosts=control_planes), RestoreEtcd(first_host, snapshot=snapshot)]
+    if replication.wanted(coordinator):
+        steps.append(DeleteOldState())
+    steps += [WaitForApiServer(first_host), ApplyObjects(is_repair=True), StartNodes(hosts=(first_host,))]
+    for host in other_hosts:
+        steps += [JoinEtcd(host), StartControlPlane(host)]
+    if other_hosts:
+        steps.append(StartNodes(hosts=other_hosts))
+    steps += [ApplyCoreComponents(is_repair=True), RegisterNodes(hosts=arguments.hosts, is_repair=True)]
+    if snapshot:
+        steps += after_snapshot(coordinator)
+    if arguments.discard:
+        steps.append(CopySnapshots())  # SaveCurrentData has added one
+    return (*checks, *alone(coordinator, *steps))
 
 
 def after_snapshot(coordinator: Coordinator) -> tuple[Phase, ...]:
     """Return the phases that repeat what may have happened after the snapshot: a restore must not undo a rotation."""
     record = coordinator.records.require_cluster()
-    rotated = {*record.key_versions, *(record.rotation.keys if record.rotation else ())}
-    return (
-        ReportOldNodes(),
-        *((DropOldCAs(),) if rotated & {"kubernetes", "front-proxy"} else ()),
-        *((ReencryptSecrets(),) if "encryption" in rotated else ()),
-    )
+    rotated_keys = set(record.key_versions)
+    if record.rotation:
+        rotated_keys.update(record.rotation.keys)
+    steps: list[Phase] = [ReportOldNodes()]
+    if "kubernetes" in rotated_keys or "front-proxy" in rotated_keys:
+        steps.append(DropOldCAs())
+    if "encryption" in rotated_keys:
+        steps.append(ReencryptSecrets())
+    return tuple(steps)
 
 
-def _control_planes(arguments: RestoreArguments, coordinator: Coordinator) -> list[str]:
+def _control_plane_names(arguments: RestoreArguments, coordinator: Coordinator) -> list[str]:
     hosts = [coordinator.records.host(name) for name in arguments.hosts]
     return [host.name for host in hosts if host is not None and host.role == CONTROL_PLANE]
 
@@ -392,7 +453,7 @@ def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused if there is no usable data to restore, or no host to restore it on."""
     coordinator.records.require_stacked_etcd()
     snapshots.restore_tool(coordinator)
-    if arguments.host not in _control_planes(arguments, coordinator):
+    if arguments.host not in _control_plane_names(arguments, coordinator):
         raise InvalidInput(
             f"{arguments.host} is not one of the control-plane hosts in this restore",
             "run `kfctl nodes` to list the hosts",
@@ -402,7 +463,7 @@ def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
         raise Refused(
             f"the agent on {', '.join(offline)} is not connected", "run `kfctl doctor`, or restore without these hosts"
         )
-    coordinator.hosts.require_unpaused(*_control_planes(arguments, coordinator))
+    coordinator.hosts.require_unpaused(*_control_plane_names(arguments, coordinator))
     if arguments.snapshot:  # only the host knows whether it has data of its own; see TryRestore
         check_snapshot(require_snapshot(coordinator.records, arguments.snapshot), coordinator)
 
@@ -421,46 +482,52 @@ def check_snapshot(snapshot: SnapshotRecord, coordinator: Coordinator) -> None:
     record = coordinator.records.require_cluster()
     if record.cluster.component("kube-apiserver").flag("encryption-provider-config"):  # the operator's own keys
         return
-    encrypts = record.cluster.encryption_at_rest
-    known = coordinator.pki.encryption_key_names(versions(record, "encryption")) if encrypts else set()
-    if missing := [name for name in snapshot.encryption_keys if name not in known]:
+    available_keys: set[str] = set()
+    if record.cluster.encryption_at_rest:
+        available_keys = coordinator.pki.encryption_key_names(versions(record, "encryption"))
+    if missing := [name for name in snapshot.encryption_keys if name not in available_keys]:
         coordinator.records.require_confirmed()  # the confirmation fetches newer keys from the hosts
         raise Refused(
             f"cannot restore {snapshot.name}: its Secrets need the encryption key {format_names(missing)}, and this "
-            f"coordinator has {format_names(sorted(known)) if known else 'none'}",
+            f"coordinator has {format_names(sorted(available_keys)) if available_keys else 'none'}",
             "restore the newest backup of the snapshot's cluster, or choose another snapshot",
         )
 
 
 def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Return the warnings to show before the operator confirms."""
-    found = []
-    offline = [host for host in coordinator.hosts.control_planes() if host.name not in arguments.hosts]
-    if offline:
-        names = ", ".join(host.name for host in offline)
-        found.append(f"keep {names} powered off until the restore finishes, to prevent a split-brain cluster")
+    messages = []
+    left_out = [host.name for host in coordinator.hosts.control_planes() if host.name not in arguments.hosts]
+    if left_out:
+        names = ", ".join(left_out)
+        messages.append(f"keep {names} powered off until the restore finishes, to prevent a split-brain cluster")
     if arguments.snapshot:
-        found += _changes_since(require_snapshot(coordinator.records, arguments.snapshot), coordinator)
-    elif (member := coordinator.records.require_host(arguments.host).etcd) is None:
-        found.append(f"the etcd member on {arguments.host} was stopped earlier; changes made since then will be lost")
+        messages += _snapshot_warnings(require_snapshot(coordinator.records, arguments.snapshot), coordinator)
+        return tuple(messages)
+
+    member = coordinator.records.require_host(arguments.host).etcd
+    if member is None:
+        messages.append(
+            f"the etcd member on {arguments.host} was stopped earlier; changes made since then will be lost"
+        )
     elif arguments.host in etcd_repair.stopped_for_restore(coordinator) and member.token:
-        found.append(
+        messages.append(
             f"{arguments.host} already has the data of an unfinished restore; its earlier data is in "
             f"/var/lib/etcd/member.before-{member.token}, which this restore does not use"
         )
-    return tuple(found)
+    return tuple(messages)
 
 
-def _changes_since(snapshot: SnapshotRecord, coordinator: Coordinator) -> Iterator[str]:
+def _snapshot_warnings(snapshot: SnapshotRecord, coordinator: Coordinator) -> Iterator[str]:
     record = coordinator.records.require_cluster()
     version = record.cluster.kubernetes_version
     taken = time.gmtime(snapshot.created)
     yield f"all changes made after {time.strftime('%Y-%m-%d %H:%M:%S UTC', taken)} will be lost"
     if snapshot.kubernetes_version != version:
-        found = f"Kubernetes {snapshot.kubernetes_version}" if snapshot.kubernetes_version else "an unknown version"
-        yield f"the snapshot is from {found}, but the hosts run {version}"
-    current = ca_digests(coordinator.credentials.ca("kubernetes").certificate.encode())
-    if snapshot.cas and not set(snapshot.cas) & set(current):
+        origin = f"Kubernetes {snapshot.kubernetes_version}" if snapshot.kubernetes_version else "an unknown version"
+        yield f"the snapshot is from {origin}, but the hosts run {version}"
+    current_cas = ca_digests(coordinator.credentials.ca("kubernetes").certificate.encode())
+    if snapshot.cas and set(snapshot.cas).isdisjoint(current_cas):
         yield "the snapshot has a different cluster CA: it is from another cluster, or from before a CA rotation"
     if "service-account" in record.key_versions:
         yield "if the service account key was rotated after the snapshot, recreate your service account token Secrets"
@@ -475,7 +542,10 @@ def new_token(coordinator: Coordinator) -> None:
 
 
 def begin(arguments: RestoreArguments, coordinator: Coordinator) -> None:
-    """Keep the members that are left out from being powered on unattended: they may hold the old quorum."""
+    """Name the new etcd cluster, and keep the hosts that are left out from being powered on unattended.
+
+    Their members may hold the old quorum.
+    """
     new_token(coordinator)
     for host in coordinator.records.control_plane_hosts():
         if not coordinator.sessions.session(host.name).connections:
@@ -491,21 +561,36 @@ def ended(coordinator: Coordinator) -> None:
 
 
 def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
-    """Let a restore finish once it has stopped etcd. Until then, it would discard all that was written meanwhile."""
+    """Return the risk of resuming a stopped restore.
+
+    There is none once it has stopped etcd. Until then, the restore would discard all that was written meanwhile.
+    """
     if any(phase.name == STOP_PHASE and phase.started for phase in stopped.state.phases):
         return "none"
-    return "refused" if stopped.arguments.get("discard") else "destructive"  # see RequireLostQuorum
+    if stopped.arguments.get("discard"):
+        return "refused"
+    return "destructive"  # RequireLostQuorum runs again, and protects an etcd that has recovered
 
 
 def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bool:
-    """Return False if the data that it has restored is lost again. Only a new restore replaces it."""
-    return not (_is_replaced(coordinator) and etcd_repair.damage(coordinator, str(stopped.arguments["host"])))
+    """Return whether repeating the command resumes a stopped restore, instead of starting a new one.
+
+    It does unless the restored data is lost again, because only a new restore replaces that data.
+    """
+    if not _has_restore_started(coordinator):
+        return True
+    return not etcd_repair.damage(coordinator, str(stopped.arguments["host"]))
+
+
+def _title(arguments: RestoreArguments) -> str:
+    source = arguments.snapshot or f"the data on {arguments.host}"
+    return f"Restore etcd from {source}"
 
 
 OPERATION_TYPE: OperationType[RestoreArguments] = OperationType(
     name="etcd-restore",
     arguments=RestoreArguments,
-    title=lambda arguments: f"Restore etcd from {arguments.snapshot or f'the data on {arguments.host}'}",
+    title=_title,
     phases=phases,
     hosts=lambda arguments: arguments.hosts,
     needs=concurrency.RESTORE,

@@ -34,19 +34,26 @@ class Restore(Feature):
     )
 
     def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
-        return (learn_phases.KeepRunningNode(hosts=(point.host,)),) if isinstance(point, hooks.BeforeJoin) else ()
+        if isinstance(point, hooks.BeforeJoin):
+            return (learn_phases.KeepRunningNode(hosts=(point.host,)),)
+        return ()
 
     def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
-        if not (away := [host for host in hosts if host.power.before_restore]):
+        """Mark the hosts that a restore has left out, and that may still have the old coordinator or the old etcd."""
+        absent_since_restore = [host for host in hosts if host.power.before_restore]
+        if not absent_since_restore:
             return {}
-        restores = [
-            operation.state
-            for operation in coordinator.records.operations()
-            if operation.state.kind == etcd.OPERATION_TYPE.name
-        ]
-        is_restoring = bool(restores) and restores[-1].status not in ("succeeded", "aborted")
+        is_restoring = _is_etcd_restore_unfinished(coordinator)
         return {
             host.name: {"left_out": True}
-            for host in away
+            for host in absent_since_restore
             if host.power.superseded or (is_restoring and host.role == CONTROL_PLANE)
         }
+
+
+def _is_etcd_restore_unfinished(coordinator: Coordinator) -> bool:
+    """Return whether the latest etcd restore is still running, or can be resumed."""
+    for operation in reversed(coordinator.records.operations()):
+        if operation.state.kind == etcd.OPERATION_TYPE.name:
+            return operation.state.status not in ("succeeded", "aborted")
+    return False

@@ -8,6 +8,7 @@ from typing import ClassVar
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.operations.operation import ForceSyncArguments
+from kubefort.model.settings.cluster import Cluster
 
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
@@ -16,6 +17,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.features.restore.learn_phases import LearnHosts, LearnKeys
 
 _LEARNED = ("secrets", "rotating_keys", "key_versions", "vip_keys", "vip_send_key", "vip_auth", "etcd", "stage")
+"""The fields of a spec that do not revert, because the coordinator learns them from the host first."""
 
 
 @dataclass(frozen=True)
@@ -48,29 +50,35 @@ def check(arguments: ForceSyncArguments, coordinator: Coordinator) -> None:
 def warnings(arguments: ForceSyncArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Name what the host loses. Values are left out, because settings can hold secrets."""
     host = arguments.host
-    held = coordinator.terms.newer_spec(arguments.host)
-    fields = coordinator.terms.diverged_fields(host)
-    found = []
-    if held is not None and "cluster" in fields:
-        published = coordinator.publisher.spec(host).cluster
-        names = [
-            field.encode_name
-            for field in msgspec.structs.fields(published)
-            if getattr(held.cluster, field.name) != getattr(published, field.name)
-            and field.name != "kubernetes_version"
-        ]
-        if names:
-            found.append(
+    running_spec = coordinator.terms.newer_spec(host)
+    diverged = coordinator.terms.diverged_fields(host)
+    messages = []
+    if running_spec is not None and "cluster" in diverged:
+        settings = _reverted_settings(running_spec.cluster, coordinator.publisher.spec(host).cluster)
+        if settings:
+            messages.append(
                 f"these settings on {host} revert to the backup, which restarts the components that use them: "
-                f"{', '.join(names)}; afterwards, run `kfctl apply` with your current cluster.yaml"
+                f"{', '.join(settings)}; afterwards, run `kfctl apply` with your current cluster.yaml"
             )
-    if {"peers", "routes"} & set(fields):
-        found.append(
+    if "peers" in diverged or "routes" in diverged:
+        messages.append(
             f"{host} loses its routes to the hosts that joined after the backup, unless you add them again first"
         )
-    if rest := [name for name in fields if name not in ("cluster", "peers", "routes", *_LEARNED)]:
-        found.append(f"these parts of the spec of {host} revert to the backup: {', '.join(rest)}")
-    return tuple(found)
+    other_fields = [name for name in diverged if name not in ("cluster", "peers", "routes", *_LEARNED)]
+    if other_fields:
+        messages.append(f"these parts of the spec of {host} revert to the backup: {', '.join(other_fields)}")
+    return tuple(messages)
+
+
+def _reverted_settings(running: Cluster, published: Cluster) -> list[str]:
+    """Return the names in cluster.yaml of the settings that differ."""
+    names = []
+    for field in msgspec.structs.fields(published):
+        if field.name == "kubernetes_version":  # LearnHosts keeps the host's version
+            continue
+        if getattr(running, field.name) != getattr(published, field.name):
+            names.append(field.encode_name)
+    return names
 
 
 OPERATION_TYPE: OperationType[ForceSyncArguments] = OperationType(

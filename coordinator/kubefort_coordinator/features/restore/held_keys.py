@@ -31,47 +31,81 @@ def complete_versions(key: Key, specs: Sequence[NodeSpec], files: Files) -> dict
 
     Raises InvalidInput if a file cannot be parsed, or if the hosts have different keys for one version.
     """
-
-    def wanted(spec: NodeSpec, name: str) -> list[bytes]:
-        digest = spec.secrets.get(name)
-        return [each for own, each in files if own == name and hashlib.sha256(each).hexdigest() == digest]
-
     if key == "encryption":
-        (name,) = SECRETS[key]
-        configs = (split_encryption_config(each) for spec in specs for each in wanted(spec, name))
-        found = _unique(key, [(version, each.encode()) for config in configs for version, each in config.items()])
-        return {version: {name: content} for version, content in found.items()}
-    public, private = SECRETS[key][:2]
+        return _encryption_config_versions(specs, files)
+    return _key_pair_versions(key, specs, files)
+
+
+def _contents_in_spec(spec: NodeSpec, secret_name: str, files: Files) -> list[bytes]:
+    """Return the contents of a secret that have the digest that `spec` lists for it."""
+    digest = spec.secrets.get(secret_name)
+    return [content for name, content in files if name == secret_name and hashlib.sha256(content).hexdigest() == digest]
+
+
+def _encryption_config_versions(specs: Sequence[NodeSpec], files: Files) -> dict[int, dict[str, bytes]]:
+    (secret_name,) = SECRETS["encryption"]
     claims = []
     for spec in specs:
-        versions = spec.key_versions.get(key, (1,))
-        claims += [(versions[0], _public_key(each)) for each in wanted(spec, private)]
-        for bundle in wanted(spec, public):
-            claims += zip(versions, map(_public_key, _PEM.findall(bundle)), strict=False)
-    parts = {private: _by_public_key(each for name, each in files if name == private)}
-    if key != "service-account":  # the keystore derives pki/sa.pub
-        parts[public] = _by_public_key(one for name, each in files if name == public for one in _PEM.findall(each))
-    return {
-        version: {name: known[holder] for name, known in parts.items()}
-        for version, holder in _unique(key, claims).items()
-        if all(holder in known for known in parts.values())
-    }
+        for content in _contents_in_spec(spec, secret_name, files):
+            for version, config in split_encryption_config(content).items():
+                claims.append((version, config.encode()))
+    configs = _require_agreement("encryption", claims)
+    return {version: {secret_name: config} for version, config in configs.items()}
 
 
-def _unique(key: Key, claims: Sequence[tuple[int, bytes]]) -> dict[int, bytes]:
-    found = dict(claims)
-    if disputed := [version for version, content in claims if found[version] != content]:
-        raise InvalidInput(f"the hosts have different keys for version {disputed[0]} of the {key} key")
-    return found
+def _key_pair_versions(key: Key, specs: Sequence[NodeSpec], files: Files) -> dict[int, dict[str, bytes]]:
+    """Find the private key and the certificate of each version, by the public key that they share."""
+    public_name, private_name = SECRETS[key][:2]
+    public_keys = _public_key_of_each_version(key, specs, files)
+    private_keys = _by_public_key(content for name, content in files if name == private_name)
+    public_pems = []
+    for name, content in files:
+        if name == public_name:
+            public_pems += _PEM.findall(content)
+    certificates = _by_public_key(public_pems)
+
+    versions = {}
+    for version, public_key in public_keys.items():
+        if public_key not in private_keys:
+            continue
+        if key == "service-account":  # it has no certificate, and the keystore derives pki/sa.pub
+            versions[version] = {private_name: private_keys[public_key]}
+        elif public_key in certificates:
+            versions[version] = {private_name: private_keys[public_key], public_name: certificates[public_key]}
+    return versions
 
 
-def _by_public_key(contents: Iterable[bytes]) -> dict[bytes, bytes]:
-    """Leave out what cannot be parsed: a host also sets aside a file that was damaged."""
-    found = {}
-    for each in set(contents):
+def _public_key_of_each_version(key: Key, specs: Sequence[NodeSpec], files: Files) -> dict[int, bytes]:
+    """Return version → public key (DER), according to the hosts' specs. Raises InvalidInput."""
+    public_name, private_name = SECRETS[key][:2]
+    claims = []
+    for spec in specs:
+        versions = spec.key_versions.get(key, (1,))  # the active one is first
+        for private_key in _contents_in_spec(spec, private_name, files):
+            claims.append((versions[0], _public_key(private_key)))
+        # The public file has one PEM block for each version, in the same order.
+        for public_file in _contents_in_spec(spec, public_name, files):
+            for version, pem in zip(versions, _PEM.findall(public_file), strict=False):
+                claims.append((version, _public_key(pem)))
+    return _require_agreement(key, claims)
+
+
+def _require_agreement(key: Key, claims: Sequence[tuple[int, bytes]]) -> dict[int, bytes]:
+    """Return pairs of version and content as a dict. Raises InvalidInput if a version has different contents."""
+    by_version = dict(claims)
+    for version, content in claims:
+        if by_version[version] != content:
+            raise InvalidInput(f"the hosts have different keys for version {version} of the {key} key")
+    return by_version
+
+
+def _by_public_key(pems: Iterable[bytes]) -> dict[bytes, bytes]:
+    """Return public key (DER) → PEM. Leave out what cannot be parsed: a host also sets aside a damaged file."""
+    by_public_key = {}
+    for pem in set(pems):
         with contextlib.suppress(InvalidInput):
-            found[_public_key(each)] = each
-    return found
+            by_public_key[_public_key(pem)] = pem
+    return by_public_key
 
 
 def _public_key(pem: bytes) -> bytes:

@@ -7,7 +7,7 @@ after an operator has seen who has access: the backup may trust a host that was 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -31,7 +31,12 @@ from kubefort_coordinator.core.state.records.documents import HostRecord, Rotati
 from kubefort_coordinator.features.restore.held_keys import Files, complete_versions
 
 ANSWER_S = 30.0
-_DISTRUST = "if one of these hosts was removed or is compromised, run `kfctl node revoke HOST`; then re-run the command"
+_STEPS_PER_VERSION = 3
+"""A rotation takes a key from one version to the next in the steps accept, use and drop."""
+_VRRP_KEY_BYTES = 32
+_REVOKE_HINT = (
+    "if one of these hosts was removed or is compromised, run `kfctl node revoke HOST`; then re-run the command"
+)
 
 
 @dataclass(frozen=True)
@@ -45,32 +50,33 @@ class LearnKeys(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if self.host and not coordinator.sessions.session(self.host).connections:
             return Wait(f"the agent on {self.host} to connect")
-        record = coordinator.records.require_cluster()
-        planes = coordinator.records.control_plane_hosts()
-        held = _newer_specs(coordinator, planes)
-        known = [coordinator.publisher.spec(host.name) for host in planes]
-        keys = [key for key in SECRETS if any(_progress(each, key) > _furthest(known, key) for each in held.values())]
-        vip = next((each for each in held.values() if each.vip_keys not in ((), record.vip_keys)), None)
-        if not keys and vip is None:
+        newer_specs = _newer_specs(coordinator, coordinator.records.control_plane_hosts())
+        rotated_keys = _rotated_keys(coordinator, newer_specs)
+        vip_spec = _spec_with_other_vip_keys(coordinator, newer_specs)
+        if not rotated_keys and vip_spec is None:
             return DONE
-        names = [name for key in keys for name in SECRETS[key] if name != SIGNING]
-        names += [key.secret for key in vip.vip_keys] if vip else []
+
+        secret_names = _secret_names(rotated_keys, vip_spec)
         files: list[tuple[str, bytes]] = []
-        for name in held:
+        for host_name in newer_specs:
             try:
-                files += await coordinator.questions.keys.ask(name, tuple(names), ANSWER_S)
+                files += await coordinator.questions.keys.ask(host_name, secret_names, ANSWER_S)
             except TimeoutError:
-                return Wait(f"the agent on {name} to send its keys")
+                return Wait(f"the agent on {host_name} to send its keys")
+
+        host_names = ", ".join(newer_specs)
+        learned: list[str] = []
         try:
             with coordinator.publisher.transaction():
-                if keys:
-                    _learn_cluster_keys(coordinator, keys, held, files)
-                if vip is not None:
-                    _learn_vip_keys(coordinator, vip, files)
+                if rotated_keys:
+                    _learn_cluster_keys(coordinator, rotated_keys, newer_specs, files)
+                    learned += rotated_keys
+                if vip_spec is not None:
+                    _learn_vip_keys(coordinator, vip_spec, files)
+                    learned.append("VRRP")
         except InvalidInput as error:
-            raise Refused(f"cannot learn the keys of {', '.join(held)}: {error.message}", _DISTRUST) from error
-        learned = ", ".join((*keys, *(("VRRP",) if vip else ())))
-        coordinator.events.record("", "KeysLearned", f"fetched newer keys from {', '.join(held)}: {learned}")
+            raise Refused(f"cannot learn the keys of {host_names}: {error.message}", _REVOKE_HINT) from error
+        coordinator.events.record("", "KeysLearned", f"fetched newer keys from {host_names}: {', '.join(learned)}")
         if rotation := coordinator.records.require_cluster().rotation:
             return Done(
                 f"the rotation of {', '.join(rotation.keys)} is unfinished: run its `kfctl certs` command again"
@@ -78,75 +84,184 @@ class LearnKeys(Phase):
         return DONE
 
 
-def _close(coordinator: Coordinator, kind: str) -> None:
+def _rotated_keys(coordinator: Coordinator, newer_specs: Mapping[str, NodeSpec]) -> list[Key]:
+    """Return the keys that a host has rotated further than the backup knows."""
+    if not newer_specs:
+        return []
+    published = [coordinator.publisher.spec(host.name) for host in coordinator.records.control_plane_hosts()]
+    return [
+        key for key in SECRETS if _furthest_progress(newer_specs.values(), key) > _furthest_progress(published, key)
+    ]
+
+
+def _spec_with_other_vip_keys(coordinator: Coordinator, newer_specs: Mapping[str, NodeSpec]) -> NodeSpec | None:
+    """Return the spec of the first host whose VRRP keys differ from those in the backup, or None."""
+    keys_in_backup = coordinator.records.require_cluster().vip_keys
+    for spec in newer_specs.values():
+        if spec.vip_keys and spec.vip_keys != keys_in_backup:
+            return spec
+    return None
+
+
+def _secret_names(rotated_keys: list[Key], vip_spec: NodeSpec | None) -> tuple[str, ...]:
+    """Return the names of the secrets to ask the hosts for."""
+    names: list[str] = []
+    for key in rotated_keys:
+        names += [name for name in SECRETS[key] if name != SIGNING]  # that file only repeats the active CA
+    if vip_spec is not None:
+        names += [vip_key.secret for vip_key in vip_spec.vip_keys]
+    return tuple(names)
+
+
+def _prevent_resuming(coordinator: Coordinator, kind: str) -> None:
     """Keep the stopped operations of a kind from being resumed. The hosts are further than their journals."""
     for record in coordinator.records.operations():
         if record.state.kind == kind and record.state.status in ("aborted", "failed", "paused") and not record.deferred:
             journal.update(coordinator.records, record, status="aborted", phases=(), hint="")
 
 
-def _is_present(coordinator: Coordinator, host: HostRecord) -> bool:
+def _is_admitted_and_connected(coordinator: Coordinator, host: HostRecord) -> bool:
     return bool(host.key_hashes and not host.leaving and coordinator.sessions.session(host.name).connections)
 
 
 def _newer_specs(coordinator: Coordinator, hosts: list[HostRecord]) -> dict[str, NodeSpec]:
-    found = {host.name: coordinator.terms.newer_spec(host.name) for host in hosts if _is_present(coordinator, host)}
-    return {name: spec for name, spec in found.items() if spec is not None}
+    """Return host name → the spec that it runs, for the connected `hosts` that got a spec after the backup."""
+    specs = {}
+    for host in hosts:
+        if not _is_admitted_and_connected(coordinator, host):
+            continue
+        spec = coordinator.terms.newer_spec(host.name)
+        if spec is not None:
+            specs[host.name] = spec
+    return specs
 
 
-def _progress(spec: NodeSpec, key: Key) -> int:
-    """Count the rotation steps that a host has taken: (1,) is 3, (1, 2) is 4, (2, 1) is 5 and (2,) is 6."""
-    active, *other = spec.key_versions.get(key) or (1,)
-    return 3 * active + (0 if not other else 1 if other[0] > active else -1)
+def _rotation_progress(spec: NodeSpec, key: Key) -> int:
+    """Return how far a host is in the rotations of a key, as a number that grows by one with each step.
+
+    The number is 3 * version + steps, for the version from which the current rotation started, and the steps of that
+    rotation that the host has taken. The spec lists the active version first:
+
+        (1,)    3   no rotation
+        (1, 2)  4   accept: version 2 is trusted
+        (2, 1)  5   use: version 2 is active, and 1 is still trusted
+        (2,)    6   drop: the rotation has finished
+    """
+    active, *also_trusted = spec.key_versions.get(key) or (1,)
+    progress = _STEPS_PER_VERSION * active
+    if not also_trusted:
+        return progress
+    if also_trusted[0] > active:
+        return progress + 1
+    return progress - 1
 
 
-def _furthest(specs: list[NodeSpec], key: Key) -> int:
-    return max(_progress(spec, key) for spec in specs)
+def _furthest_progress(specs: Iterable[NodeSpec], key: Key) -> int:
+    return max(_rotation_progress(spec, key) for spec in specs)
 
 
-def _learn_cluster_keys(coordinator: Coordinator, keys: list[Key], held: Mapping[str, NodeSpec], files: Files) -> None:
-    """Store the keys, and put the cluster at the step of the host that is furthest. Raises InvalidInput."""
+def _base_version(progress: int) -> int:
+    """Return the version of a key from which its unfinished rotation started, or else its only version."""
+    return progress // _STEPS_PER_VERSION
+
+
+def _steps_taken(progress: int) -> int:
+    """Return the number of steps taken in an unfinished rotation, which is an index of STEPS; 0 without a rotation."""
+    return progress % _STEPS_PER_VERSION
+
+
+def _learn_cluster_keys(
+    coordinator: Coordinator, rotated_keys: list[Key], newer_specs: Mapping[str, NodeSpec], files: Files
+) -> None:
+    """Store the keys, and put the cluster at the step of the host that is furthest. Raises InvalidInput.
+
+    `newer_specs` and `files` are from the control-plane hosts that are ahead of the backup.
+    """
     records = coordinator.records
-    specs = {host.name: coordinator.publisher.spec(host.name) for host in records.hosts()}
-    specs |= _newer_specs(coordinator, [host for host in records.hosts() if host.role != CONTROL_PLANE]) | {**held}
-    planes = {host.name: specs[host.name] for host in records.control_plane_hosts()}
-    present = [host.name for host in records.control_plane_hosts() if host.joined and _is_present(coordinator, host)]
-    furthest = {key: _furthest(list(planes.values()), key) for key in SECRETS}
-    for key in keys:
-        # A step starts only when every control-plane host has completed the one before.
-        if behind := [name for name in present if _progress(specs[name], key) < furthest[key] - 1]:
-            raise InvalidInput(f"{', '.join(behind)} never received the newer {key} key")
-    found = {key: complete_versions(key, list(held.values()), files) for key in keys}
-    for key, versions in found.items():
-        current, step = divmod(furthest[key], 3)
-        if step == 1 and current + 1 not in versions:
-            furthest[key] -= 1  # only the lost coordinator had the new private key, so nothing has used it
-        needed = range(current, current + (2 if furthest[key] % 3 else 1))
-        if missing := [each for each in needed if each not in versions and not coordinator.pki.has_key(key, each)]:
-            raise InvalidInput(f"neither a connected host nor the backup has version {missing[0]} of the {key} key")
-    for versions in found.values():
+    # What each host runs: the published spec, unless the host has reported a newer one.
+    running_specs = {host.name: coordinator.publisher.spec(host.name) for host in records.hosts()}
+    workers = [host for host in records.hosts() if host.role != CONTROL_PLANE]
+    running_specs.update(_newer_specs(coordinator, workers))
+    running_specs.update(newer_specs)
+
+    control_plane_specs = [running_specs[host.name] for host in records.control_plane_hosts()]
+    progress = {key: _furthest_progress(control_plane_specs, key) for key in SECRETS}
+    for key in rotated_keys:
+        _require_no_host_far_behind(coordinator, running_specs, key, progress[key])
+
+    fetched = {key: complete_versions(key, list(newer_specs.values()), files) for key in rotated_keys}
+    for key, versions in fetched.items():
+        is_at_accept = STEPS[_steps_taken(progress[key])] == "accept"
+        if is_at_accept and _base_version(progress[key]) + 1 not in versions:
+            progress[key] -= 1  # only the lost coordinator had the new private key, so nothing has used it
+        _require_key_versions(coordinator, key, progress[key], fetched_versions=versions.keys())
+    for versions in fetched.values():
         for version, secrets in versions.items():
             for name, content in secrets.items():
                 coordinator.pki.import_secret(name, content, version)
 
-    _close(coordinator, "rotate")
-    rotating = tuple(key for key in SECRETS if furthest[key] % 3)
-    step = max(furthest[key] % 3 for key in SECRETS)
-    done = STEPS[max(step - 1, 0)]  # the rotation repeats the step that was in progress
-    for name, spec in specs.items():
-        is_ahead = any(_progress(spec, key) >= furthest[key] for key in rotating)
-        coordinator.publisher.update_host(name, key_step=STEPS[step] if is_ahead else done)
-    coordinator.publisher.update_cluster(
-        key_versions={key: each // 3 for key, each in furthest.items() if each // 3 > 1},
-        rotation=Rotation(rotating, done, done, coordinator.clock(), done) if rotating else None,
-    )
+    _prevent_resuming(coordinator, "rotate")
+    _record_rotation(coordinator, running_specs, progress)
+
+
+def _require_no_host_far_behind(
+    coordinator: Coordinator, running_specs: Mapping[str, NodeSpec], key: Key, furthest: int
+) -> None:
+    """Raise InvalidInput if a connected control-plane host is more than one step behind the `furthest` progress.
+
+    No real rotation gets there: a step starts only when every control-plane host has completed the one before.
+    """
+    behind = []
+    for host in coordinator.records.control_plane_hosts():
+        if host.joined and _is_admitted_and_connected(coordinator, host):
+            if _rotation_progress(running_specs[host.name], key) < furthest - 1:
+                behind.append(host.name)
+    if behind:
+        raise InvalidInput(f"{', '.join(behind)} never received the newer {key} key")
+
+
+def _require_key_versions(coordinator: Coordinator, key: Key, progress: int, fetched_versions: Collection[int]) -> None:
+    """Raise InvalidInput unless each version that is in use at `progress` was fetched, or is in the backup."""
+    versions_in_use = [_base_version(progress)]
+    if _steps_taken(progress) > 0:
+        versions_in_use.append(_base_version(progress) + 1)
+    for version in versions_in_use:
+        if version not in fetched_versions and not coordinator.pki.has_key(key, version):
+            raise InvalidInput(f"neither a connected host nor the backup has version {version} of the {key} key")
+
+
+def _record_rotation(
+    coordinator: Coordinator, running_specs: Mapping[str, NodeSpec], progress: Mapping[Key, int]
+) -> None:
+    """Record the version of each key and any unfinished rotation, which will repeat the step that was in progress."""
+    rotating_keys = tuple(key for key in SECRETS if _steps_taken(progress[key]) > 0)
+    steps_taken = max(_steps_taken(progress[key]) for key in SECRETS)
+    current_step = STEPS[steps_taken]
+    completed_step = STEPS[max(steps_taken - 1, 0)]
+    for name, spec in running_specs.items():
+        has_taken_current_step = any(_rotation_progress(spec, key) >= progress[key] for key in rotating_keys)
+        coordinator.publisher.update_host(name, key_step=current_step if has_taken_current_step else completed_step)
+
+    rotation = None
+    if rotating_keys:
+        rotation = Rotation(
+            rotating_keys,
+            begun=completed_step,
+            done=completed_step,
+            done_at=coordinator.clock(),
+            finished=completed_step,
+        )
+    # Version 1 is the default, and is not recorded.
+    key_versions = {key: _base_version(progress[key]) for key in progress if _base_version(progress[key]) > 1}
+    coordinator.publisher.update_cluster(key_versions=key_versions, rotation=rotation)
 
 
 def _learn_vip_keys(coordinator: Coordinator, spec: NodeSpec, files: Files) -> None:
     """Keep the hosts' VRRP keys: a host that reverted to an older one would hold the virtual IP next to the others."""
     contents = dict(files)
     for key in spec.vip_keys:
-        if not re.fullmatch(r"vip-key-[0-9]{1,3}", key.secret) or len(contents.get(key.secret, b"")) != 32:
+        has_valid_name = re.fullmatch(r"vip-key-[0-9]{1,3}", key.secret) is not None
+        if not has_valid_name or len(contents.get(key.secret, b"")) != _VRRP_KEY_BYTES:
             raise InvalidInput(f"no connected host has the VRRP key {key.id}")
     for key in spec.vip_keys:
         coordinator.pki.import_secret(key.secret, contents[key.secret])
@@ -172,29 +287,44 @@ class LearnHosts(Phase):
         records = coordinator.records
         if self.host and not coordinator.sessions.session(self.host).connections:
             return Wait(f"the agent on {self.host} to connect")
-        held = _newer_specs(coordinator, [records.require_host(self.host)] if self.host else records.hosts())
-        versions = {each.kubernetes_version for each in coordinator.bundles.all()}
-        for name in [name for name, spec in held.items() if _version(spec) not in versions]:
-            if self.host or records.require_host(name).role == CONTROL_PLANE:
-                raise Refused(
-                    f"{name} runs Kubernetes {printable(_version(held[name]), 40)}, for which there is no bundle",
-                    "run `kfctl bundle add DIR` with that bundle, then re-run the command",
-                )
-            del held[name]  # a worker stays diverged, and cannot hold up the confirmation
-        changes = {
-            name: _changes(coordinator, records.require_host(name), spec, self.is_node) for name, spec in held.items()
+        hosts = [records.require_host(self.host)] if self.host else records.hosts()
+        newer_specs = self._with_bundle(coordinator, _newer_specs(coordinator, hosts))
+        changes_by_host = {
+            name: _host_changes(coordinator, records.require_host(name), spec, is_node=self.is_node)
+            for name, spec in newer_specs.items()
         }
         with coordinator.publisher.transaction():
-            if any("version" in changes.get(host.name, {}) for host in records.control_plane_hosts()):
-                _learn_cluster_version(coordinator, held)
-            for name, each in changes.items():
-                if each.get("version") == records.require_cluster().cluster.kubernetes_version:
-                    each["version"] = ""
-                coordinator.publisher.update_host(name, **each)
-                if "overrides" in each:  # for hosts that join later
-                    overrides = {**records.require_cluster().overrides, "etcd": each["overrides"]["etcd"]}
+            if any("version" in changes_by_host.get(host.name, {}) for host in records.control_plane_hosts()):
+                _learn_cluster_version(coordinator, newer_specs)
+            for name, changes in changes_by_host.items():
+                if changes.get("version") == records.require_cluster().cluster.kubernetes_version:
+                    changes["version"] = ""  # the host follows the cluster's version
+                coordinator.publisher.update_host(name, **changes)
+                if "overrides" in changes:
+                    # Hosts that join later get the same etcd.
+                    overrides = {**records.require_cluster().overrides, "etcd": changes["overrides"]["etcd"]}
                     coordinator.publisher.update_cluster(overrides=overrides)
         return DONE
+
+    def _with_bundle(self, coordinator: Coordinator, specs: Mapping[str, NodeSpec]) -> dict[str, NodeSpec]:
+        """Return the specs for whose Kubernetes version there is a bundle.
+
+        Raises Refused if there is none for a control-plane host, or for the one host of this phase. Any other
+        worker
+        stays diverged, so that it cannot hold up the confirmation.
+        """
+        bundle_versions = {bundle.kubernetes_version for bundle in coordinator.bundles.all()}
+        usable_specs = {}
+        for name, spec in specs.items():
+            version = _kubernetes_version(spec)
+            if version in bundle_versions:
+                usable_specs[name] = spec
+            elif self.host or coordinator.records.require_host(name).role == CONTROL_PLANE:
+                raise Refused(
+                    f"{name} runs Kubernetes {printable(version, 40)}, for which there is no bundle",
+                    "run `kfctl bundle add DIR` with that bundle, then re-run the command",
+                )
+        return usable_specs
 
 
 @dataclass(frozen=True)
@@ -202,82 +332,111 @@ class KeepRunningNode(Preflight):
     """Run preflight checks, unless the host joined after the backup: a new setup would stop its etcd member."""
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        (name,), records = self.hosts, coordinator.records
-        held = coordinator.terms.newer_spec(name)
-        if held is None or records.require_host(name).stage != "enrolled":
+        (name,) = self.hosts
+        newer_spec = coordinator.terms.newer_spec(name)
+        if newer_spec is None or coordinator.records.require_host(name).stage != "enrolled":
             return await super().run(coordinator)
         if await coordinator.kubernetes().get("Node", name) is None:  # it was removed, and joins like a new host
             coordinator.terms.force_sync(name)
             return Wait(f"{name} to report its preflight checks")
-        index = pod_index_of(records.require_cluster().cluster, held.node.pod_cidrs)
-        other = next((host for host in records.hosts() if host.pod_index == index and host.name != name), None)
-        if other is not None and other.stage != "enrolled":
-            raise Refused(
-                f"{name} uses the same pod addresses as {other.name}",
-                f"if {other.name} is gone, run `kfctl node remove {other.name} --force --no-drain` "
-                "and resume this operation; otherwise "
-                f"run `kfctl node remove {name} --force --no-drain`, then `kfctl reset` on {name}, and join it again",
-            )
-        with coordinator.publisher.transaction():
-            if other is not None:  # it has not used the addresses yet
-                coordinator.publisher.update_host(other.name, pod_index=records.require_host(name).pod_index)
-            if index is not None:
-                coordinator.publisher.update_host(name, pod_index=index)
+        _keep_pod_addresses(coordinator, name, newer_spec)
         return await LearnHosts(name, is_node=True).run(coordinator)
 
 
-def _version(spec: NodeSpec) -> str:
+def _keep_pod_addresses(coordinator: Coordinator, name: str, running_spec: NodeSpec) -> None:
+    """Give a running node the pod addresses that it uses. Raises Refused if another node has got them since."""
+    records = coordinator.records
+    pod_index = pod_index_of(records.require_cluster().cluster, running_spec.node.pod_cidrs)
+    holder = next((host for host in records.hosts() if host.pod_index == pod_index and host.name != name), None)
+    if holder is not None and holder.stage != "enrolled":
+        raise Refused(
+            f"{name} uses the same pod addresses as {holder.name}",
+            f"if {holder.name} is gone, run `kfctl node remove {holder.name} --force --no-drain` "
+            "and resume this operation; otherwise "
+            f"run `kfctl node remove {name} --force --no-drain`, then `kfctl reset` on {name}, and join it again",
+        )
+    with coordinator.publisher.transaction():
+        if holder is not None:  # it has not used the addresses yet, so the two hosts can swap
+            coordinator.publisher.update_host(holder.name, pod_index=records.require_host(name).pod_index)
+        if pod_index is not None:
+            coordinator.publisher.update_host(name, pod_index=pod_index)
+
+
+def _kubernetes_version(spec: NodeSpec) -> str:
     return spec.running.cluster.kubernetes_version
 
 
-def _changes(coordinator: Coordinator, host: HostRecord, held: NodeSpec, is_node: bool) -> HostChanges:
-    """Return what to copy from a host's spec into its record. A host's word changes only its own record."""
+def _host_changes(coordinator: Coordinator, host: HostRecord, running_spec: NodeSpec, *, is_node: bool) -> HostChanges:
+    """Return what to copy from the spec that a host runs into its record. See LearnHosts for `is_node`."""
     changes = HostChanges()
-    published = coordinator.publisher.spec(host.name)
+    published_spec = coordinator.publisher.spec(host.name)
     if host.stage == "absent" or (host.stage == "enrolled" and not is_node):
         return changes
-    if (version := _version(held)) != _version(published):
+
+    version = _kubernetes_version(running_spec)
+    if version != _kubernetes_version(published_spec):
         changes.update({"version": version, "node_upgrade": None, "smoke_test": None, "attempt": None})
-    modes = run_modes(coordinator.records.require_cluster().cluster, host)
-    own = {name: held.cluster.component(name).run_mode for name in components_of(host.role)}
-    if own != modes:
-        changes["run_modes"] = {**host.run_modes, **{name: own[name] for name in own if own[name] != modes[name]}}
-    if is_further := STAGES.index(held.stage) > STAGES.index(host.stage):  # it finished joining after the backup
-        changes["stage"] = held.stage
+
+    recorded_modes = run_modes(coordinator.records.require_cluster().cluster, host)
+    running_modes = {name: running_spec.cluster.component(name).run_mode for name in components_of(host.role)}
+    if running_modes != recorded_modes:
+        changed_modes = {name: mode for name, mode in running_modes.items() if mode != recorded_modes[name]}
+        changes["run_modes"] = {**host.run_modes, **changed_modes}
+
+    joined_after_backup = STAGES.index(running_spec.stage) > STAGES.index(host.stage)
+    if joined_after_backup:
+        changes["stage"] = running_spec.stage
     if host.role != CONTROL_PLANE:
         return changes
+
     # With the token of an earlier membership, the agent would set the member's data aside.
-    if held.etcd is not None and (host.etcd is not None or is_further):
-        changes["etcd"] = held.etcd
-    image = {artifact.ref for artifact in held.running.artifacts if artifact.name == "etcd" and artifact.ref}
-    if not image <= {artifact.ref for artifact in coordinator.publisher.artifacts(version, host)}:
-        sources = [
-            each.kubernetes_version
-            for each in coordinator.bundles.all()
-            if image <= {one.ref for one in each.artifacts}
-        ]
-        if not sources:
-            raise Refused(
-                f"{host.name} runs an etcd that was upgraded after the backup, and that no bundle has",
-                "run `kfctl bundle add DIR` with the bundle that you upgraded etcd from, then re-run the command",
-            )
-        changes["overrides"] = {**host.overrides, "etcd": sources[0]}
+    if running_spec.etcd is not None and (host.etcd is not None or joined_after_backup):
+        changes["etcd"] = running_spec.etcd
+    etcd_override = _etcd_override(coordinator, host, running_spec)
+    if etcd_override is not None:
+        changes["overrides"] = {**host.overrides, "etcd": etcd_override}
     return changes
 
 
-def _learn_cluster_version(coordinator: Coordinator, held: Mapping[str, NodeSpec]) -> None:
-    """Take the oldest version of the connected control-plane hosts. Every other host keeps its own version."""
+def _etcd_override(coordinator: Coordinator, host: HostRecord, running_spec: NodeSpec) -> str | None:
+    """Return the Kubernetes version of a bundle with the etcd image that a host runs. Raises Refused if none has it.
+
+    Return None if the host's record already gives it that image.
+    """
+    artifacts = running_spec.running.artifacts
+    running_images = {artifact.ref for artifact in artifacts if artifact.name == "etcd" and artifact.ref}
+    recorded_artifacts = coordinator.publisher.artifacts(_kubernetes_version(running_spec), host)
+    if running_images.issubset(artifact.ref for artifact in recorded_artifacts):
+        return None
+    for bundle in coordinator.bundles.all():
+        if running_images.issubset(artifact.ref for artifact in bundle.artifacts):
+            return bundle.kubernetes_version
+    raise Refused(
+        f"{host.name} runs an etcd that was upgraded after the backup, and that no bundle has",
+        "run `kfctl bundle add DIR` with the bundle that you upgraded etcd from, then re-run the command",
+    )
+
+
+def _learn_cluster_version(coordinator: Coordinator, newer_specs: Mapping[str, NodeSpec]) -> None:
+    """Make the oldest version of the connected control-plane hosts the cluster's. Every host keeps its own version."""
     records = coordinator.records
-    spec = coordinator.publisher.spec
-    planes = [host.name for host in records.control_plane_hosts() if host.name in held or _is_synced(coordinator, host)]
-    version = min((_version(held.get(name) or spec(name)) for name in planes), key=lambda each: sort_key(parse(each)))
+    running_versions = []
+    for host in records.control_plane_hosts():
+        if host.name in newer_specs:
+            running_versions.append(_kubernetes_version(newer_specs[host.name]))
+        elif _is_synced(coordinator, host):
+            running_versions.append(_kubernetes_version(coordinator.publisher.spec(host.name)))
+    cluster_version = min(running_versions, key=lambda version: sort_key(parse(version)))
+
     for host in records.hosts():
-        own = _version(spec(host.name))
-        coordinator.publisher.update_host(host.name, version="" if own == version else own, node_upgrade=None)
-    cluster = replace(records.require_cluster().cluster, kubernetes_version=version)
+        host_version = _kubernetes_version(coordinator.publisher.spec(host.name))
+        # A host without a version of its own follows the cluster's.
+        pinned_version = "" if host_version == cluster_version else host_version
+        coordinator.publisher.update_host(host.name, version=pinned_version, node_upgrade=None)
+    cluster = replace(records.require_cluster().cluster, kubernetes_version=cluster_version)
     coordinator.publisher.update_cluster(cluster=cluster, upgrade=None, health_baseline=None)
-    _close(coordinator, "upgrade")
+    _prevent_resuming(coordinator, "upgrade")
 
 
 def _is_synced(coordinator: Coordinator, host: HostRecord) -> bool:
-    return _is_present(coordinator, host) and coordinator.terms.newer_spec(host.name) is None
+    return _is_admitted_and_connected(coordinator, host) and coordinator.terms.newer_spec(host.name) is None

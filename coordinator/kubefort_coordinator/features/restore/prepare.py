@@ -8,8 +8,9 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import shutil
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from kubefort.config import bgp
 from kubefort.config.validation import validate
@@ -53,143 +54,201 @@ from kubefort_coordinator.features.restore.confirm_restore import operators_with
 PAUSE_S = 7 * 86400.0
 """How long workers stay paused if the bundle is not the one that they run."""
 _DOWNLOAD = "download"
-_PAUSED = (
+_WORKERS_PAUSED_NOTE = (
     "the bundle has other files than the workers run, so the workers are paused for 7 days; pass the original bundle "
     "instead, or afterwards run `kfctl node unpause HOST` for one worker at a time"
 )
 
 
+class BackupSource(NamedTuple):
+    """Where a backup is. The fields are those of RestoreRequest, and are empty if they were not given."""
+
+    path_or_url: str
+    s3_endpoint: str = ""
+    downloads: str = ""
+
+
+class _OpenedBackup(NamedTuple):
+    """A decrypted backup.
+
+    Attributes:
+        state_files: The coordinator's files, by relative path.
+        unverified_warning: Why the backup may be forged, or None if it is verified.
+    """
+
+    local: snapshots_s3.LocalBackup
+    state_files: dict[str, bytes]
+    unverified_warning: str | None
+
+
 async def prepare(directory: Path, request: RestoreRequest, secret: str) -> RestorePlan:
-    """Fill the empty `directory`, and verify the snapshot and the bundles. Raises KubefortError."""
-    where = (request.source, request.s3_endpoint, request.downloads)
-    found, contents, unverified = await _read(directory, *where, secret, request.ca_cert_hashes)
-    file = Path(found.file)
-    name = found.name
-    require_disk_space(directory, 3 * sum(map(len, contents.values())), "unpacking the backup")
-    old_coordinator = backup.restore(contents, directory, request.facts.address)
+    """Fill the empty `directory` with the restored state and the journalled restore, and return the plan.
+
+    If a bundle is missing, the plan names its version and has no operation. Raises KubefortError.
+    """
+    source = BackupSource(request.source, request.s3_endpoint, request.downloads)
+    opened = await _open_backup(directory, source, secret, request.ca_cert_hashes)
+    state_size = sum(len(file_content) for file_content in opened.state_files.values())
+    require_disk_space(directory, 3 * state_size, "unpacking the backup")
+    old_coordinator_address = backup.restore(opened.state_files, directory, request.facts.address)
     with contextlib.closing(Coordinator(directory)) as coordinator:
-        old = coordinator.records.require_bootstrapped_cluster().cluster
-        snapshot = _take_snapshot(coordinator, file, contents.get(backup_file.SNAPSHOT_RECORD))
+        # Take the etcd snapshot from the backup.
+        old_cluster = coordinator.records.require_bootstrapped_cluster().cluster
+        snapshot = _import_snapshot(coordinator, opened)
         shutil.rmtree(directory / _DOWNLOAD, ignore_errors=True)
-        saved = f"the backup from {etcd_data.utc(backup_origin.created(contents))} is {name}"
-        origin = (
-            saved,
-            _whose(coordinator, old_coordinator),
-            *found.notes,
-            *filter(None, [unverified]),
-        )
+        notes = _describe_origin(coordinator, opened, old_coordinator_address)
         if snapshot is not None:
-            await _require_intact(coordinator, snapshot, name)
-        planes = coordinator.records.control_plane_hosts()
-        moved = not any(_is_local(request, plane.address) for plane in planes)
-        lost = [each for each in coordinator.records.hosts() if _is_lost(each, request)]
-        _settle_operations(coordinator)
-        cluster = _settings(coordinator.records.require_cluster().cluster, request, planes, moved=moved)
-        host = _replace_hosts(coordinator, cluster, lost, request)
+            await _require_intact(coordinator, snapshot, opened.local.name)
+
+        # Put this host in the place of the lost ones.
+        old_control_planes = coordinator.records.control_plane_hosts()
+        moved = not any(_is_on_local_network(request, plane.address) for plane in old_control_planes)
+        lost = [host for host in coordinator.records.hosts() if _is_lost(host, request)]
+        _end_unfinished_operations(coordinator)
+        cluster = _new_settings(coordinator.records.require_cluster().cluster, request, old_control_planes, moved=moved)
+        new_host = _replace_hosts(coordinator, cluster, lost, request)
         with coordinator.publisher.transaction():
-            for each in coordinator.hosts.members() if moved else ():
-                coordinator.publisher.update_host(each.name, left_behind=not _is_local(request, each.address))
-        workers = tuple(each.name for each in coordinator.records.hosts() if each.name != host.name)
-        notes = (*origin, *_consequences(coordinator, old, snapshot, lost, host))
-        addresses = {old_coordinator, *(plane.address for plane in planes)}
-        spec = coordinator.publisher.spec(host.name)
-        cas = _cas(coordinator)
-        plan = RestorePlan(request, tuple(sorted(addresses)), cas, workers, notes, spec, cluster.trusted_keys)
-        given = {read_manifest(Path(bundle)).kubernetes_version for bundle in request.bundles}
-        if missing := {cluster.kubernetes_version, *host.overrides.values()} - given:
-            return replace(plan, missing_bundles=tuple(sorted(missing)))
-        notes += await _add_bundles(coordinator, request, host)
+            if moved:
+                _mark_workers_left_behind(coordinator, request)
+
+        notes += _consequences(coordinator, old_cluster, snapshot, lost, new_host)
+        lost_addresses = {plane.address for plane in old_control_planes} | {old_coordinator_address}
+        plan = RestorePlan(
+            request=request,
+            lost=tuple(sorted(lost_addresses)),
+            workers=tuple(host.name for host in coordinator.records.hosts() if host.name != new_host.name),
+            consequences=tuple(notes),
+            spec=coordinator.publisher.spec(new_host.name),
+            cas=_ca_certificates(coordinator),
+            trusted_keys=cluster.trusted_keys,
+        )
+        if missing_bundles := _missing_bundles(request, cluster, new_host):
+            return replace(plan, missing_bundles=missing_bundles)
+
+        # The rest needs the bundles.
+        notes += await _add_bundles(coordinator, request, new_host)
         if snapshot is not None:
             await snapshots.verify(coordinator, snapshot)
-        nodes = tuple(each.name for each in lost if each.name != host.name)
-        addons = content.using_endpoint(coordinator) if cluster.endpoint != old.endpoint else []
-        names = tuple(addon.name for addon in addons)
-        arguments = RestoreClusterArguments(host.name, snapshot.name if snapshot else "", nodes, names)
-        state = Runner(coordinator, {OPERATION_TYPE.name: OPERATION_TYPE}).begin(
-            "restore", arguments, requested_by="local/root"
+        addons = content.using_endpoint(coordinator) if cluster.endpoint != old_cluster.endpoint else []
+        arguments = RestoreClusterArguments(
+            host=new_host.name,
+            snapshot=snapshot.name if snapshot else "",
+            lost=tuple(host.name for host in lost if host.name != new_host.name),
+            addons=tuple(addon.name for addon in addons),
         )
-        steps = tuple(phase.title for phase in state.phases)
-        spec = coordinator.publisher.spec(host.name)
-        return replace(plan, consequences=notes, spec=spec, operation=state.id, steps=steps)
+        runner = Runner(coordinator, {OPERATION_TYPE.name: OPERATION_TYPE})
+        operation = runner.begin("restore", arguments, requested_by="local/root")
+        return replace(
+            plan,
+            consequences=tuple(notes),
+            spec=coordinator.publisher.spec(new_host.name),
+            operation=operation.id,
+            steps=tuple(phase.title for phase in operation.phases),
+        )
 
 
-async def describe_backup(
-    directory: Path, source: str, s3_endpoint: str, downloads: str, secret: str, trusted: Collection[str]
-) -> StoredState:
+def _mark_workers_left_behind(coordinator: Coordinator, request: RestoreRequest) -> None:
+    """Record which workers are not on the new host's network."""
+    for worker in coordinator.hosts.members():
+        coordinator.publisher.update_host(worker.name, left_behind=not _is_on_local_network(request, worker.address))
+
+
+def _missing_bundles(request: RestoreRequest, cluster: Cluster, host: HostRecord) -> tuple[str, ...]:
+    """Return the Kubernetes versions that `host` needs a bundle of, and for which the request has none."""
+    needed = {cluster.kubernetes_version, *host.overrides.values()}
+    given = {read_manifest(Path(bundle)).kubernetes_version for bundle in request.bundles}
+    return tuple(sorted(needed - given))
+
+
+async def describe_backup(directory: Path, source: BackupSource, secret: str, trusted: Collection[str]) -> StoredState:
     """Unpack a backup into the empty `directory`, and describe its state. Raises KubefortError."""
-    _, contents, unverified = await _read(directory, source, s3_endpoint, downloads, secret, trusted)
-    former = backup.restore(contents, directory, "127.0.0.1")
+    opened = await _open_backup(directory, source, secret, trusted)
+    former_address = backup.restore(opened.state_files, directory, "127.0.0.1")
     with contextlib.closing(Coordinator(directory)) as coordinator:
-        return replace(describe(coordinator), address=former, unverified=unverified)
+        return replace(describe(coordinator), address=former_address, unverified=opened.unverified_warning or "")
 
 
 def describe(coordinator: Coordinator) -> StoredState:
     """Return what `kfctl restore` must know about a coordinator that is down. Raises Refused without a cluster."""
     records = coordinator.records
-    last = backup_coverage.last_backup(coordinator.directory, coordinator.records)
+    last_backup = backup_coverage.last_backup(coordinator.directory, coordinator.records)
     return StoredState(
         address=records.settings().address,
         replica=replica_status.describe(records, coordinator.directory),
-        cas=_cas(coordinator),
+        cas=_ca_certificates(coordinator),
         replicated=bool(records.require_cluster().store_epoch),
         unconfirmed=records.is_unconfirmed(),
-        snapshots=tuple(each.name for each in SNAPSHOT_TABLE.all(records)),
-        saved=last.created if last else 0.0,
+        snapshots=tuple(snapshot.name for snapshot in SNAPSHOT_TABLE.all(records)),
+        saved=last_backup.created if last_backup else 0.0,
     )
 
 
-async def _read(
-    directory: Path, source: str, s3_endpoint: str, downloads: str, secret: str, trusted: Collection[str]
-) -> tuple[snapshots_s3.Found, dict[str, bytes], str]:
-    """Return a backup, the files of its state, and the result of `backup_origin.verify`."""
-    found = snapshots_s3.Found(source, source)
-    if source.startswith("s3://"):
-        place = Path(downloads or directory / _DOWNLOAD)
-        found = await snapshots_s3.download_backup(source, s3_endpoint, place, secret, trusted)
+async def _open_backup(directory: Path, source: BackupSource, secret: str, trusted: Collection[str]) -> _OpenedBackup:
+    """Download a backup if it is in S3, decrypt its state, and check it against the `trusted` CA certificate hashes."""
+    if source.path_or_url.startswith("s3://"):
+        downloads = Path(source.downloads or directory / _DOWNLOAD)
+        local = await snapshots_s3.download_backup(source.path_or_url, source.s3_endpoint, downloads, secret, trusted)
+    else:
+        local = snapshots_s3.LocalBackup(file=source.path_or_url, name=source.path_or_url)
     try:
-        state = backup_file.read_state(Path(found.file), secret)
+        state_files = backup_file.read_state(Path(local.file), secret)
     except InvalidInput as error:  # the operator does not know the path of a download
-        raise InvalidInput(error.message.replace(found.file, found.name), error.hint) from error
-    return found, state, backup_origin.verify(state, found.name, secret, trusted)
+        raise InvalidInput(error.message.replace(local.file, local.name), error.hint) from error
+    return _OpenedBackup(local, state_files, backup_origin.verify(state_files, local.name, secret, trusted))
 
 
-def _whose(coordinator: Coordinator, address: str) -> str:
-    """Say which cluster saved the backup. A restored copy has the name and the keys of its original."""
+def _describe_origin(coordinator: Coordinator, opened: _OpenedBackup, coordinator_address: str) -> list[str]:
+    """Return notes that tell the operator which backup this is, and which cluster saved it."""
+    saved_at = etcd_data.utc(backup_origin.created(opened.state_files))
     record = coordinator.records.require_cluster()
-    planes = format_names([f"{host.name} ({host.address})" for host in coordinator.records.control_plane_hosts()])
-    text = f"it is from the cluster {record.cluster.name} on {planes}, with its coordinator at {address}"
-    if record.reverted_term:
-        restored = etcd_data.utc(record.reverted_term)
-        return f"{text}; that cluster was itself restored from a backup at {restored}, and may have been a test"
-    return text
+    hosts = format_names([f"{host.name} ({host.address})" for host in coordinator.records.control_plane_hosts()])
+    cluster_note = (
+        f"it is from the cluster {record.cluster.name} on {hosts}, with its coordinator at {coordinator_address}"
+    )
+    if record.reverted_term:  # a restored copy has the name and the keys of its original
+        restored_at = etcd_data.utc(record.reverted_term)
+        cluster_note += f"; that cluster was itself restored from a backup at {restored_at}, and may have been a test"
+    notes = [f"the backup from {saved_at} is {opened.local.name}", cluster_note, *opened.local.notes]
+    if opened.unverified_warning is not None:
+        notes.append(opened.unverified_warning)
+    return notes
 
 
-def _cas(coordinator: Coordinator) -> str:
-    ca = coordinator.credentials.ca  # an external etcd may still run at the address of a lost host
-    is_external = coordinator.records.require_cluster().cluster.external_etcd
-    signers = (ca("kubernetes"), *(() if is_external else (ca("etcd"),)))
-    return "\n".join((coordinator.pki.fleet_bundle, *(signer.certificate for signer in signers)))
+def _ca_certificates(coordinator: Coordinator) -> str:
+    """Return the certificates (PEM) of the CAs by which a lost host that still runs can be recognized."""
+    has_external_etcd = bool(coordinator.records.require_cluster().cluster.external_etcd)
+    certificates = [coordinator.credentials.ca("kubernetes").certificate]
+    if not has_external_etcd:  # an external etcd may still run at the address of a lost host
+        certificates.append(coordinator.credentials.ca("etcd").certificate)
+    return "\n".join([coordinator.pki.fleet_bundle, *certificates])
 
 
-def _take_snapshot(coordinator: Coordinator, file: Path, described: bytes | None) -> SnapshotRecord | None:
-    """Replace the records of snapshots, whose files are lost, with the one in the backup. None for an external etcd."""
-    for each in SNAPSHOT_TABLE.all(coordinator.records):
-        SNAPSHOT_TABLE.delete(coordinator.records, each.name)
+def _import_snapshot(coordinator: Coordinator, opened: _OpenedBackup) -> SnapshotRecord | None:
+    """Make the snapshot in the backup the coordinator's only one, because the files of the others are lost.
+
+    Return its record, or None for a cluster with an external etcd.
+    """
+    for lost_snapshot in SNAPSHOT_TABLE.all(coordinator.records):
+        SNAPSHOT_TABLE.delete(coordinator.records, lost_snapshot.name)
     if coordinator.records.require_cluster().cluster.external_etcd:
         return None
-    if described is None:
+    encoded_record = opened.state_files.get(backup_file.SNAPSHOT_RECORD)
+    if encoded_record is None:
         raise Refused(
             "the backup contains no etcd snapshot, because etcd was down when it was made",
             "use another backup; this one can restore only the coordinator, if a control-plane host has survived",
         )
-    record = document.decode(described, SnapshotRecord, "the backup's snapshot record")
+    record = document.decode(encoded_record, SnapshotRecord, "the backup's snapshot record")
     snapshots.check_syntax(record.name)
     snapshots.require_space_for(coordinator, record.data_size)
+
+    # Pack the etcd data again without the coordinator's state, which the hosts need not keep.
     target = snapshots.directory(coordinator) / record.artifact.name
-    member = target.with_name(backup_file.SNAPSHOT)
-    backup_file.copy_snapshot(file, member)
-    backup_file.write(target, member)  # without the state, which the hosts need not keep
-    member.unlink()
+    encrypted_data = target.with_name(backup_file.SNAPSHOT)
+    backup_file.copy_snapshot(Path(opened.local.file), encrypted_data)
+    backup_file.write(target, encrypted_data)
+    encrypted_data.unlink()
+
     size = target.stat().st_size
     sha256 = files.sha256(target)
     record = replace(record, size=size, sha256=sha256, imported=True, uploaded=False, backup=False)
@@ -199,152 +258,220 @@ def _take_snapshot(coordinator: Coordinator, file: Path, described: bytes | None
 
 async def _require_intact(coordinator: Coordinator, snapshot: SnapshotRecord, name: str) -> None:
     """Raise InvalidInput unless the backup `name` has the etcd data that was saved. This needs no bundle."""
+    problem = None
     try:
         async with snapshots.decrypted(coordinator, snapshot) as plain:
-            why = "" if files.sha256(plain) == snapshot.data_sha256 else "it is not the one that was saved"
+            if files.sha256(plain) != snapshot.data_sha256:
+                problem = "it is not the one that was saved"
     except KubefortError as error:
-        why = str(error.__cause__ or error.message)
-    if why:
+        problem = str(error.__cause__ or error.message)
+    if problem:
         raise InvalidInput(
-            f"the etcd snapshot in {name} is damaged: {why}",
+            f"the etcd snapshot in {name} is damaged: {problem}",
             "use another copy or an earlier backup (in S3, pass its full URL); nothing was changed",
         )
 
 
-def _is_local(request: RestoreRequest, address: str) -> bool:
-    own = ipaddress.ip_address(address.partition("/")[0])
-    networks = (*request.networks, request.facts.address)  # no route contains an address on lo, or a /32
-    return any(own in ipaddress.ip_network(network, strict=False) for network in networks)
+def _without_prefix_length(address: str) -> str:
+    return address.partition("/")[0]
+
+
+def _is_on_local_network(request: RestoreRequest, address: str) -> bool:
+    """Return whether the new host reaches `address` without a gateway."""
+    ip = ipaddress.ip_address(_without_prefix_length(address))
+    # The host's own address is added, because no route contains an address on lo, or a /32.
+    networks = (*request.networks, request.facts.address)
+    return any(ip in ipaddress.ip_network(network, strict=False) for network in networks)
 
 
 def _is_lost(host: HostRecord, request: RestoreRequest) -> bool:
-    """Return whether a host is removed: any but a worker that is a full member, and that is not replaced."""
+    """Return whether the restore removes a host. Only joined workers stay, unless the new host takes their place."""
     facts = request.facts
-    is_replaced = host.name == facts.hostname or canonical(host.address) == canonical(facts.address)
-    is_replaced |= bool(facts.machine_id) and host.facts.machine_id == facts.machine_id
-    return host.role == CONTROL_PLANE or is_replaced or not host.joined or host.leaving or host.stage == "absent"
+    is_same_machine = bool(facts.machine_id) and host.facts.machine_id == facts.machine_id
+    is_replaced = host.name == facts.hostname or canonical(host.address) == canonical(facts.address) or is_same_machine
+    is_full_member = host.joined and not host.leaving and host.stage != "absent"
+    return host.role == CONTROL_PLANE or is_replaced or not is_full_member
 
 
-def _settle_operations(coordinator: Coordinator) -> None:
+def _end_unfinished_operations(coordinator: Coordinator) -> None:
     """End what was unfinished at the time of the backup. An upgrade stops at the oldest control-plane version."""
     records = coordinator.records
-    for each in records.operations():
-        if each.deferred:
-            records.delete_operation(each.state.id)
-        elif each.state.status != "succeeded":
-            journal.update(records, each, status="aborted", phases=(), hint="", next="")
+    for operation in records.operations():
+        if operation.deferred:
+            records.delete_operation(operation.state.id)
+        elif operation.state.status != "succeeded":
+            journal.update(records, operation, status="aborted", phases=(), hint="", next="")
+
     record = records.require_cluster()
-    versions = {host.name: running_version(record, host) for host in records.hosts()}
-    planes = (versions[host.name] for host in records.control_plane_hosts())
-    version = min(planes, key=lambda each: sort_key(parse(each)), default=record.cluster.kubernetes_version)
+    host_versions = {host.name: running_version(record, host) for host in records.hosts()}
+    control_plane_versions = [host_versions[host.name] for host in records.control_plane_hosts()]
+    cluster_version = min(
+        control_plane_versions, key=lambda version: sort_key(parse(version)), default=record.cluster.kubernetes_version
+    )
     with coordinator.publisher.transaction():
-        for host in records.hosts():  # no operation is left to withdraw its requests
+        for host in records.hosts():
+            # A host without a version of its own follows the cluster's.
+            version = "" if host_versions[host.name] == cluster_version else host_versions[host.name]
+            # No operation is left to withdraw its requests.
             coordinator.publisher.update_host(
                 host.name,
-                version="" if versions[host.name] == version else versions[host.name],
+                version=version,
                 node_upgrade=None,
                 smoke_test=None,
                 self_upgrade=None,
                 containerd="",
                 reboot=replace(host.reboot, request=None),
             )
-        cluster = replace(record.cluster, kubernetes_version=version)
+        cluster = replace(record.cluster, kubernetes_version=cluster_version)
         coordinator.publisher.update_cluster(
             cluster=cluster, upgrade=None, health_baseline=None, store_epoch=0, other_vips=()
         )
 
 
-def _settings(old: Cluster, request: RestoreRequest, planes: list[HostRecord], *, moved: bool) -> Cluster:
-    """Return the settings for the new host. Raises Refused if an address that they keep is on another network."""
+def _new_settings(
+    old: Cluster, request: RestoreRequest, old_control_planes: list[HostRecord], *, moved: bool
+) -> Cluster:
+    """Return the cluster's settings with the addresses of the request. Raises InvalidInput or Refused.
+
+    `moved` means that the new host is on another network than all former control-plane hosts.
+    """
     vip = old.vip
-    pool = old.service_load_balancer
-    stale = {}
-    if request.vip and vip is not None:
+    if request.vip:
+        if vip is None:
+            raise InvalidInput("the cluster has no virtual IP", "omit --vip, and add one with `kfctl apply` afterwards")
         vip = replace(vip, address=request.vip, interface="" if moved else vip.interface)
-    elif request.vip:
-        raise InvalidInput("the cluster has no virtual IP", "omit --vip, and add one with `kfctl apply` afterwards")
-    elif vip is not None and vip.mode == "layer2" and moved and not _is_local(request, vip.address):
-        stale["--vip"] = f"the virtual IP {vip.address}"
-    ranges = pool.ranges("layer2") if pool else ()
+    pool = old.service_load_balancer
     if request.service_addresses:
         pool = (pool or ServiceLoadBalancer()).with_layer2(request.service_addresses)
-    elif ranges and moved and not any(_is_local(request, str(parse_range(each).first)) for each in ranges):
-        stale["--service-addresses"] = f"the Service addresses {', '.join(ranges)}"
-    if stale:
-        raise Refused(
-            f"this host ({request.facts.address}) is on another network than {' and '.join(stale.values())}",
-            f"pass {' and '.join(stale)} with unused addresses in this network; nothing was changed",
-        )
-    cluster = replace(old, vip=vip, service_load_balancer=pool)
-    cluster = replace(cluster, endpoint=request.endpoint or _endpoint(old, vip, request.facts.address, planes))
-    known = {str(each) for each in validate(old)}
-    if errors := [str(each) for each in validate(cluster) if each.severity == "error" and str(each) not in known]:
-        raise InvalidInput("; ".join(errors), "fix --vip, --endpoint or --service-addresses; nothing was changed")
+    if moved:
+        _require_kept_addresses_local(old, request)
+
+    new_endpoint = request.endpoint or _new_endpoint(old, vip, request.facts.address, old_control_planes)
+    cluster = replace(old, vip=vip, service_load_balancer=pool, endpoint=new_endpoint)
+    # Only errors that the new addresses cause are the operator's to fix.
+    old_problems = {str(problem) for problem in validate(old)}
+    errors = [str(problem) for problem in validate(cluster) if problem.severity == "error"]
+    new_errors = [error for error in errors if error not in old_problems]
+    if new_errors:
+        raise InvalidInput("; ".join(new_errors), "fix --vip, --endpoint or --service-addresses; nothing was changed")
     return cluster
 
 
-def _endpoint(old: Cluster, vip: VirtualIP | None, address: str, planes: list[HostRecord]) -> str:
-    """Return the endpoint, which follows the virtual IP, and moves from a lost host to the new one."""
+def _require_kept_addresses_local(old: Cluster, request: RestoreRequest) -> None:
+    """Raise Refused if the request keeps layer 2 addresses that are not on the new host's network."""
+    unusable_by_flag = {}
+    if not request.vip and old.vip is not None and old.vip.mode == "layer2":
+        if not _is_on_local_network(request, old.vip.address):
+            unusable_by_flag["--vip"] = f"the virtual IP {old.vip.address}"
+    if not request.service_addresses and old.service_load_balancer is not None:
+        ranges = old.service_load_balancer.ranges("layer2")
+        first_addresses = (str(parse_range(address_range).first) for address_range in ranges)
+        if ranges and not any(_is_on_local_network(request, address) for address in first_addresses):
+            unusable_by_flag["--service-addresses"] = f"the Service addresses {', '.join(ranges)}"
+    if unusable_by_flag:
+        raise Refused(
+            f"this host ({request.facts.address}) is on another network than {' and '.join(unusable_by_flag.values())}",
+            f"pass {' and '.join(unusable_by_flag)} with unused addresses in this network; nothing was changed",
+        )
+
+
+def _new_endpoint(
+    old: Cluster, vip: VirtualIP | None, new_address: str, old_control_planes: Sequence[HostRecord]
+) -> str:
+    """Return the `endpoint` setting. It follows the virtual IP, or moves from a lost host to `new_address`.
+
+    Any other endpoint, and an unset one, stay as they are.
+    """
     if not old.endpoint:
-        return ""
-    known, port = split_endpoint(old.endpoint)
-    successors = {canonical(each): address for host in planes for each in (host.address, host.name)}
-    if old.vip is not None and vip is not None:
-        successors[canonical(old.vip.address.partition("/")[0])] = vip.address.partition("/")[0]
-    return host_port(successors[canonical(known)], port) if canonical(known) in successors else old.endpoint
+        return old.endpoint
+    endpoint_host, port = split_endpoint(old.endpoint)
+    endpoint_host = canonical(endpoint_host)
+    if old.vip is not None and vip is not None and endpoint_host == canonical(_without_prefix_length(old.vip.address)):
+        return host_port(_without_prefix_length(vip.address), port)
+    for host in old_control_planes:
+        if endpoint_host in (canonical(host.address), canonical(host.name)):
+            return host_port(new_address, port)
+    return old.endpoint
 
 
 def _replace_hosts(
     coordinator: Coordinator, cluster: Cluster, lost: list[HostRecord], request: RestoreRequest
 ) -> HostRecord:
-    """Delete the lost hosts, and record the new one. With a lost host's name, it takes over that host's Node."""
+    """Delete the lost hosts, record the new one and the settings `cluster`, and return the new host."""
     records = coordinator.records
-    facts = request.facts
-    record = coordinator.records.require_cluster()
-    names = {each.name for each in lost}
-    metadata = {each.name: LabelsAndTaints(each.labels, each.taints, each.untainted) for each in lost}
-    metadata = {name: each for name, each in metadata.items() if each != LabelsAndTaints()}
+    record = records.require_cluster()
+    lost_names = {host.name for host in lost}
     with coordinator.publisher.transaction():
-        for name in names:
+        for name in lost_names:
             records.delete_host(name)
-        check_unique(facts, records.hosts())
-        host = HostRecord(
-            name=facts.hostname,
-            role=CONTROL_PLANE,
-            address=facts.address,
-            facts=facts,
-            pod_index=free_pod_index(records.hosts()),
-            key_step=record.rotation.done if record.rotation else "",
-            overrides=record.overrides,
-            ignored_checks=request.ignored_checks,
-            enrolled=coordinator.clock(),
-            untainted=any(each.untainted for each in lost),  # the pods of that host need a place
-        )
-        for each in (each for each in lost if each.name == host.name):
-            own = {name: getattr(each, name) for name in ("pod_index", "labels", "taints", "run_modes", "kubelet")}
-            host = replace(host, **own)
-        _require_peers(cluster, host, lost)
-        records.put_host(host)
-        records.put_settings(
-            CoordinatorSettings(host.address, moved=True)
-        )  # workers that reach the API read it from their Nodes
+        check_unique(request.facts, records.hosts())
+        new_host = _new_host_record(coordinator, lost, request)
+        _require_bgp_peers(cluster, new_host, lost)
+        records.put_host(new_host)
+        # With `moved`, workers that reach the API read the coordinator's address from their Nodes.
+        records.put_settings(CoordinatorSettings(new_host.address, moved=True))
+
+        node_metadata = record.node_metadata | _labels_and_taints_of(lost)
+        node_metadata.pop(new_host.name, None)
+        settled_names = lost_names | {new_host.name}
         coordinator.publisher.update_cluster(
-            cluster=replace(cluster, endpoint=endpoint(cluster, node_of(cluster, host))),
-            first=host.name,
-            expected=tuple(each for each in record.expected if each.name not in {*names, host.name}),
-            node_metadata={name: each for name, each in (record.node_metadata | metadata).items() if name != host.name},
+            cluster=replace(cluster, endpoint=endpoint(cluster, node_of(cluster, new_host))),
+            first=new_host.name,
+            expected=tuple(entry for entry in record.expected if entry.name not in settled_names),
+            node_metadata=node_metadata,
             reverted_term=record.term,
         )
-        check_families(cluster, host)
-        claims.check_addresses(records.require_cluster(), host, records)
-    return host
+        check_families(cluster, new_host)
+        claims.check_addresses(records.require_cluster(), new_host, records)
+    return new_host
 
 
-def _require_peers(cluster: Cluster, host: HostRecord, lost: list[HostRecord]) -> None:
+def _new_host_record(coordinator: Coordinator, lost: list[HostRecord], request: RestoreRequest) -> HostRecord:
+    """Return the record of the new host. If it has a lost host's name, it takes over that host's Node."""
+    record = coordinator.records.require_cluster()
+    new_host = HostRecord(
+        name=request.facts.hostname,
+        role=CONTROL_PLANE,
+        address=request.facts.address,
+        facts=request.facts,
+        pod_index=free_pod_index(coordinator.records.hosts()),
+        key_step=record.rotation.done if record.rotation else "",
+        overrides=record.overrides,
+        ignored_checks=request.ignored_checks,
+        enrolled=coordinator.clock(),
+        untainted=any(host.untainted for host in lost),  # the pods of that host need a place
+    )
+    for host in lost:
+        if host.name == new_host.name:
+            return replace(
+                new_host,
+                pod_index=host.pod_index,
+                labels=host.labels,
+                taints=host.taints,
+                run_modes=host.run_modes,
+                kubelet=host.kubelet,
+            )
+    return new_host
+
+
+def _labels_and_taints_of(hosts: list[HostRecord]) -> dict[str, LabelsAndTaints]:
+    """Return the labels and taints of the hosts that have any, to apply when a host of that name joins again."""
+    by_name = {}
+    for host in hosts:
+        metadata = LabelsAndTaints(host.labels, host.taints, host.untainted)
+        if metadata != LabelsAndTaints():
+            by_name[host.name] = metadata
+    return by_name
+
+
+def _require_bgp_peers(cluster: Cluster, host: HostRecord, lost: list[HostRecord]) -> None:
     """Raise Refused if the host has no BGP peer for what it must announce. Peers follow a host's name and labels."""
-    is_ignored = {"bgp", "all"} & {name.lower() for name in host.ignored_checks}
-    if not is_ignored and list(bgp.host_problems(cluster, HostEntry(host.name, host.role, labels=host.labels))):
-        names = format_names([each.name for each in lost if each.role == CONTROL_PLANE])
+    ignored_checks = {name.lower() for name in host.ignored_checks}
+    if "bgp" in ignored_checks or "all" in ignored_checks:
+        return
+    problems = list(bgp.host_problems(cluster, HostEntry(host.name, host.role, labels=host.labels)))
+    if problems:
+        names = format_names([lost_host.name for lost_host in lost if lost_host.role == CONTROL_PLANE])
         raise Refused(
             f"{host.name} lacks the BGP peers that a control-plane host of this cluster needs",
             f"give this host the hostname of the lost host in its rack ({names}); nothing was changed",
@@ -357,11 +484,13 @@ async def _add_bundles(coordinator: Coordinator, request: RestoreRequest, host: 
     for directory in map(Path, request.bundles):
         try:
             bundle_admission.require_no_replacement(coordinator, read_manifest(directory))
-        except Refused:  # the old bundle may be lost with the hosts, which must not prevent the restore
+        except Refused:
+            # The bundle has other files than the workers run. The original may be lost with the hosts, so go on, but
+            # keep the workers from all switching to the new files at once.
             with coordinator.publisher.transaction():
                 for worker in coordinator.hosts.members():
                     coordinator.publisher.update_host(worker.name, paused_until=coordinator.clock() + PAUSE_S)
-            notes = (_PAUSED,)
+            notes = (_WORKERS_PAUSED_NOTE,)
         await bundle_admission.add(coordinator, directory)
     cluster = coordinator.records.require_cluster().cluster
     require_image(cluster, coordinator.bundles.artifacts(cluster.kubernetes_version))
@@ -373,21 +502,21 @@ async def _add_bundles(coordinator: Coordinator, request: RestoreRequest, host: 
 def _consequences(
     coordinator: Coordinator, old: Cluster, snapshot: SnapshotRecord | None, lost: list[HostRecord], host: HostRecord
 ) -> Iterator[str]:
+    """Yield what the operator must know before confirming. `old` has the settings in the backup."""
     record = coordinator.records.require_cluster()
     cluster = record.cluster
     if snapshot is None:
         yield f"the external etcd at {format_names(cluster.external_etcd)} is not changed, and keeps its data"
     else:
         yield f"all changes made after {etcd_data.utc(snapshot.created)} will be lost"
-    dropped = format_names([f"{each.name} ({each.address})" for each in lost], 20)
-    yield f"these hosts are removed, with the data on their disks, and must stay powered off: {dropped}"
+    removed = format_names([f"{lost_host.name} ({lost_host.address})" for lost_host in lost], 20)
+    yield f"these hosts are removed, with the data on their disks, and must stay powered off: {removed}"
     if workers := [member.name for member in coordinator.hosts.members()]:
         yield f"these workers stay, and get secrets once you confirm them: {format_names(workers, 20)}"
-    if away := [member.name for member in coordinator.hosts.members() if member.left_behind]:
-        yield f"these workers are on another subnet, and get pod routes when they connect: {format_names(away, 20)}"
+    if left_behind := [member.name for member in coordinator.hosts.members() if member.left_behind]:
+        yield f"these workers are on another subnet, and get pod routes when they connect: {format_names(left_behind, 20)}"
     yield f"these operators can read, and act once you confirm them: {operators_with_access(coordinator)}"
-    address = canonical(split_endpoint(cluster.endpoint)[0])
-    if address not in map(canonical, (host.address, cluster.vip.address.partition("/")[0] if cluster.vip else "")):
+    if not _endpoint_reaches(cluster, host):
         yield f"you must point the endpoint {cluster.endpoint} at {host.address}, or pass --endpoint"
     if old.endpoint and cluster.endpoint != old.endpoint:
         yield f"the API moves from {old.endpoint} to {cluster.endpoint}, so other kubeconfigs must be updated"
@@ -400,3 +529,12 @@ def _consequences(
         yield "the restore waits until you have signed the new host's CSRs; see `kfctl certs csr`"
     if record.rotation is not None:
         yield f"the rotation of {', '.join(record.rotation.keys)} is unfinished: run its `kfctl certs` command again"
+
+
+def _endpoint_reaches(cluster: Cluster, host: HostRecord) -> bool:
+    """Return whether the API endpoint is the address of `host`, or the virtual IP."""
+    endpoint_host, _ = split_endpoint(cluster.endpoint)
+    addresses = [canonical(host.address)]
+    if cluster.vip is not None:
+        addresses.append(canonical(_without_prefix_length(cluster.vip.address)))
+    return canonical(endpoint_host) in addresses

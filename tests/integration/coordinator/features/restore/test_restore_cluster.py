@@ -42,7 +42,7 @@ from kubefort_coordinator.features.backups import (
     snapshots_s3,
 )
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
-from kubefort_coordinator.features.backups.s3 import Bucket, Stored
+from kubefort_coordinator.features.backups.s3 import Bucket, S3Object
 from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.restore import prepare as restore_cluster
 from kubefort_coordinator.main import setup
@@ -75,7 +75,7 @@ def change(cluster: Running, **settings: Any) -> None:
     coordinator.publisher.update_cluster(cluster=replace(coordinator.records.require_cluster().cluster, **settings))
 
 
-async def back_up(cluster: Running, name: str = "backup.tar") -> str:
+async def back_up(cluster: Running, name: str = "backup.tar") -> str | None:
     return await backup.save(cluster.world.coordinator.directory, cluster.world.directory / name, PUBLIC)
 
 
@@ -106,7 +106,7 @@ async def restore(cluster: Running, plan: RestorePlan) -> None:
 
 @pytest.mark.parametrize(("name", "address"), [("new1", "192.0.2.9"), ("cp-2", "192.0.2.9"), ("new1", "192.0.2.1")])
 async def test_the_new_host_replaces_the_control_plane(cluster: Running, name: str, address: str) -> None:
-    assert await back_up(cluster) == ""
+    assert await back_up(cluster) is None
     cidrs = cluster.world.coordinator.publisher.spec("cp-2").node.pod_cidrs
     cluster.fakes.kubernetes.pods.append({"metadata": {"name": "a", "namespace": "b"}, "spec": {"nodeName": "cp-3"}})
     plan = await prepare(cluster, name, address)
@@ -313,7 +313,7 @@ async def test_without_etcd_a_backup_warns_and_replaces_no_file(
     monkeypatch.setattr(cluster.fakes.etcd, "members", members)
     await snapshots.create(coordinator, "earlier")
     monkeypatch.setattr(cluster.fakes.etcd, "members", down)
-    assert "earlier" in await back_up(cluster)
+    assert "earlier" in str(await back_up(cluster))
     assert any("earlier" in step for step in (await prepare(cluster)).steps)
 
 
@@ -375,7 +375,7 @@ async def test_a_restored_copy_has_its_own_place_in_s3(
         assert (await cluster.end((await cluster.start("etcd-snapshot", SnapshotArguments())).id)).error == ""
         return SNAPSHOT_TABLE.all(cluster.world.coordinator.records)[-1].name
 
-    async def find(url: object, directory: str) -> snapshots_s3.Found:
+    async def find(url: object, directory: str) -> snapshots_s3.LocalBackup:
         return await snapshots_s3.download_backup(str(url), store.endpoint, tmp_path / directory, KEY, ())
 
     (cluster.world.coordinator.directory / "s3-credentials").write_text(s3.CREDENTIALS)
@@ -416,7 +416,8 @@ async def test_a_restored_copy_has_its_own_place_in_s3(
 async def test_a_forged_backup_is_told_from_the_clusters_own(cluster: Running, tmp_path: Path) -> None:
     async def unverified(secret: str, *trusted: str) -> bool:
         shutil.rmtree(tmp_path / "described", ignore_errors=True)
-        found = await restore_cluster.describe_backup(tmp_path / "described", str(file), "", "", secret, trusted)
+        source = restore_cluster.BackupSource(str(file))
+        found = await restore_cluster.describe_backup(tmp_path / "described", source, secret, trusted)
         return bool(found.unverified)
 
     coordinator, file = cluster.world.coordinator, cluster.world.directory / "backup.tar"
@@ -470,7 +471,7 @@ async def test_another_object_in_s3_does_not_displace_the_newest_backup(
 ) -> None:
     """The objects have the name of the prefix, only the state of the backup, endless tar headers, or deny reading."""
 
-    async def read(bucket: Bucket, stored: Stored, size: int) -> bytes:
+    async def read(bucket: Bucket, stored: S3Object, size: int) -> bytes:
         if "locked" in stored.name:
             raise KubefortError("InvalidObjectState")
         return await really_read(bucket, stored, size)
