@@ -8,7 +8,7 @@ import time
 
 from kubefort.errors import Unavailable
 
-from kubefort_coordinator.features.replication.keyspace import Keyspace
+from kubefort_coordinator.features.replication.keyspace import ABSENT, Keyspace
 
 LEADER = "leader"
 LEASE_S = 6
@@ -23,13 +23,13 @@ class Leadership:
         fence: The condition for every write, so that a leader that has lost the lease unnoticed changes nothing.
     """
 
-    def __init__(self, keys: Keyspace, lease: int, token: bytes, since: float) -> None:
+    def __init__(self, keys: Keyspace, lease: int, token: bytes, requested_at: float) -> None:
         self.fence = {LEADER: token}
-        self._keys = Keyspace(keys.access, keys.prefix)
+        self._keys = Keyspace(keys.access, keys.prefix)  # for the thread: a Keyspace is not thread-safe
         self._lease = lease
-        self._until = since + LEASE_S
+        self._until = requested_at + LEASE_S  # in monotonic seconds
         self._resigned = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
+        self._thread = threading.Thread(target=self._renew_until_resigned, name="lease", daemon=True)
         self._thread.start()
 
     @property
@@ -41,7 +41,7 @@ class Leadership:
         self._resigned.set()
         self._thread.join()
 
-    def _run(self) -> None:
+    def _renew_until_resigned(self) -> None:
         while not self._resigned.wait(RENEW_S) and self.is_held:
             requested_at = time.monotonic()
             with contextlib.suppress(Unavailable):
@@ -55,8 +55,11 @@ def campaign(keys: Keyspace, name: str) -> Leadership | None:
     """Try to become the leader. Return None if another coordinator leads. Raises Unavailable."""
     if keys.get(LEADER):
         return None
-    since = time.monotonic()
+    requested_at = time.monotonic()
     lease = keys.grant(LEASE_S)
     token = f"{name} {lease:x}".encode()
-    won = keys.write({LEADER: b""}, {LEADER: token}, lease=lease) or keys.get(LEADER) == token
-    return Leadership(keys, lease, token, since) if won else None
+    is_written = keys.write({LEADER: ABSENT}, {LEADER: token}, lease=lease)
+    # If a member applied the write but did not respond, the retry at the next member has failed its condition.
+    if not is_written and keys.get(LEADER) != token:
+        return None
+    return Leadership(keys, lease, token, requested_at)

@@ -34,24 +34,28 @@ from kubefort_coordinator.core.state.store.migrations import require_supported
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.features.replication.election import Leadership
-from kubefort_coordinator.features.replication.keyspace import Keyspace
+from kubefort_coordinator.features.replication.keyspace import ABSENT, KeyRange, Keyspace
 
 LOG = log.get("election")
 PREFIX = "/kubefort/"
 """The keys of each store epoch are under this prefix, followed by the epoch."""
 HEAD = "head"
-PART = 512 << 10
+PART_BYTES = 512 << 10
 ENTRIES_KEPT = 300
 """The log starts again with a full copy after this many entries, or half as many as there are documents if that is
 more. The copies then cost each transaction the same in a fleet of any size."""
 LOG_BYTES = 16 << 20
 """It also starts again when one leader has added this much to it."""
-NONCE = 12
+NONCE_BYTES = 12
 TIMEOUT_S = 10.0
+_RETRY_S = 0.2
 _EXPIRED = "its lease has expired"
+_ALL_ENTRIES = KeyRange("log/", "log0")
+"""All keys that start with "log/": "0" is the character after "/"."""
+_EVENT_KIND = ""
 
 Change = tuple[str, str, bytes | None]
-"""Kind, name and document. A document of None is a deletion, and an empty kind is an event of that owner."""
+"""Kind, name and document. A document of None is a deletion. For _EVENT_KIND, the name is the event's owner."""
 
 
 class Head(Document, frozen=True):
@@ -84,32 +88,40 @@ class EtcdStore(SqliteStore):
         self._keys = keys
         self._cipher = AESGCM(key)
         self._with_commit = with_commit
+        # The changes of the transaction in progress, or None outside a transaction.
         self._changes: list[Change] | None = None
-        self._documents = self._logged_bytes = 0
+        # The changes of finished transactions that `_writer` has not taken yet.
         self._queued: list[Change] = []
-        self._written = self._accepted = 0  # numbers of changes
-        self._progress = Notifier()
-        self._failure = ""
         self._writer: asyncio.Task[None] | None = None
+        # How many changes were written locally, and how many of those etcd has accepted.
+        self._written_count = 0
+        self._accepted_count = 0
+        self._progress = Notifier()
+        # Why the store accepts nothing more, or None while it works.
+        self._failure: str | None = None
+        # These decide when the log starts again with a full copy.
+        self._document_count = 0
+        self._logged_bytes = 0
 
     @property
     def is_leader(self) -> bool:
-        return not self._failure and self.leadership is not None and self.leadership.is_held
+        return self._failure is None and self.leadership is not None and self.leadership.is_held
 
     @property
     def is_durable(self) -> bool:
-        return self._accepted == self._written
+        return self._accepted_count == self._written_count
 
     async def durable(self) -> None:
-        written = self._written
-        while self._accepted < written and not self._failure:
+        """Wait until etcd has accepted all earlier writes. Raises Unavailable unless this replica still leads."""
+        target_count = self._written_count
+        while self._accepted_count < target_count and self._failure is None:
             await self._progress.wait(self._progress.count)
         self._require_leader()  # also without a write: after a freeze, another coordinator may be acting already
 
     @property
     def applied_index(self) -> Head:
         """The head up to which the log has been applied to the local file."""
-        return _head(self.get(HEAD, self._keys.prefix))
+        return _decode_head(self.get(HEAD, self._keys.prefix))
 
     def catch_up(self) -> Head:
         """Apply new log entries and return the head. Blocks.
@@ -117,7 +129,7 @@ class EtcdStore(SqliteStore):
         Raises Unavailable, or KubefortError if etcd has lost entries.
         Raises Refused, and leaves the file as it is, if a newer coordinator has migrated the store.
         """
-        head = _head(self._keys.get(HEAD))
+        head = _decode_head(self._keys.get(HEAD))
         applied = self.applied_index
         if head == applied or head.successor:
             return head
@@ -128,11 +140,11 @@ class EtcdStore(SqliteStore):
                 "otherwise run `kfctl coordinator take-over`, and then `kfctl doctor`",
             )
         with super().transaction(), self._recording():
-            if applied.last < head.first:
+            if applied.last < head.first:  # the log has started again, with a full copy
                 self._execute("DELETE FROM documents")
                 self._execute("DELETE FROM events")
             for number in range(max(head.first, applied.last + 1), head.last + 1):
-                for change in self._read(number):
+                for change in self._read_entry(number):
                     self._apply(*change)
             require_supported(self)
             super().put(HEAD, self._keys.prefix, encode(head))
@@ -142,16 +154,21 @@ class EtcdStore(SqliteStore):
         """Close and delete the log, and name the coordinator that continues from its local file."""
         while not self.is_durable:
             await self.durable()
-        last = self._stored_head()
-        closed = {HEAD: encode(Head(successor=successor))}
-        await self._keys.in_thread(lambda: self._write(last, closed, ("log/", "log0")))
+        expected_head = self._stored_head()
+        closed_head = {HEAD: encode(Head(successor=successor))}
+        await self._keys.in_thread(lambda: self._write_as_leader(expected_head, closed_head, delete=_ALL_ENTRIES))
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
-        if self._changes is not None:
+        """Apply the enclosed writes together or not at all, and queue them for etcd.
+
+        This is a savepoint in one SQLite transaction that stays open while etcd has not accepted all writes.
+        """
+        is_nested = self._changes is not None
+        if is_nested:
             yield
             return
-        if self.is_durable:
+        if self.is_durable:  # otherwise the SQLite transaction is open already
             self._execute("BEGIN IMMEDIATE")
         self._execute("SAVEPOINT newest")
         try:
@@ -161,35 +178,42 @@ class EtcdStore(SqliteStore):
                     self._require_leader()
                     self._with_commit(self)
             if changes:
-                self._writer = self._writer or asyncio.create_task(self._replicate())
-                self._queued += changes
-                self._written += len(changes)
+                self._enqueue(changes)
         except BaseException:
             if self._database.in_transaction:
                 self._execute("ROLLBACK TO newest")
             raise
         finally:
             if self._database.in_transaction:
-                self._execute("ROLLBACK" if self.is_durable else "RELEASE newest")
+                if self.is_durable:  # no write waits for etcd, so there is nothing to keep
+                    self._execute("ROLLBACK")
+                else:  # keep the writes readable until `_commit` has stored them
+                    self._execute("RELEASE newest")
+
+    def _enqueue(self, changes: list[Change]) -> None:
+        if self._writer is None:
+            self._writer = asyncio.create_task(self._replicate())
+        self._queued += changes
+        self._written_count += len(changes)
 
     def close(self) -> None:
         self._fail("it is stopping")
         super().close()
 
     def put(self, kind: str, name: str, body: bytes) -> None:
-        with self._changing((kind, name, body)):
+        with self._logging_change((kind, name, body)):
             super().put(kind, name, body)
 
     def delete(self, kind: str, name: str) -> bool:
-        with self._changing((kind, name, None)):
+        with self._logging_change((kind, name, None)):
             return super().delete(kind, name)
 
     def add_event(self, body: bytes, owner: str = "") -> int:
-        with self._changing(("", owner, body)):
+        with self._logging_change((_EVENT_KIND, owner, body)):
             return super().add_event(body, owner)
 
     @contextlib.contextmanager
-    def _changing(self, change: Change) -> Iterator[None]:
+    def _logging_change(self, change: Change) -> Iterator[None]:
         with self.transaction():
             yield
             assert self._changes is not None
@@ -197,7 +221,9 @@ class EtcdStore(SqliteStore):
 
     @contextlib.contextmanager
     def _recording(self) -> Iterator[list[Change]]:
-        """Collect the enclosed writes, which reach only the local file."""
+        """Yield a list that collects the enclosed writes. They reach only the local file, unless the caller queues
+        them.
+        """
         self._changes = []
         try:
             yield self._changes
@@ -207,10 +233,10 @@ class EtcdStore(SqliteStore):
     def _apply(self, kind: str, name: str, body: bytes | None) -> None:
         if body is None:
             self.delete(kind, name)
-        elif kind:
-            self.put(kind, name, body)
+        elif kind == _EVENT_KIND:
+            self.add_event(body, owner=name)
         else:
-            self.add_event(body, name)
+            self.put(kind, name, body)
 
     def _execute(self, statement: str, values: tuple[object, ...] = ()) -> sqlite3.Cursor:
         try:
@@ -225,101 +251,139 @@ class EtcdStore(SqliteStore):
             hint = "try again: a new leader is elected within seconds"
             raise Unavailable(f"this coordinator is no longer the leader: {self._failure or _EXPIRED}", hint)
 
-    def _fail(self, why: str) -> None:
-        if not self._failure:
-            self._failure = why
+    def _fail(self, reason: str) -> None:
+        """Accept no more writes, and wake up the callers of `durable`. The first reason is kept."""
+        if self._failure is None:
+            self._failure = reason
             self._progress.notify()
 
     def _stored_head(self) -> bytes:
-        return self.get(HEAD, self._keys.prefix) or b""
+        """Return the encoded head that etcd must have if no other coordinator has written since."""
+        return self.get(HEAD, self._keys.prefix) or ABSENT
 
     async def _replicate(self) -> None:
         """Append the queued changes to the log until there are none left."""
         try:
-            while self._queued and not self._failure:
+            while self._queued and self._failure is None:
                 changes = self._queued
                 self._queued = []
                 await self._commit(changes)
         except Exception as error:  # noqa: BLE001 - whatever went wrong, the writes must never count as durable
-            why = error.message if isinstance(error, KubefortError) else describe(error)
-            LOG.warning("cannot store the latest changes", error=why)
-            self._fail(why)
+            reason = error.message if isinstance(error, KubefortError) else describe(error)
+            LOG.warning("cannot store the latest changes", error=reason)
+            self._fail(reason)
         finally:
             self._writer = None
 
     async def _commit(self, changes: list[Change]) -> None:
         """Append one entry. Then commit these changes to the file, without those that were queued meanwhile."""
-        last = self._stored_head()
+        expected_head = self._stored_head()
         applied = self.applied_index
-        entry = changes
-        head = Head(applied.first, applied.last + 1, os.urandom(8).hex())
-        if not applied.last or self._is_long(head.last - head.first):
-            documents = self._execute("SELECT kind, name, body FROM documents WHERE kind!=? ORDER BY number", (HEAD,))
-            entry = [*documents, *self._execute("SELECT '', owner, body FROM events ORDER BY number")]
-            head = Head(head.last, head.last, head.mark)
-        await self._keys.in_thread(lambda: self._append(last, head, entry))
+        number = applied.last + 1
+        mark = os.urandom(8).hex()
+        is_log_empty = applied.last == 0
+        if is_log_empty or self._is_full_copy_due(number - applied.first):
+            entry = self._full_copy()
+            new_head = Head(first=number, last=number, mark=mark)
+        else:
+            entry = changes
+            new_head = Head(first=applied.first, last=number, mark=mark)
+        await self._keys.in_thread(lambda: self._append(expected_head, new_head, entry))
+
+        # The open transaction may have newer writes by now. Undo it, and commit only what etcd has accepted.
         self._execute("ROLLBACK")
         with super().transaction(), self._recording():
-            for change in (*changes, (HEAD, self._keys.prefix, encode(head))):
+            for change in changes:
                 self._apply(*change)
-        self._accepted += len(changes)
+            self.put(HEAD, self._keys.prefix, encode(new_head))
+        self._accepted_count += len(changes)
         self._progress.notify()
+
+        # Make the newer writes readable again, in a new open transaction.
         if self._queued:
             self._execute("BEGIN IMMEDIATE")
             with self._recording():
                 for change in self._queued:
                     self._apply(*change)
 
-    def _append(self, last: bytes, head: Head, entry: list[Change]) -> None:
-        """Write an entry. The head is written with the last part, which makes an entry of several parts atomic."""
-        drop = ("log/", _name(head.last, 0)) if head.first == head.last else None
-        packed = _compress(msgspec.msgpack.encode(entry))
-        for part, start in enumerate(range(0, len(packed), PART)):
-            name = _name(head.last, part)
-            nonce = os.urandom(NONCE)
-            put = {name: nonce + self._cipher.encrypt(nonce, packed[start : start + PART], name.encode())}
-            if start + PART < len(packed):
-                self._write(last, put)
+    def _full_copy(self) -> list[Change]:
+        """Return the changes that recreate the whole state in an empty file."""
+        documents = self._execute(
+            "SELECT kind, name, body FROM documents WHERE kind!=? ORDER BY number", (HEAD,)
+        ).fetchall()
+        events = self._execute("SELECT owner, body FROM events ORDER BY number")
+        return documents + [(_EVENT_KIND, owner, body) for owner, body in events]
+
+    def _append(self, expected_head: bytes, new_head: Head, entry: list[Change]) -> None:
+        """Write an entry to etcd. Blocks.
+
+        The head is written with the last part, which makes an entry of several parts atomic.
+        """
+        is_full_copy = new_head.first == new_head.last
+        replaced_entries = KeyRange("log/", _part_key(new_head.last, 0)) if is_full_copy else None
+        compressed = _compress(msgspec.msgpack.encode(entry))
+        for part, start in enumerate(range(0, len(compressed), PART_BYTES)):
+            end = start + PART_BYTES
+            key = _part_key(new_head.last, part)
+            nonce = os.urandom(NONCE_BYTES)
+            value = nonce + self._cipher.encrypt(nonce, compressed[start:end], key.encode())
+            if end < len(compressed):
+                self._write_as_leader(expected_head, {key: value})
             else:
-                self._write(last, put | {HEAD: encode(head)}, drop)
-        self._logged_bytes = 0 if drop else self._logged_bytes + len(packed)
+                self._write_as_leader(expected_head, {key: value, HEAD: encode(new_head)}, delete=replaced_entries)
+        if is_full_copy:
+            self._logged_bytes = 0
+        else:
+            self._logged_bytes += len(compressed)
 
-    def _is_long(self, entries: int) -> bool:
-        """Return whether a log with this many entries is due for a full copy."""
-        if entries >= max(ENTRIES_KEPT, self._documents // 2):  # counting takes time, so not in every transaction
-            (self._documents,) = self._execute("SELECT count(*) FROM documents").fetchone()
-        return entries >= max(ENTRIES_KEPT, self._documents // 2) or self._logged_bytes > LOG_BYTES
+    def _is_full_copy_due(self, entries: int) -> bool:
+        """Return whether a log with this many entries must start again; see ENTRIES_KEPT and LOG_BYTES."""
+        # Counting the documents takes time, so do it only when the last count says that the log is too long.
+        if entries >= self._max_entries():
+            (self._document_count,) = self._execute("SELECT count(*) FROM documents").fetchone()
+        return entries >= self._max_entries() or self._logged_bytes > LOG_BYTES
 
-    def _write(self, last: bytes, put: dict[str, bytes], drop: tuple[str, str] | None = None) -> None:
-        """Write keys atomically, provided that this replica leads and the head in etcd is `last`. Blocks.
+    def _max_entries(self) -> int:
+        return max(ENTRIES_KEPT, self._document_count // 2)
+
+    def _write_as_leader(self, expected_head: bytes, put: dict[str, bytes], delete: KeyRange | None = None) -> None:
+        """Write keys atomically, provided that this replica leads and etcd has `expected_head`. Blocks.
 
         Raises Unavailable, also if the outcome is unknown. The next leader reads the authoritative state from etcd.
         """
-        name, value = list(put.items())[-1]
-        why = _EXPIRED
-        end = time.monotonic() + TIMEOUT_S
-        while self.leadership is not None and self.is_leader and time.monotonic() < end:
+        last_key = list(put)[-1]
+        failure = _EXPIRED
+        deadline = time.monotonic() + TIMEOUT_S
+        while self.leadership is not None and self.is_leader and time.monotonic() < deadline:
+            conditions = self.leadership.fence | {HEAD: expected_head}
             try:
-                if self._keys.write(self.leadership.fence | {HEAD: last}, put, drop) or self._keys.get(name) == value:
+                if self._keys.write(conditions, put, delete):
+                    return
+                # The conditions also fail if an earlier attempt was applied, and only its response was lost.
+                if self._keys.get(last_key) == put[last_key]:
                     return
                 break
             except Unavailable as error:
-                why = error.message
-                time.sleep(0.2)
-        raise Unavailable(why)
+                failure = error.message
+                time.sleep(_RETRY_S)
+        raise Unavailable(failure)
 
-    def _read(self, number: int) -> list[Change]:
-        unpacker = lzma.LZMADecompressor()
-        parts = list[bytes]()
-        while not unpacker.eof:
-            name = _name(number, len(parts))
-            value = self._keys.get(name)
-            if not value:
-                raise Unavailable(f"the log entry {name} was just replaced by a newer one")
+    def _read_entry(self, number: int) -> list[Change]:
+        """Read the parts of a log entry from etcd until the compressed stream ends, and return its changes. Blocks."""
+        decompressor = lzma.LZMADecompressor()
+        parts: list[bytes] = []
+        while not decompressor.eof:
+            key = _part_key(number, len(parts))
+            value = self._keys.get(key)
+            if value == ABSENT:
+                raise Unavailable(f"the log entry {key} was just replaced by a newer one")
+            nonce = value[:NONCE_BYTES]
+            ciphertext = value[NONCE_BYTES:]
             try:
-                parts.append(unpacker.decompress(self._cipher.decrypt(value[:NONCE], value[NONCE:], name.encode())))
+                compressed = self._cipher.decrypt(nonce, ciphertext, key.encode())
+                parts.append(decompressor.decompress(compressed))
             except (InvalidTag, ValueError) as error:
-                raise KubefortError(f"{self._keys.prefix}{name} in etcd was not written by a coordinator") from error
+                raise KubefortError(f"{self._keys.prefix}{key} in etcd was not written by a coordinator") from error
         return msgspec.msgpack.decode(b"".join(parts), type=list[Change])
 
 
@@ -329,9 +393,9 @@ def _compress(data: bytes) -> bytes:
     return lzma.compress(data, filters=[{"id": lzma.FILTER_LZMA2, "preset": 1, "dict_size": dictionary}])
 
 
-def _name(entry: int, part: int) -> str:
+def _part_key(entry: int, part: int) -> str:
     return f"log/{entry:016}/{part:04}"
 
 
-def _head(value: bytes | None) -> Head:
+def _decode_head(value: bytes | None) -> Head:
     return decode(value, Head, "the head of the coordinator's log") if value else Head()

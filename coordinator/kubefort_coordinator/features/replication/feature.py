@@ -19,7 +19,7 @@ from kubefort_coordinator.features.replication import (
     store,
     store_phases,
 )
-from kubefort_coordinator.features.replication.memory import Switch
+from kubefort_coordinator.features.replication.memory import ReplicationMemory
 
 
 class Replication(Feature):
@@ -28,7 +28,8 @@ class Replication(Feature):
 
     def check(self, coordinator: Coordinator, request: hooks.Request) -> None:
         if isinstance(request, BootstrapArguments) and request.cluster.store == "etcd":
-            store.require_three_control_planes(sum(entry.role == CONTROL_PLANE for entry in entries(request)))
+            control_planes = [entry for entry in entries(request) if entry.role == CONTROL_PLANE]
+            store.require_three_control_planes(len(control_planes))
 
     def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
         match point:
@@ -41,13 +42,17 @@ class Replication(Feature):
     def notice(self, coordinator: Coordinator, event: hooks.Event) -> None:
         if not isinstance(event, hooks.HostRevoked | hooks.HostRemoved) or coordinator.store_kind != "etcd":
             return
-        planes = {host.address: host.name for host in coordinator.records.control_plane_hosts()}
+        names_by_address = {host.address: host.name for host in coordinator.records.control_plane_hosts()}
+        if not names_by_address:
+            return
+        # The leader's host has no record if it was just removed.
+        leader_host = names_by_address.get(coordinator.records.settings().address)
         # A removal that began under a single coordinator has no phase that moves the leader.
-        if planes and planes.get(coordinator.records.settings().address, event.host) == event.host:
-            coordinator.memory(Switch).resigns.set()
+        if leader_host is None or leader_host == event.host:
+            coordinator.memory(ReplicationMemory).resign.set()
 
     def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
-        return replace(overview, store_wait=coordinator.memory(Switch).wait)
+        return replace(overview, store_wait=coordinator.memory(ReplicationMemory).waiting_for or "")
 
 
 def _has_coordinator(coordinator: Coordinator, host: str) -> bool:

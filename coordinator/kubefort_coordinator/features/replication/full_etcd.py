@@ -34,6 +34,7 @@ class FullEtcd:
     """Checks for the NOSPACE alarm while this coordinator cannot take part in an election."""
 
     _due: float | None = None
+    """When the next attempt is due, in monotonic seconds, or None while etcd works."""
     _revision: int | None = None
     _defragmented: set[int] = field(default_factory=set)
     """The IDs of the members that this coordinator has defragmented while etcd was at `_revision`."""
@@ -49,16 +50,19 @@ class FullEtcd:
         if record is None or record.cluster.external_etcd:
             return
         if self._due is None:
-            self._due = time.monotonic() + TURN_S * sum(address < config.address for address in config.addresses)
+            # The coordinators make their attempts in the order of their addresses.
+            earlier_coordinators = [address for address in config.addresses if address < config.address]
+            self._due = time.monotonic() + TURN_S * len(earlier_coordinators)
         if time.monotonic() < self._due:
             return
         try:
             async with EtcdClient(*replica.access()) as etcd:
                 if await etcd.full_members():
                     self._note_revision(await etcd.revision())
-                    work = _free_space(etcd, Records(replica.store), config, self._defragmented)
-                    if note := await within(steps.DefragmentEtcd.deadline, work):
-                        await replica.in_thread(lambda: replica.leave_note(note))
+                    repair = _free_space(etcd, Records(replica.store), config, self._defragmented)
+                    event_message = await within(steps.DefragmentEtcd.deadline, repair)
+                    if event_message:  # only a leader can record an event
+                        await replica.in_thread(lambda: replica.leave_note(event_message))
         except TimeoutError as error:
             raise Unavailable("etcd is full, and defragmenting it timed out") from error
         finally:
@@ -81,21 +85,33 @@ async def _is_down(address: str) -> bool:
     return False
 
 
-async def _free_space(etcd: EtcdClient, records: Records, config: Coordinators, defragmented: set[int]) -> str:
-    """Compact and defragment etcd. If no member is left, clear the alarm and return the message for EtcdNoSpace."""
-    hosts = {host.address: host.name for host in records.control_plane_hosts()}
-    free = {}
-    if (own := hosts.pop(config.address, "")) and paths.ETCD_DATA.exists():
-        free[own] = (await asyncio.to_thread(shutil.disk_usage, paths.ETCD_DATA)).free
-    others = [name for address, name in hosts.items() if address in config.addresses and not await _is_down(address)]
+async def _free_space(etcd: EtcdClient, records: Records, config: Coordinators, defragmented: set[int]) -> str | None:
+    """Compact etcd, and defragment the members that no other coordinator will, except those already `defragmented`.
+
+    If no member is left then, clear the alarm and return the message for the event EtcdNoSpace. Otherwise return None.
+    """
+    names_by_address = {host.address: host.name for host in records.control_plane_hosts()}
+    this_host = names_by_address.pop(config.address, None)
+    free_bytes = {}
+    if this_host is not None and paths.ETCD_DATA.exists():
+        usage = await asyncio.to_thread(shutil.disk_usage, paths.ETCD_DATA)
+        free_bytes[this_host] = usage.free
+    left_to_others = []
+    for address, name in names_by_address.items():
+        if address in config.addresses and not await _is_down(address):
+            left_to_others.append(name)
+
     message = await steps.no_space_message(etcd)
     LOG.warning("freeing space in etcd", reason=message)
     await etcd.compact(steps.TIMEOUT_S)
-    while isinstance(outcome := await steps.defragment_next(etcd, records, free, defragmented, others), Wait):
+    while True:
+        outcome = await steps.defragment_next(etcd, records, free_bytes, defragmented, left_to_others)
+        if not isinstance(outcome, Wait):
+            break
         LOG.info("defragmenting etcd", waiting_for=outcome.what)
         await asyncio.sleep(outcome.retry_after)
     if outcome is None:
         LOG.warning("etcd stays full until the other coordinators have defragmented their members")
-        return ""
+        return None
     await steps.clear_alarm(etcd, records)
     return message

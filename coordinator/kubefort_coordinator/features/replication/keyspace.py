@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import grpc
 from kubefort.errors import KubefortError, Unavailable
@@ -16,11 +16,27 @@ from kubefort_coordinator.core.clients.etcd.client import OPTIONS, translated
 
 T = TypeVar("T")
 
-Access = tuple[Sequence[str], bytes, bytes, bytes]
-"""The endpoints, and the CA certificate, client certificate and key in PEM."""
+ABSENT = b""
+"""The value of a key that does not exist."""
 
 TIMEOUT_S = 1.5
 """Seconds per member. Short, so that a lease does not expire while a dead member is being tried."""
+
+
+class EtcdAccess(NamedTuple):
+    """The client URLs of the etcd members, and the credentials in PEM."""
+
+    endpoints: Sequence[str]
+    ca: bytes
+    certificate: bytes
+    key: bytes
+
+
+class KeyRange(NamedTuple):
+    """The keys from `first` up to, but not including, `end`."""
+
+    first: str
+    end: str
 
 
 class Keyspace:
@@ -29,12 +45,12 @@ class Keyspace:
     Methods raise Unavailable if no member responds. A write may then have been applied, or may still be applied later.
     """
 
-    def __init__(self, access: Callable[[], Access], prefix: str) -> None:
+    def __init__(self, access: Callable[[], EtcdAccess], prefix: str) -> None:
         self.access = access
         self.prefix = prefix
         self._channel: grpc.Channel | None = None
         self._endpoints: Sequence[str] = ()
-        self._index = 0
+        self._endpoint_index = 0
         self.serializable = False
         self._thread = ThreadPoolExecutor(1, "etcd")
 
@@ -43,33 +59,33 @@ class Keyspace:
         return await asyncio.shield(asyncio.wrap_future(self._thread.submit(work)))
 
     def get(self, name: str) -> bytes:
-        """Return a key's value, or b"" if the key is absent. A `serializable` read needs no quorum, but may lag."""
+        """Return a key's value, or ABSENT. If `serializable` is set, the read needs no quorum, but may lag."""
         request = rpc.RangeRequest(key=self._key(name), serializable=self.serializable)
-        found = self._call(lambda channel: KVStub(channel).Range(request, timeout=TIMEOUT_S))
-        return found.kvs[0].value if found.kvs else b""
+        response = self._call(lambda channel: KVStub(channel).Range(request, timeout=TIMEOUT_S))
+        return response.kvs[0].value if response.kvs else ABSENT
 
     def write(
         self,
         only_if: Mapping[str, bytes],
         put: Mapping[str, bytes],
-        drop: tuple[str, str] | None = None,
-        lease: int = 0,
+        delete: KeyRange | None = None,
+        lease: int | None = None,
     ) -> bool:
-        """Write atomically if the keys in `only_if` have these values (b"" means absent). Return whether they did.
+        """Put and delete keys atomically, if the keys in `only_if` have these values. Return whether they did.
 
-        `drop` is a range of keys to delete, excluding its end.
+        With a `lease`, the keys in `put` expire with it.
         """
         request = rpc.TxnRequest()
         for name, value in only_if.items():
-            if value:
-                request.compare.add(key=self._key(name), target=rpc.Compare.VALUE, value=value)
-            else:
+            if value == ABSENT:
                 request.compare.add(key=self._key(name), target=rpc.Compare.VERSION, version=0)
+            else:
+                request.compare.add(key=self._key(name), target=rpc.Compare.VALUE, value=value)
         for name, value in put.items():
             request.success.add(request_put=rpc.PutRequest(key=self._key(name), value=value, lease=lease))
-        if drop is not None:
-            first, end = map(self._key, drop)
-            request.success.add(request_delete_range=rpc.DeleteRangeRequest(key=first, range_end=end))
+        if delete is not None:
+            deletion = rpc.DeleteRangeRequest(key=self._key(delete.first), range_end=self._key(delete.end))
+            request.success.add(request_delete_range=deletion)
         return self._call(lambda channel: KVStub(channel).Txn(request, timeout=TIMEOUT_S)).succeeded
 
     def grant(self, seconds: int) -> int:
@@ -103,20 +119,26 @@ class Keyspace:
     def _key(self, name: str) -> bytes:
         return f"{self.prefix}{name}".encode()
 
+    def _connect(self) -> grpc.Channel:
+        """Open a channel to the member at `_endpoint_index`, with the current endpoints and credentials."""
+        access = self.access()
+        self._endpoints = access.endpoints
+        self._endpoint_index %= len(self._endpoints)
+        target = self._endpoints[self._endpoint_index].removeprefix("https://")
+        credentials = grpc.ssl_channel_credentials(access.ca, access.key, access.certificate)
+        return grpc.secure_channel(target, credentials, OPTIONS)
+
     def _call(self, call: Callable[[grpc.Channel], T]) -> T:
         """Call the member that responded last, then each of the others until one responds."""
         failures: list[KubefortError] = []
         while True:
             if self._channel is None:
-                self._endpoints, ca, certificate, key = self.access()
-                self._index %= len(self._endpoints)
-                target = self._endpoints[self._index].removeprefix("https://")
-                self._channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca, key, certificate), OPTIONS)
+                self._channel = self._connect()
             try:
                 return call(self._channel)
             except grpc.RpcError as error:
-                failures.append(translated(self._endpoints[self._index], error))
+                failures.append(translated(self._endpoints[self._endpoint_index], error))
                 self.close()
-                self._index += 1
+                self._endpoint_index += 1
                 if len(failures) >= len(self._endpoints):
                     raise Unavailable(failures[0].message) from error

@@ -28,36 +28,43 @@ REQUEST_S = 30.0
 
 
 async def serve_if_requested(
-    replica: Replica, directory: Path, run: Path, make: Callable[[Store], Coordinator], listen: str
+    replica: Replica,
+    directory: Path,
+    run_directory: Path,
+    make_coordinator: Callable[[Store], Coordinator],
+    listen: str,
 ) -> None:
-    """Serve until a shutdown is over, if kfctl has left its file in `run`. Raises KubefortError."""
-    if not files.remove(run / paths.SHUTDOWN_REQUEST.name):
+    """Serve until a shutdown is over, if kfctl has left its request in `run_directory`. Raises KubefortError."""
+    if not files.remove(run_directory / paths.SHUTDOWN_REQUEST.name):
         return
     await replica.in_thread(lambda: replica.require_no_competing_leader(1.0))
     LOG.warning("no coordinator is the leader; serving only to shut the cluster down")
-    with tempfile.TemporaryDirectory(dir=run) as scratch:
+    with tempfile.TemporaryDirectory(dir=run_directory) as scratch:
         copy = Path(scratch) / paths.REPLICA.name
         files.write(copy, await asyncio.to_thread(copy_database, directory / paths.REPLICA.name), 0o600)
-        with contextlib.closing(make(SqliteStore(copy))) as coordinator:
+        with contextlib.closing(make_coordinator(SqliteStore(copy))) as coordinator:
             coordinator.shutdown.serve_without_leader()
             coordinator.records.put_settings(CoordinatorSettings(replica.config.address))
             server = Server(coordinator)
             try:
                 await server.start(listen)
-                await _until_over(coordinator, directory)
+                await _wait_for_shutdown(coordinator, directory)
             finally:
                 await server.stop()
 
 
-async def _until_over(coordinator: Coordinator, directory: Path) -> None:
-    orders = coordinator.shutdown
+async def _wait_for_shutdown(coordinator: Coordinator, directory: Path) -> None:
+    """Wait up to REQUEST_S for a shutdown to begin, and then for as long as it lasts."""
+    shutdown = coordinator.shutdown
     changed = coordinator.changed
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(REQUEST_S):
-            while orders.countdown is None:
+            while shutdown.countdown is None:
                 await changed.wait(changed.count)
-    if orders.countdown is not None:
-        with contextlib.suppress(OSError), audit.local_command(directory, "ShutDownCluster", by=orders.requested_by):
-            pass  # the entry of the call itself is in the scratch copy
-    while orders.countdown is not None:
+    if shutdown.countdown is None:
+        return
+    # The audit entry of the call itself is discarded with the scratch copy, so write one that lasts.
+    with contextlib.suppress(OSError), audit.local_command(directory, "ShutDownCluster", by=shutdown.requested_by):
+        pass
+    while shutdown.countdown is not None:
         await changed.wait(changed.count)

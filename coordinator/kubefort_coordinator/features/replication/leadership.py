@@ -17,6 +17,8 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.hosts import cluster_shutdown, coordinators
+from kubefort.model.hosts.coordinators import Coordinators
+from kubefort.model.text import join_nonempty
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify
 
@@ -33,7 +35,7 @@ from kubefort_coordinator.features.power import announcements
 from kubefort_coordinator.features.power.lost_quorum import LostQuorum
 from kubefort_coordinator.features.replication import leaderless_shutdown
 from kubefort_coordinator.features.replication.full_etcd import FullEtcd
-from kubefort_coordinator.features.replication.memory import Switch
+from kubefort_coordinator.features.replication.memory import ReplicationMemory
 from kubefort_coordinator.features.replication.replica import Replica, move
 
 LOG = log.get("election")
@@ -60,8 +62,8 @@ class LeaderElection:
     serving: Coordinator | None = field(default=None, init=False)
     server: Server | None = field(default=None, init=False)
     sees_leader: bool = field(default=False, init=False)
-    _has_moved: bool = field(default=False, init=False)
-    _last_error: str = field(default="", init=False)
+    _has_migrated: bool = field(default=False, init=False)
+    _last_error: str | None = field(default=None, init=False)
     _full_etcd: FullEtcd = field(default_factory=FullEtcd, init=False)
 
     def __post_init__(self) -> None:
@@ -73,10 +75,10 @@ class LeaderElection:
             return f"{self.serving.sessions.connected_count} agents are connected"
         return self._last_error or "standing by"
 
-    def own_address(self) -> str:
-        """Return the address of this host if it is one of several coordinators, otherwise ""."""
+    def own_address(self) -> str | None:
+        """Return the address of this host if it is one of several coordinators, otherwise None."""
         config = coordinators.load(self.config)
-        return config.address if config else ""
+        return config.address if config else None
 
     async def run(self) -> None:
         """Run until cancelled. Raises KubefortError if a standalone coordinator cannot continue."""
@@ -87,21 +89,31 @@ class LeaderElection:
         while True:
             config = coordinators.load(self.config)
             if (self.directory / paths.DATABASE.name).exists():
-                with contextlib.closing(self.make(None)) as coordinator:
-                    await self._serve(coordinator)
-                move(self.directory, paths.DATABASE, paths.REPLICA)
+                await self._run_standalone()
             elif config is not None:
-                notify("READY=1")
-                try:
-                    if await self._participate(Replica(self.directory, self.config, config)):
-                        move(self.directory, paths.REPLICA, paths.DATABASE)
-                except KubefortError as error:
-                    if (why := "; ".join(filter(None, (error.message, error.hint)))) != self._last_error:
-                        LOG.warning("cannot take part in leader election", error=str(error))
-                    self._last_error = why
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                await self._run_as_replica(config)
             else:
                 raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")
+
+    async def _run_standalone(self) -> None:
+        """Serve from SQLite until the state must migrate to etcd, and then turn the database into a replica's."""
+        with contextlib.closing(self.make(None)) as coordinator:
+            await self._serve(coordinator)
+        move(self.directory, paths.DATABASE, paths.REPLICA)
+
+    async def _run_as_replica(self, config: Coordinators) -> None:
+        """Follow, and lead for at most one term. After an error, pause and return, so that `run` tries again."""
+        notify("READY=1")
+        try:
+            is_handed_over = await self._participate(Replica(self.directory, self.config, config))
+            if is_handed_over:
+                move(self.directory, paths.REPLICA, paths.DATABASE)
+        except KubefortError as error:
+            description = join_nonempty("; ", error.message, error.hint)
+            if description != self._last_error:
+                LOG.warning("cannot take part in leader election", error=str(error))
+            self._last_error = description
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _take_over_if_forced(self) -> None:
         """If an operator forced a takeover, continue standalone from the last replicated state, as after a restore."""
@@ -117,7 +129,7 @@ class LeaderElection:
                 return
             move(self.directory, paths.REPLICA, paths.DATABASE)
         with audit.local_command(self.directory, "TakeOver"):
-            take_over(self.directory, marker.read_text())
+            take_over(self.directory, address=marker.read_text())
         with contextlib.closing(self.make(None)) as coordinator:
             coordinator.publisher.update_cluster(store_epoch=0)  # the other hosts delete their copies
         files.remove(marker)
@@ -140,22 +152,19 @@ class LeaderElection:
         try:
             while replica.wanted:
                 try:
-                    if await replica.in_thread(replica.step):
-                        return True
+                    is_handed_over = await replica.in_thread(replica.step)
                 except KubefortError as error:
                     self.sees_leader = replica.sees_leader
-                    await leaderless_shutdown.serve_if_requested(
-                        replica, self.directory, self.run_directory, self.make, self.listen
-                    )
-                    if isinstance(error, Unavailable) and self._countdown() is None:
-                        await self._lost_quorum.power_on_if_due(replica)
-                        await self._full_etcd.repair_if_due(replica)
+                    await self._act_without_leader(replica, error)
                     raise
+                if is_handed_over:
+                    return True
                 self._full_etcd.reset()
                 self._lost_quorum.reset()
-                self._last_error = ""
+                self._last_error = None
                 self.sees_leader = replica.sees_leader
-                if replica.sees_leader or replica.is_leader:  # or it would force a takeover at some later restart
+                if replica.sees_leader or replica.is_leader:
+                    # A request for a takeover must not take effect at some later restart.
                     files.remove(self.directory / paths.FORCE_TAKEOVER.name)
                 if replica.is_leader:
                     await self._lead(replica)
@@ -166,11 +175,21 @@ class LeaderElection:
             await replica.in_thread(replica.close)
         return False
 
+    async def _act_without_leader(self, replica: Replica, election_error: KubefortError) -> None:
+        """Do what cannot wait for a leader: serve a requested shutdown, or else try to bring etcd back."""
+        await leaderless_shutdown.serve_if_requested(
+            replica, self.directory, self.run_directory, self.make, self.listen
+        )
+        if isinstance(election_error, Unavailable) and self._countdown() is None:
+            await self._lost_quorum.power_on_if_due(replica)
+            await self._full_etcd.repair_if_due(replica)
+
     def _countdown(self) -> cluster_shutdown.Countdown | None:
         """Return the shutdown of the cluster that this host's agent has heard of, if any."""
         return cluster_shutdown.load(self.run_directory / paths.COUNTDOWN.name)
 
     async def _lead(self, replica: Replica) -> None:
+        """Serve for one term as the leader, and hand the state over to this host if it must leave etcd."""
         address = replica.config.address
         with contextlib.closing(self.make(replica.store)) as coordinator:
             with coordinator.records.transaction():
@@ -180,49 +199,47 @@ class LeaderElection:
             try:
                 await self._serve(coordinator, replica)
             finally:
-                if (task := asyncio.current_task()) is not None and task.cancelling() and not self._countdown():
+                task = asyncio.current_task()
+                is_process_stopping = task is not None and task.cancelling() > 0
+                if is_process_stopping and self._countdown() is None:
                     await announcements.record_own(coordinator, address)
                 coordinator.events.flush()
                 with contextlib.suppress(Unavailable):
                     await replica.store.durable()
-            if coordinator.memory(Switch).moves.is_set():
+            if coordinator.memory(ReplicationMemory).migrate.is_set():
                 await replica.store.hand_over(replica.config.address)
 
     async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
         """Serve until the state must migrate to the other store, or until the replica loses the lease or resigns."""
         server = Server(coordinator)
-        tasks = list[asyncio.Task[object]]()
+        requests = coordinator.memory(ReplicationMemory)
+        tasks: list[asyncio.Task[object]] = []
         if (countdown := self._countdown()) is not None:  # continue what an earlier leader or process began
             coordinator.shutdown.begin(countdown)
-        if self._has_moved:  # this process has closed the agents' connections to change the store
+        if self._has_migrated:  # this process has closed the agents' connections to change the store
             coordinator.sessions.expect_reconnect()
         try:
             await server.start(self.listen)
             self.serving = coordinator
             self.server = server
             notify("READY=1")
-            tasks += map(
-                asyncio.create_task,
-                (server.wait(), coordinator.memory(Switch).moves.wait(), coordinator.memory(Switch).resigns.wait()),
-            )
-            tasks += map(
-                asyncio.create_task,
-                (
-                    _wait_for_lease_loss(replica),
-                    _watch_for_competing_leader(replica),
-                    _report_notes(coordinator, replica),
-                )
-                if replica
-                else (),
-            )
+            # Serve until any of these tasks ends.
+            tasks.append(asyncio.create_task(server.wait()))
+            tasks.append(asyncio.create_task(requests.migrate.wait()))
+            tasks.append(asyncio.create_task(requests.resign.wait()))
+            if replica is not None:
+                tasks.append(asyncio.create_task(_wait_for_lease_loss(replica)))
+                tasks.append(asyncio.create_task(_watch_for_competing_leader(replica)))
+                tasks.append(asyncio.create_task(_report_notes(coordinator, replica)))
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            for each in done:
-                each.result()
+            for task in done:
+                task.result()  # raise its exception, if any
         finally:
-            self.serving = self.server = None
-            self._has_moved = coordinator.memory(Switch).moves.is_set()
-            for each in tasks:
-                each.cancel()
+            self.serving = None
+            self.server = None
+            self._has_migrated = requests.migrate.is_set()
+            for task in tasks:
+                task.cancel()
             await server.stop()
 
 
@@ -238,7 +255,7 @@ async def _report_notes(coordinator: Coordinator, replica: Replica) -> None:
         if note := await replica.in_thread(replica.take_note):
             coordinator.events.record("", "EtcdNoSpace", note, warning=True)
             coordinator.events.record("", "EtcdSpaceFreed", SPACE_FREED)
-    await asyncio.Event().wait()
+    await asyncio.Event().wait()  # never return, because that would end the term
 
 
 async def _watch_for_competing_leader(replica: Replica) -> None:
@@ -246,13 +263,13 @@ async def _watch_for_competing_leader(replica: Replica) -> None:
 
     Once is no evidence: a previous leader that was frozen still responds until it notices that its lease has expired.
     """
-    seen = False
+    seen_last_time = False
     while True:
         await asyncio.sleep(COMPETING_LEADER_S)
         try:
             await asyncio.to_thread(replica.require_no_competing_leader, COMPETING_LEADER_S)
-            seen = False
+            seen_last_time = False
         except Refused:
-            if seen:
+            if seen_last_time:
                 raise
-            seen = True
+            seen_last_time = True

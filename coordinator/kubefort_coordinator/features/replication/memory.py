@@ -7,12 +7,15 @@ from dataclasses import dataclass, field
 
 
 @dataclass
-class Switch:
-    """`moves` is set when the state must migrate to the other kind of store, and `resigns` when another should lead.
+class ReplicationMemory:
+    """The requests of the serving coordinator, and the progress of its switch to several coordinators.
 
-    `wait` is what the automatic switch to several coordinators waits for, or "".
+    Attributes:
+        migrate: Set when the state must migrate to the other kind of store.
+        resign: Set when another coordinator should lead.
+        waiting_for: What the automatic switch to several coordinators waits for, or None.
     """
 
-    moves: asyncio.Event = field(default_factory=asyncio.Event)
-    resigns: asyncio.Event = field(default_factory=asyncio.Event)
-    wait: str = ""
+    migrate: asyncio.Event = field(default_factory=asyncio.Event)
+    resign: asyncio.Event = field(default_factory=asyncio.Event)
+    waiting_for: str | None = None

@@ -7,13 +7,13 @@ agent downloads bundles and snapshots.
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import stat
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import host_port
@@ -32,14 +32,24 @@ from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.backups.backup_coverage import RECEIPT
 from kubefort_coordinator.features.replication.election import LEADER, campaign
 from kubefort_coordinator.features.replication.etcd_store import PREFIX, EtcdStore
-from kubefort_coordinator.features.replication.keyspace import Access, Keyspace
+from kubefort_coordinator.features.replication.keyspace import ABSENT, EtcdAccess, KeyRange, Keyspace
 
 REPLICATED_FILES = ("pki", "secrets", "s3-credentials", RECEIPT)
 NOTE = "no-space"
 """The key under which a coordinator that freed space in etcd leaves the event for the next leader."""
-RELUCTANCE_S = 4.0
+CAMPAIGN_DELAY_S = 4.0
+"""Seconds for which a coordinator that is less suited to lead lets the others campaign first."""
 _HOST_FILES = f"secrets/{host_files.SECRET_PREFIX}"
-_PRUNED = ("secrets/vip-key-", f"secrets/{SERVICE_KEY}", _HOST_FILES)
+_DELETABLE = ("secrets/vip-key-", f"secrets/{SERVICE_KEY}", _HOST_FILES)
+"""The prefixes of the files whose deletion is replicated. Any other key that one host loses stays on the others."""
+
+
+class _FileVersion(NamedTuple):
+    """What tells that a file has changed, without reading it."""
+
+    inode: int
+    size: int
+    change_time_ns: int
 
 
 class Replica:
@@ -54,9 +64,12 @@ class Replica:
             directory / paths.REPLICA.name, self._keys, _read(initial_config.key), self._store_key_files
         )
         self.in_thread = self._keys.in_thread
-        self._files_index = 0
-        self._vacant_since = math.inf
-        self._replicated: object = None
+        # The log entry as of which the key files were last written to disk.
+        self._key_files_entry = 0
+        # Since when this replica could campaign, in monotonic seconds, or None if it cannot.
+        self._vacant_since: float | None = None
+        # The versions of the key files when they last matched the store, or None if they must be compared again.
+        self._replicated: dict[str, _FileVersion] | None = None
         self.sees_leader = False  # as of the last step
 
     @property
@@ -79,62 +92,88 @@ class Replica:
         self.sees_leader = False
         head = self.store.catch_up()
         self.sees_leader = bool(self._keys.get(LEADER))
-        is_vacant = not head.successor and (head.last or self._may_start_log()) and not self.sees_leader
-        self._vacant_since = min(self._vacant_since, time.monotonic()) if is_vacant else math.inf
-        if is_vacant and (not head.last or time.monotonic() - self._vacant_since >= self._reluctance_s()):
-            self.require_no_competing_leader(0.5)
-            self.store.leadership = campaign(self._keys, self.config.address)
-            head = self.store.catch_up() if self.is_leader else head  # the previous leader's final writes
+
+        is_log_empty = head.last == 0
+        is_log_usable = not head.successor and (not is_log_empty or self._may_start_log())
+        if is_log_usable and not self.sees_leader:
+            if self._vacant_since is None:
+                self._vacant_since = time.monotonic()
+            # Only this replica can start an empty log, so it has no other to wait for.
+            if is_log_empty or self._has_waited_for_others(self._vacant_since):
+                self.require_no_competing_leader(0.5)
+                self.store.leadership = campaign(self._keys, self.config.address)
+                if self.is_leader:
+                    head = self.store.catch_up()  # the previous leader's final writes
+        else:
+            self._vacant_since = None
+
         if head.successor:
             self.resign()
-        elif head.last != self._files_index:
+            return head.successor == self.config.address
+        if head.last != self._key_files_entry:
             self._write_key_files()
-            self._files_index = head.last
-        return bool(head.successor) and head.successor == self.config.address
+            self._key_files_entry = head.last
+        return False
 
-    def _reluctance_s(self) -> float:
-        """Return the head start of the other coordinators, if this one lacks a bundle or its host is being removed.
+    def _has_waited_for_others(self, vacant_since: float) -> bool:
+        """Return whether coordinators that are better suited to lead have had their time to campaign."""
+        vacant_s = time.monotonic() - vacant_since
+        delay_s = self._campaign_delay_s()
+        return delay_s is not None and vacant_s >= delay_s
 
-        A revoked host leads only if no other does, because readmitting it takes a leader.
-        A host that was removed while it was away never leads, because no agent or kfctl looks for a leader there.
-        If the state has none of the addresses that this host knows, they have all changed instead.
-        """
+    def _campaign_delay_s(self) -> float | None:
+        """Return for how long this coordinator lets the others campaign first, or None if it must never lead."""
         records = Records(self.store)
         config = self.config
-        planes = {each.address: each for each in records.control_plane_hosts()}
-        if config.address not in planes and planes.keys() & config.addresses:
-            return math.inf
-        if host := planes.get(config.address):
-            if not host.key_hashes:
-                return coordinators.ELECTION_S
-            spec = records.spec(host.name)
-            running = records.running()
-            has_bundles = all(map(Bundles(self._directory / "bundles").has, spec.bundles if spec else ()))
-            if not has_bundles or any(each.state.kind == "reset" and host.name in each.hosts for each in running):
-                return RELUCTANCE_S
+        hosts_by_address = {host.address: host for host in records.control_plane_hosts()}
+        this_host = hosts_by_address.get(config.address)
+        if this_host is None:
+            if any(address in hosts_by_address for address in config.addresses):
+                # This host was removed while it was away, so no agent or kfctl looks for a leader here.
+                return None
+            return 0.0  # all addresses that this host knows have changed
+
+        is_revoked = not this_host.key_hashes
+        if is_revoked:  # it still leads if no other does, because readmitting it takes a leader
+            return coordinators.ELECTION_S
+
+        spec = records.spec(this_host.name)
+        is_being_removed = any(
+            operation.state.kind == "reset" and this_host.name in operation.hosts for operation in records.running()
+        )
+        bundles = Bundles(self._directory / "bundles")
+        has_all_bundles = spec is None or all(bundles.has(version) for version in spec.bundles)
+        if is_being_removed or not has_all_bundles:
+            return CAMPAIGN_DELAY_S
         return 0.0
 
     def catch_up_without_quorum(self) -> None:
         """Apply the newest entries that any etcd member has committed, so that a takeover loses the least."""
-        endpoints, ca, certificate, key = self.access()
+        access = self.access()
         self._keys.serializable = True
-        for endpoint in endpoints:
+        for endpoint in access.endpoints:
+            # Reconnect, to this member only.
             self._keys.close()
-            self._keys.access = partial(lambda one: ((one,), ca, certificate, key), endpoint)
+            self._keys.access = partial(access._replace, endpoints=(endpoint,))
             with contextlib.suppress(KubefortError):  # the member is down, or has older data
                 self.store.catch_up()
         if self.store.applied_index.last:
             self._write_key_files()
 
     def leave_note(self, text: str) -> None:
-        self._keys.write({}, {NOTE: text.encode()})
+        """Store a message in etcd for the next leader; see NOTE."""
+        self._keys.write(only_if={}, put={NOTE: text.encode()})
 
-    def take_note(self) -> str:
-        """Return and delete what `leave_note` wrote. Return "" if there is none, or if etcd is unavailable."""
+    def take_note(self) -> str | None:
+        """Return and delete what `leave_note` wrote. Return None if there is none, or if etcd is unavailable."""
         with contextlib.suppress(Unavailable):
-            if (note := self._keys.get(NOTE)) and self._keys.write({NOTE: note}, {}, (NOTE, f"{NOTE}\0")):
+            note = self._keys.get(NOTE)
+            if note == ABSENT:
+                return None
+            only_the_note = KeyRange(NOTE, f"{NOTE}\0")
+            if self._keys.write(only_if={NOTE: note}, put={}, delete=only_the_note):
                 return note.decode(errors="replace")
-        return ""
+        return None
 
     def require_no_competing_leader(self, timeout: float) -> None:
         """Raise Refused if another coordinator serves without the lease, as it does after a forced takeover.
@@ -143,17 +182,20 @@ class Replica:
         """
         with ThreadPoolExecutor() as pool:
             config = self.config
-            others = [each for each in config.addresses if each != config.address]
-            for address, serves in zip(others, pool.map(lambda each: self._serves(each, timeout), others), strict=True):
-                if serves:
+            other_addresses = [address for address in config.addresses if address != config.address]
+            answers = pool.map(lambda address: self._is_serving(address, timeout), other_addresses)
+            for address, is_serving in zip(other_addresses, answers, strict=True):
+                if is_serving:
                     self.sees_leader = True
                     raise Refused(f"cannot lead: the coordinator at {address} is serving without a lease")
 
-    def _serves(self, address: str, timeout: float) -> bool:
-        for pin in Pki(self._directory).all_ca_cert_hashes():  # it may be before or after a rotation of the fleet CA
+    def _is_serving(self, address: str, timeout: float) -> bool:
+        """Return whether a coordinator of this cluster responds on the enrolment port at `address`."""
+        # It may be before or after a rotation of the fleet CA.
+        for ca_cert_hash in Pki(self._directory).all_ca_cert_hashes():
             try:
-                identity.fetch_ca(host_port(address, paths.ENROLMENT_PORT), pin, timeout)
-            except Refused:
+                identity.fetch_ca(host_port(address, paths.ENROLMENT_PORT), ca_cert_hash, timeout)
+            except Refused:  # it has another CA
                 continue
             except KubefortError:
                 return False
@@ -174,46 +216,52 @@ class Replica:
         record = Records(self.store).cluster()
         return record is not None and record.store_epoch == self.initial_config.epoch
 
-    def access(self) -> Access:
+    def access(self) -> EtcdAccess:
         config = self.config
         ca, certificate, key = map(_read, config.etcd_files)
-        return config.etcd, ca, certificate, key
+        return EtcdAccess(config.etcd, ca, certificate, key)
 
-    def _key_files(self) -> dict[str, tuple[int, int, int]]:
-        """Return the inode, size and change time of each replicated file, by its path in the state directory."""
-        found = {}
-        names = list(REPLICATED_FILES)
-        while names:
-            name = names.pop()
+    def _key_file_versions(self) -> dict[str, _FileVersion]:
+        """Return the version of each replicated file, by its path in the state directory."""
+        versions = {}
+        to_visit = list(REPLICATED_FILES)
+        while to_visit:
+            name = to_visit.pop()
+            path = f"{self._directory}/{name}"
             with contextlib.suppress(FileNotFoundError):
-                status = os.stat(path := f"{self._directory}/{name}")
+                status = os.stat(path)
                 if stat.S_ISDIR(status.st_mode):
-                    names += (f"{name}/{each}" for each in os.listdir(path))
+                    to_visit += [f"{name}/{child}" for child in os.listdir(path)]
                 elif stat.S_ISREG(status.st_mode):
-                    found[name] = status.st_ino, status.st_size, status.st_ctime_ns
-        return found
+                    versions[name] = _FileVersion(status.st_ino, status.st_size, status.st_ctime_ns)
+        return versions
 
     def _on_disk(self) -> dict[str, bytes]:
-        return {name: (self._directory / name).read_bytes() for name in self._key_files()}
+        return {name: (self._directory / name).read_bytes() for name in self._key_file_versions()}
 
     def _store_key_files(self, store: Store) -> None:
         """Add changed key files to the transaction, so that a key is replicated no later than a record that uses it."""
-        if (versions := self._key_files()) == self._replicated:
+        versions = self._key_file_versions()
+        if versions == self._replicated:
             return
         on_disk = self._on_disk()
         recorded = dict(store.items("file"))
-        changed = on_disk.items() - recorded.items()
-        missing = recorded.keys() - on_disk.keys()
+        changed = [name for name, content in on_disk.items() if recorded.get(name) != content]
+        deleted = [name for name in recorded if name not in on_disk and name.startswith(_DELETABLE)]
         # Only a comparison that leaves nothing to do is remembered, because this transaction may still fail.
-        self._replicated = None if changed or any(name.startswith(_PRUNED) for name in missing) else versions
-        for name, content in changed:
-            store.put("file", name, content)
-        used = in_use(Records(store)) if any(name.startswith(_HOST_FILES) for name in missing) else set()
-        for name in missing:  # other keys are never deleted: if lost here, they stay elsewhere
-            if name.startswith(_PRUNED) and name.removeprefix("secrets/") not in used:
+        self._replicated = None if changed or deleted else versions
+        for name in changed:
+            store.put("file", name, on_disk[name])
+
+        # A host file that the settings still use was lost here, not deleted. It stays on the other hosts.
+        is_host_file_gone = any(name.startswith(_HOST_FILES) for name in deleted)
+        used_secrets = in_use(Records(store)) if is_host_file_gone else set()
+        for name in deleted:
+            if name.removeprefix("secrets/") not in used_secrets:
                 store.delete("file", name)
 
     def _write_key_files(self) -> None:
+        """Make the key files on disk match the store."""
         self._replicated = None
         on_disk = self._on_disk()
         recorded = dict(self.store.items("file"))
@@ -221,7 +269,7 @@ class Replica:
             files.make_directory((self._directory / name).parent, 0o700)
             files.write(self._directory / name, content, 0o600)
         for name in on_disk.keys() - recorded.keys():
-            if name.startswith(_PRUNED):
+            if name.startswith(_DELETABLE):
                 files.remove(self._directory / name)
 
 

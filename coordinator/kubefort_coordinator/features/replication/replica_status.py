@@ -15,12 +15,13 @@ from kubefort_coordinator.features.replication.etcd_store import HEAD, PREFIX, H
 def describe(records: Records, directory: Path, *, sees_leader: bool = False) -> ReplicaStatus:
     """Describe the state in a coordinator's `directory`. Raises Refused without a cluster."""
     cluster = records.require_cluster()
-    planes = records.control_plane_hosts()
-    head = decode(records.store.get(HEAD, f"{PREFIX}{cluster.store_epoch}/") or b"{}", Head, "the head of the log")
+    control_planes = records.control_plane_hosts()
+    encoded_head = records.store.get(HEAD, f"{PREFIX}{cluster.store_epoch}/")
+    head = decode(encoded_head, Head, "the head of the log") if encoded_head else Head()
     return ReplicaStatus(
-        control_planes={plane.name: plane.address for plane in planes},
+        control_planes={host.name: host.address for host in control_planes},
         position=(cluster.term, cluster.store_epoch, head.last),
-        keep_off=tuple(plane.name for plane in planes if plane.power.before_restore or not plane.key_hashes),
+        keep_off=tuple(host.name for host in control_planes if host.power.before_restore or not host.key_hashes),
         sees_leader=sees_leader,
         taking_over=(directory / paths.FORCE_TAKEOVER.name).exists(),
     )

@@ -1,4 +1,4 @@
-"""Switch from one coordinator to one on every control-plane host, as soon as the cluster allows it.
+"""ReplicationMemory from one coordinator to one on every control-plane host, as soon as the cluster allows it.
 
 This is no operation, so it holds up and refuses none. It takes no step while one runs, except for a worker's join.
 """
@@ -15,7 +15,7 @@ from kubefort_coordinator.core.engine.phase import Wait
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HealthBaseline
 from kubefort_coordinator.features.health import hosts
-from kubefort_coordinator.features.replication.memory import Switch
+from kubefort_coordinator.features.replication.memory import ReplicationMemory
 from kubefort_coordinator.features.replication.store_phases import StartCoordinators, begin_epoch, delete_old_state
 
 POLL_S = 0.25
@@ -24,7 +24,7 @@ DISK_RETRY_S = 60.0
 QUIET_S = 1.0
 MAX_DELAY_S = 30.0
 """The coordinator restarts when it has had no request for QUIET_S. Clients can postpone that for MAX_DELAY_S."""
-_LEAVE_ETCD = ("store", "self-upgrade", "etcd-restore")
+_KINDS_THAT_LEAVE_ETCD = ("store", "self-upgrade", "etcd-restore")
 
 
 class Replicas(Controller):
@@ -33,73 +33,94 @@ class Replicas(Controller):
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         super().__init__(coordinator, runner)
-        self._seen = -1
-        self._epoch = 0  # any other may already have a log in etcd, from before a restore
+        self._seen_change_count = -1  # no count equals this, so nothing counts as seen before the first check
+        # The store epoch that this controller has begun. Any other may have a log in etcd, from before a restore.
+        self._epoch: int | None = None
 
     async def check(self) -> None:
         coordinator = self._coordinator
-        self._seen = self._coordinator.changed.count
-        if coordinator.store_kind != "sqlite" or coordinator.memory(Switch).moves.is_set():
+        memory = coordinator.memory(ReplicationMemory)
+        self._seen_change_count = coordinator.changed.count
+        if coordinator.store_kind != "sqlite" or memory.migrate.is_set():
             return
         try:
             wait = await self.step()
         except KubefortError as error:
             wait = Wait(f"a problem to be fixed: {error.message}", RETRY_S)
-        coordinator.memory(Switch).wait = wait.what if wait else ""
-        self.interval_s = max(POLL_S, wait.retry_after if wait else RETRY_S)
+        memory.waiting_for = wait.what if wait else None
+        retry_after = wait.retry_after if wait else RETRY_S
+        self.interval_s = max(POLL_S, retry_after)
 
     async def idle(self) -> None:
-        if not self._coordinator.memory(Switch).wait:
-            await self._coordinator.changed.wait(self._seen)
+        if self._coordinator.memory(ReplicationMemory).waiting_for is None:
+            await self._coordinator.changed.wait(self._seen_change_count)
 
     async def step(self) -> Wait | None:
-        """Take the next step, and return what to wait for. Return None if one coordinator is right."""
+        """Take the next step of the switch, and return what to wait for. Return None if no switch is wanted."""
         coordinator = self._coordinator
-        record = self._coordinator.records.cluster()
+        record = coordinator.records.cluster()
         if record is None or not replication.wanted(coordinator):
             return None
-        if why := self._operation_blocker():
-            return Wait(why, 1.0)
-        planes = [plane.name for plane in coordinator.hosts.control_planes("node")]
-        if len(planes) < MIN_CONTROL_PLANES and record.store_epoch:
+        if blocker := self._operation_blocker():
+            return Wait(blocker, 1.0)
+        control_planes = [host.name for host in coordinator.hosts.control_planes("node")]
+        if len(control_planes) < MIN_CONTROL_PLANES and record.store_epoch:
             coordinator.publisher.update_cluster(store_epoch=0)  # the other hosts delete their copies
-        if why := replication.blocker(coordinator):
-            return Wait(why, 1.0)
-        if not self._epoch or record.store_epoch != self._epoch:
-            return await self._begin(planes)
-        if isinstance(outcome := await StartCoordinators().run(coordinator), Wait):
+        if blocker := replication.blocker(coordinator):
+            return Wait(blocker, 1.0)
+
+        if self._epoch is None or record.store_epoch != self._epoch:
+            return await self._begin_epoch_if_ready(control_planes)
+        outcome = await StartCoordinators().run(coordinator)
+        if isinstance(outcome, Wait):
             return Wait(outcome.what, 0.5)
-        is_in_use = any(operation.state.status == "running" for operation in coordinator.records.operations())
-        is_in_use = is_in_use or coordinator.requests.idle_s < QUIET_S
-        if is_in_use and coordinator.timers.elapsed("ready-to-move", str(self._epoch)) < MAX_DELAY_S:
+        if self._is_in_use() and coordinator.timers.elapsed("ready-to-move", str(self._epoch)) < MAX_DELAY_S:
             return Wait("a pause between requests", POLL_S)
+
         await delete_old_state(coordinator)
         if self._may_continue() and coordinator.records.require_cluster().store_epoch == self._epoch:
-            coordinator.memory(Switch).moves.set()
+            coordinator.memory(ReplicationMemory).migrate.set()
         return Wait("the coordinator to restart", POLL_S)
 
-    async def _begin(self, planes: list[str]) -> Wait:
+    def _is_in_use(self) -> bool:
+        coordinator = self._coordinator
+        has_operation = any(operation.state.status == "running" for operation in coordinator.records.operations())
+        return has_operation or coordinator.requests.idle_s < QUIET_S
+
+    async def _begin_epoch_if_ready(self, control_planes: list[str]) -> Wait:
         """Have the hosts copy the bundles and start their coordinators, if they and etcd are healthy and have space."""
         coordinator = self._coordinator
-        why = next(filter(None, (host_health.health_blocker(coordinator, name) for name in planes)), "")
-        if why := why or await health_gates.etcd_blocker(coordinator, HealthBaseline()):
-            return Wait(why, 2.0)
+        for name in control_planes:
+            if blocker := host_health.health_blocker(coordinator, name):
+                return Wait(blocker, 2.0)
+        if blocker := await health_gates.etcd_blocker(coordinator, HealthBaseline()):
+            return Wait(blocker, 2.0)
+        # In an earlier epoch, the hosts were already told to copy the bundles.
         if not coordinator.records.require_cluster().store_epoch:
-            own = coordinator.records.settings().address
-            others = [name for name in planes if coordinator.records.require_host(name).address != own]
-            answers = (await hosts.ask_and_wait(coordinator, others)).answered
-            size = sum(each.size for each in coordinator.bundles.all())
-            for name in others:
-                if name not in answers:
-                    return Wait(f"the agent on {name} to report its free disk space", RETRY_S)
-                if (spare := answers[name].spare_bytes) is not None and spare < size:
-                    return Wait(
-                        f"{(size - spare) >> 20} MiB more free disk space on {name} for the bundles", DISK_RETRY_S
-                    )
+            if wait := await self._wait_for_disk_space(control_planes):
+                return wait
         if self._may_continue():
             self._epoch = begin_epoch(coordinator)
-            coordinator.events.record("", "CoordinatorsStarting", notice(planes))
+            coordinator.events.record("", "CoordinatorsStarting", notice(control_planes))
         return Wait("the control-plane hosts to copy the bundles", POLL_S)
+
+    async def _wait_for_disk_space(self, control_planes: list[str]) -> Wait | None:
+        """Ask the other hosts for their free disk space. Return None if all have enough for the bundles."""
+        coordinator = self._coordinator
+        this_address = coordinator.records.settings().address
+        other_hosts = [
+            name for name in control_planes if coordinator.records.require_host(name).address != this_address
+        ]
+        answers = (await hosts.ask_and_wait(coordinator, other_hosts)).answered
+        needed_bytes = sum(bundle.size for bundle in coordinator.bundles.all())
+        for name in other_hosts:
+            if name not in answers:
+                return Wait(f"the agent on {name} to report its free disk space", RETRY_S)
+            spare_bytes = answers[name].spare_bytes
+            if spare_bytes is not None and spare_bytes < needed_bytes:
+                missing_mib = (needed_bytes - spare_bytes) >> 20
+                return Wait(f"{missing_mib} MiB more free disk space on {name} for the bundles", DISK_RETRY_S)
+        return None
 
     def _may_continue(self) -> bool:
         """Check again after a request to etcd or the hosts, during which an operator may have decided otherwise."""
@@ -108,15 +129,18 @@ class Replicas(Controller):
             replication.wanted(coordinator) and not self._operation_blocker() and not replication.blocker(coordinator)
         )
 
-    def _operation_blocker(self) -> str:
+    def _operation_blocker(self) -> str | None:
+        """Return the operation or the operator's decision that the switch must wait for, or None."""
         coordinator = self._coordinator
-        record = self._coordinator.records.require_cluster()
-        if record.unconfirmed or record.data_problem:
-            return (
-                "an operator to confirm the restored state" if record.unconfirmed else "the data in etcd to be accepted"
-            )
+        record = coordinator.records.require_cluster()
+        if record.unconfirmed:
+            return "an operator to confirm the restored state"
+        if record.data_problem:
+            return "the data in etcd to be accepted"
         if coordinator.hosts.are_changing():
             return "the running operation to finish"
-        states = (operation.state for operation in reversed(coordinator.records.operations()))
-        last = next((state for state in states if state.kind in _LEAVE_ETCD), None)
-        return f"the paused operation {last.id} to finish" if last is not None and last.status == "paused" else ""
+        states = [operation.state for operation in coordinator.records.operations()]
+        left_etcd = [state for state in states if state.kind in _KINDS_THAT_LEAVE_ETCD]
+        if left_etcd and left_etcd[-1].status == "paused":
+            return f"the paused operation {left_etcd[-1].id} to finish"
+        return None

@@ -24,15 +24,19 @@ from kubefort_coordinator.features.replication.store_phases import (
 def phases(to: StoreSetting) -> tuple[Phase, ...]:
     if to == "auto":
         return (ChooseStoreAutomatically(),)
-    return (*((StartCoordinators(),) if to == "etcd" else ()), MigrateStore(to=to))
+    if to == "etcd":
+        return (StartCoordinators(), MigrateStore(to=to))
+    return (MigrateStore(to=to),)
 
 
 def alone(coordinator: Coordinator, *work: Phase) -> tuple[Phase, ...]:
     """Return `work`, which needs a single coordinator, between the phases that leave etcd and return to it.
 
-    The kind must list LeaveEtcd in `rechecks`, because a controller returns to etcd after the operation has stopped.
+    The operation must list LeaveEtcd in `repeated_phases`, because a controller returns to etcd after it has stopped.
     """
-    return (LeaveEtcd(), *work, ReturnToEtcd()) if replication.wanted(coordinator) else work
+    if not replication.wanted(coordinator):
+        return work
+    return (LeaveEtcd(), *work, ReturnToEtcd())
 
 
 def require_three_control_planes(control_planes: int) -> None:
@@ -44,16 +48,17 @@ def require_three_control_planes(control_planes: int) -> None:
 
 
 def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if there is no cluster, or if it cannot move its coordinator state to etcd as requested."""
     coordinator.records.require_bootstrapped_cluster()
     if arguments.to == "etcd":
-        planes = coordinator.hosts.control_planes("node")
-        own = coordinator.records.settings().address
-        require_three_control_planes(len(planes))
+        control_planes = coordinator.hosts.control_planes("node")
+        coordinator_address = coordinator.records.settings().address
+        require_three_control_planes(len(control_planes))
         if coordinator.records.are_operators_unconfirmed():
             raise Refused("the restored operators have not been confirmed", "run `kfctl restore` first")
-        if own not in [host.address for host in planes]:
+        if coordinator_address not in [host.address for host in control_planes]:
             raise Refused(
-                f"the coordinator at {own} does not run on a control-plane host",
+                f"the coordinator at {coordinator_address} does not run on a control-plane host",
                 "to move it, run `kfctl backup`, stop it, and run `kfctl restore BACKUP` on a control-plane host",
             )
 

@@ -15,7 +15,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, W
 from kubefort_coordinator.core.engine.queue import RECONNECT_S
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, OperatorRecord
 from kubefort_coordinator.features.replication.etcd_store import PREFIX
-from kubefort_coordinator.features.replication.memory import Switch
+from kubefort_coordinator.features.replication.memory import ReplicationMemory
 
 ROOT = "root@control-planes"
 
@@ -31,8 +31,10 @@ class StartCoordinators(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not coordinator.records.require_cluster().store_epoch:
             begin_epoch(coordinator)
-        waits = [host_health.health_blocker(coordinator, host.name) for host in coordinator.hosts.control_planes()]
-        return wait_for_all(waits if any(waits) else [await health_gates.etcd_blocker(coordinator, HealthBaseline())])
+        blockers = [host_health.health_blocker(coordinator, host.name) for host in coordinator.hosts.control_planes()]
+        if any(blockers):
+            return wait_for_all(blockers)
+        return wait_for_all([await health_gates.etcd_blocker(coordinator, HealthBaseline())])
 
 
 @dataclass(frozen=True)
@@ -52,10 +54,11 @@ class MigrateStore(Phase):
         if coordinator.store_kind != self.to:
             if self.to == "etcd":
                 # The hosts may have lost their coordinators since the previous phase, if the operation was resumed.
-                if not isinstance(ready := await StartCoordinators().run(coordinator), Done):
-                    return ready
+                outcome = await StartCoordinators().run(coordinator)
+                if not isinstance(outcome, Done):
+                    return outcome
                 await delete_old_state(coordinator)
-            coordinator.memory(Switch).moves.set()
+            coordinator.memory(ReplicationMemory).migrate.set()
             return Wait("the coordinator to restart")
         record = coordinator.records.require_cluster()
         epoch = record.store_epoch if self.to == "etcd" else 0
@@ -89,16 +92,20 @@ class MoveCoordinator(Phase):
         return f"Hand over the coordinator of {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        others = [plane for plane in coordinator.hosts.control_planes("node") if plane.name != self.host]
-        leads = all(each.address != coordinator.records.settings().address for each in others)
-        if coordinator.store_kind == "etcd" and leads and others:
-            waits = [host_health.health_blocker(coordinator, each.name) for each in others]
-            if not all(waits):
-                coordinator.memory(Switch).resigns.set()
+        remaining = [host for host in coordinator.hosts.control_planes("node") if host.name != self.host]
+        leader_remains = any(host.address == coordinator.records.settings().address for host in remaining)
+        if coordinator.store_kind == "etcd" and remaining and not leader_remains:
+            blockers = [host_health.health_blocker(coordinator, host.name) for host in remaining]
+            has_healthy_successor = any(not blocker for blocker in blockers)
+            if has_healthy_successor:
+                coordinator.memory(ReplicationMemory).resign.set()
                 return Wait("another coordinator to lead")
-            if len(others) == 1:  # otherwise the only copy of the state would stay on the host that is removed
-                return Wait(waits[0], 1.0)
-        return await LeaveEtcd().run(coordinator) if len(others) <= 1 else DONE
+            if len(remaining) == 1:
+                # Leaving etcd now would keep the only copy of the state on the host that is removed.
+                return wait_for_all(blockers, 1.0)
+        if len(remaining) <= 1:
+            return await LeaveEtcd().run(coordinator)
+        return DONE
 
 
 @dataclass(frozen=True)
@@ -106,14 +113,14 @@ class LeaveEtcd(Phase):
     """Continue as the only coordinator, without changing the cluster's `store` setting."""
 
     name: ClassVar[str] = "leave-etcd"
-    title: ClassVar[str] = "Switch to a single coordinator"
+    title: ClassVar[str] = "ReplicationMemory to a single coordinator"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.store_kind == "etcd":
-            coordinator.memory(Switch).moves.set()
+            coordinator.memory(ReplicationMemory).migrate.set()
             return Wait("the coordinator to restart")
         coordinator.publisher.update_cluster(store_epoch=0)
-        return _reconnected(coordinator)
+        return _wait_for_agents(coordinator)
 
 
 @dataclass(frozen=True)
@@ -139,15 +146,18 @@ class ReturnToEtcd(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.store_kind == "etcd":
             return DONE
-        if why := replication.blocker(coordinator):
-            if not isinstance(outcome := _reconnected(coordinator), Done):
+        if blocker := replication.blocker(coordinator):
+            outcome = _wait_for_agents(coordinator)
+            if not isinstance(outcome, Done):
                 return outcome
-            return Done(f"one coordinator for now: the others start automatically, after waiting for {why}")
+            return Done(f"one coordinator for now: the others start automatically, after waiting for {blocker}")
         return await MigrateStore(to="etcd").run(coordinator)
 
 
 def begin_epoch(coordinator: Coordinator) -> int:
-    """Have every control-plane host copy the bundles and start a coordinator, for a new log in etcd."""
+    """Begin a new log in etcd, and return its epoch. Each control-plane host copies the bundles and starts a
+    replica.
+    """
     epoch = int(coordinator.clock() * 1000)
     ensure_keys(coordinator, epoch)
     if not coordinator.records.require_cluster().store_epoch:
@@ -162,10 +172,14 @@ def ensure_keys(coordinator: Coordinator, epoch: int) -> None:
     An admitted ROOT keeps its role, and the keys that its copies of kfctl.json got in a rotation of the fleet CA.
     """
     root = coordinator.records.operator(ROOT)
-    if root is not None and coordinator.pki.ensure_ha_keys(epoch, ROOT) in root.key_hashes:
-        return
+    if root is not None:
+        key_hash = coordinator.pki.ensure_ha_keys(epoch, ROOT)
+        if key_hash in root.key_hashes:
+            return
+    # Without its certificate, ROOT gets a new key.
     files.remove(coordinator.directory / paths.LOCAL_OPERATOR / "tls.crt")
-    coordinator.records.put_operator(OperatorRecord(ROOT, (coordinator.pki.ensure_ha_keys(epoch, ROOT),), "admin"))
+    new_key_hash = coordinator.pki.ensure_ha_keys(epoch, ROOT)
+    coordinator.records.put_operator(OperatorRecord(ROOT, (new_key_hash,), "admin"))
     coordinator.events.record("", "OperatorCreated", f"created {ROOT} with the role admin and a new key")
 
 
@@ -179,17 +193,15 @@ async def delete_old_state(coordinator: Coordinator) -> None:
             await etcd.delete_prefix(PREFIX)
 
 
-def _reconnected(coordinator: Coordinator) -> Outcome:
+def _wait_for_agents(coordinator: Coordinator) -> Outcome:
     """Wait for the agents on the control-plane hosts to report, unless they have been away for a while.
 
     Every agent reconnects when it learns that there are several coordinators.
     """
     sessions = coordinator.sessions
-    return wait_for_all(
-        [
-            f"the agent on {host.name} to reconnect"
-            for host in coordinator.hosts.control_planes()
-            if sessions.status_of(host.name) is None and sessions.disconnected_for(host.name) < RECONNECT_S
-        ],
-        1.0,
-    )
+    reconnecting = [
+        host.name
+        for host in coordinator.hosts.control_planes()
+        if sessions.status_of(host.name) is None and sessions.disconnected_for(host.name) < RECONNECT_S
+    ]
+    return wait_for_all([f"the agent on {name} to reconnect" for name in reconnecting], 1.0)

@@ -514,7 +514,8 @@ def _consequences(
     if workers := [member.name for member in coordinator.hosts.members()]:
         yield f"these workers stay, and get secrets once you confirm them: {format_names(workers, 20)}"
     if left_behind := [member.name for member in coordinator.hosts.members() if member.left_behind]:
-        yield f"these workers are on another subnet, and get pod routes when they connect: {format_names(left_behind, 20)}"
+        names = format_names(left_behind, 20)
+        yield f"these workers are on another subnet, and get pod routes when they connect: {names}"
     yield f"these operators can read, and act once you confirm them: {operators_with_access(coordinator)}"
     if not _endpoint_reaches(cluster, host):
         yield f"you must point the endpoint {cluster.endpoint} at {host.address}, or pass --endpoint"

@@ -60,7 +60,7 @@ from kubefort_coordinator.features.replication import (
 )
 from kubefort_coordinator.features.replication.etcd_store import PREFIX
 from kubefort_coordinator.features.replication.leadership import LeaderElection
-from kubefort_coordinator.features.replication.memory import Switch
+from kubefort_coordinator.features.replication.memory import ReplicationMemory
 from kubefort_coordinator.features.replication.replica import Replica
 from kubefort_coordinator.features.restore import etcd as restore
 from kubefort_coordinator.main import list_snapshots
@@ -152,7 +152,7 @@ class Replicated:
             if states[-1].status != "running":
                 return states[-1]
             # Unlike a process that is killed, a task that is cancelled while it stops would keep its ports.
-            if restarts and not coordinator.memory(Switch).moves.is_set():
+            if restarts and not coordinator.memory(ReplicationMemory).migrate.is_set():
                 await self.stop()
                 self.start()
 
@@ -228,7 +228,9 @@ async def test_self_upgrade_runs_alone_and_returns_to_etcd_once_all_versions_mat
     )
     coordinator = await cluster.connected()
     assert (state.status, bool(state.phases[-1].warnings), coordinator.store_kind) == ("succeeded", True, "sqlite")
-    await cluster.wait(lambda each: each.memory(Switch).wait == f"cp-2 to run Kubefort {kubefort.__version__}")
+    await cluster.wait(
+        lambda each: each.memory(ReplicationMemory).waiting_for == f"cp-2 to run Kubefort {kubefort.__version__}"
+    )
 
     state = await cluster.perform("self-upgrade", SelfUpgradeArguments(kubefort.__version__), restarts=True)
     assert (state.error, cluster.world.coordinator.store_kind) == ("", "etcd")
@@ -424,9 +426,9 @@ async def test_takeover_without_quorum_has_the_last_revocation_and_waits_for_all
     coordinator = await cluster.connected(3)
     assert (coordinator.store_kind, coordinator.records.require_cluster().store_epoch) == ("sqlite", 0)
     assert token not in [each.id for each in coordinator.records.tokens()]
-    await cluster.wait(lambda each: each.memory(Switch).wait == "the agent on cp-3 to connect")
+    await cluster.wait(lambda each: each.memory(ReplicationMemory).waiting_for == "the agent on cp-3 to connect")
     assert (await cluster.perform("store", StoreArguments("sqlite"))).error == ""
-    await cluster.wait(lambda each: not each.memory(Switch).wait)
+    await cluster.wait(lambda each: not each.memory(ReplicationMemory).waiting_for)
 
 
 async def test_automatic_store_waits_for_disk_space_and_needs_no_operation(
@@ -440,7 +442,7 @@ async def test_automatic_store_waits_for_disk_space_and_needs_no_operation(
         await cluster.connected()
         assert (await cluster.perform("store", StoreArguments(setting))).error == ""
     coordinator = await cluster.wait(
-        lambda each: each.memory(Switch).wait.startswith("5 MiB more free disk space on cp-3")
+        lambda each: str(each.memory(ReplicationMemory).waiting_for).startswith("5 MiB more free disk space on cp-3")
     )
     operations = len(coordinator.records.operations())
     assert coordinator.records.require_cluster().store_epoch == 0

@@ -22,7 +22,7 @@ from kubefort_coordinator.features.replication import election, keyspace
 from kubefort_coordinator.features.replication import etcd_store as etcd
 from kubefort_coordinator.features.replication.election import LEADER, campaign
 from kubefort_coordinator.features.replication.etcd_store import EtcdStore
-from kubefort_coordinator.features.replication.keyspace import Keyspace
+from kubefort_coordinator.features.replication.keyspace import EtcdAccess, Keyspace
 
 from tests.lab.shell import until
 from tests.support.servers.etcd import Members
@@ -45,7 +45,7 @@ class Hosts:
 
     def __init__(self, members: Members, directory: Path) -> None:
         pems = members.ca.certificate, members.user.certificate, members.user.key
-        self.keys = Keyspace(lambda: ((members.endpoint(1), members.endpoint(0)), *pems), f"{directory}/")
+        self.keys = Keyspace(lambda: EtcdAccess((members.endpoint(1), members.endpoint(0)), *pems), f"{directory}/")
         self.directory, self.stores = directory, list[EtcdStore]()
         until("etcd answers", self.answers, 120)
 
@@ -238,7 +238,7 @@ async def test_commits_survive_the_loss_of_the_etcd_member_that_they_use(
     three = Members(tmp_path / "etcd")
     pems = three.ca.certificate, three.user.certificate, three.user.key
     hosts.keys.close()
-    hosts.keys.access = lambda: ([three.endpoint(index) for index in (1, 0, 2)], *pems)
+    hosts.keys.access = lambda: EtcdAccess([three.endpoint(index) for index in (1, 0, 2)], *pems)
     with contextlib.ExitStack() as stack:
         for process in three.start_all():
             stack.callback(process.stop)
@@ -267,7 +267,7 @@ async def test_follower_behind_the_log_reloads_the_full_state(hosts: Hosts) -> N
         await store.durable()
     late.catch_up()
     assert late.items("host") == [("a", b"8")]
-    assert hosts.keys.get(etcd._name(1, 0)) == b""
+    assert hosts.keys.get(etcd._part_key(1, 0)) == b""
 
 
 async def test_replica_refuses_etcd_with_older_data(hosts: Hosts) -> None:
@@ -336,4 +336,4 @@ async def test_large_entries_restart_the_log_early(hosts: Hosts, monkeypatch: py
     for _ in range(3):
         store.put("host", "a", os.urandom(6000))
         await store.durable()
-    assert (store.applied_index.first, hosts.keys.get(etcd._name(2, 0))) == (3, b"")
+    assert (store.applied_index.first, hosts.keys.get(etcd._part_key(2, 0))) == (3, b"")
