@@ -37,11 +37,14 @@ LATEST_TIME = 253_402_300_799.0
 MAX_INTEGER = 1 << 53
 """The largest integer that every JSON reader represents exactly."""
 
+_MIN_FLOAT = -(2.0**31)
+_MAX_KEY_CHARACTERS = 100
 _MAX_DEPTH = 8
-_SHRINK = (1, 2, 4, 20)
+_SHRINK_DIVISORS = (1, 2, 4, 20)
 """The divisors for text lengths and item counts that are tried until a document is small enough."""
 _FEWEST_CHARACTERS = 100
 _FEWEST_ITEMS = 32
+"""A divisor never shrinks a limit below these."""
 
 
 @dataclass(frozen=True)
@@ -101,9 +104,9 @@ _DEFAULT = Limit()
 
 def bounded(value: T, max_bytes: int, what: str, limit: Limit = _DEFAULT) -> T:
     """Return `value` within its limits and, once encoded, within `max_bytes`. Raises InvalidInput."""
-    for divisor in _SHRINK:
+    for divisor in _SHRINK_DIVISORS:
         try:
-            result = _bound(value, limit, divisor, "", 0)
+            result = _bound(value, limit, divisor, field="", depth=0)
         except InvalidInput as error:
             raise InvalidInput(f"{what}: {error.message}") from error
         if len(document.encode(result)) <= max_bytes:
@@ -130,40 +133,61 @@ def decode(data: bytes, kind: type[T], max_bytes: int, what: str, limit: Limit =
 
 
 @functools.cache
-def _limits(kind: type) -> dict[str, Limit]:
-    hints = get_type_hints(kind, include_extras=True)
-    return {
-        name: next((each for each in getattr(hints[name], "__metadata__", ()) if isinstance(each, Limit)), _DEFAULT)
-        for name in cast(Any, kind).__struct_fields__
-    }
+def _field_limits(struct_type: type) -> dict[str, Limit]:
+    """Return the limit of each field of a struct."""
+    hints = get_type_hints(struct_type, include_extras=True)
+    return {name: _limit_in(hints[name]) for name in cast(Any, struct_type).__struct_fields__}
+
+
+def _limit_in(type_hint: object) -> Limit:
+    """Return the limit in `Annotated[..., Limit(...)]`, or the default for any other type."""
+    for annotation in getattr(type_hint, "__metadata__", ()):
+        if isinstance(annotation, Limit):
+            return annotation
+    return _DEFAULT
 
 
 def _bound(value: Any, limit: Limit, divisor: int, field: str, depth: int) -> Any:
+    """Return a copy of `value` within `limit`, whose lengths and counts are divided by `divisor`.
+
+    `field` names the enclosing field in errors. A list or mapping that is nested too deeply becomes None.
+    """
     if isinstance(value, str):
-        return _text(value, limit, divisor, field)
+        return _bound_text(value, limit, divisor, field)
     if value is None or isinstance(value, bool):
         return value
     if isinstance(value, int):
         return max(-MAX_INTEGER, min(value, MAX_INTEGER))
     if isinstance(value, float):
-        return 0.0 if math.isnan(value) else max(-(2.0**31), min(value, LATEST_TIME))
+        return 0.0 if math.isnan(value) else max(_MIN_FLOAT, min(value, LATEST_TIME))
     if isinstance(value, msgspec.Struct):
-        limits = _limits(type(value)).items()
-        return type(value)(**{key: _bound(getattr(value, key), own, divisor, key, depth + 1) for key, own in limits})
+        fields = {}
+        for name, field_limit in _field_limits(type(value)).items():
+            fields[name] = _bound(getattr(value, name), field_limit, divisor, name, depth + 1)
+        return type(value)(**fields)
     if depth > _MAX_DEPTH:
         return None
-    count = min(limit.items, max(_FEWEST_ITEMS, limit.items // divisor))
+
+    max_items = _shrunk(limit.items, divisor, floor=_FEWEST_ITEMS)
     if isinstance(value, dict):
-        entries = itertools.islice(value.items(), count)
-        return {printable(key, 100): _bound(each, limit, divisor, field, depth + 1) for key, each in entries}
-    return type(value)(_bound(each, limit, divisor, field, depth + 1) for each in value[:count])
+        entries = {}
+        for key, item in itertools.islice(value.items(), max_items):
+            entries[printable(key, _MAX_KEY_CHARACTERS)] = _bound(item, limit, divisor, field, depth + 1)
+        return entries
+    items = [_bound(item, limit, divisor, field, depth + 1) for item in value[:max_items]]
+    return type(value)(items)  # a list or a tuple
 
 
-def _text(text: str, limit: Limit, divisor: int, field: str) -> str:
+def _shrunk(maximum: int, divisor: int, *, floor: int) -> int:
+    """Divide a limit, but not below `floor`. A limit that is already below `floor` stays as it is."""
+    return min(maximum, max(floor, maximum // divisor))
+
+
+def _bound_text(text: str, limit: Limit, divisor: int, field: str) -> str:
     if limit.valid is not None:
         if not limit.valid(text):
             raise InvalidInput(f'{field} is "{printable(text, 80)}", expected {limit.expected}')
         return text
     if limit.clean is None:
         return text[: limit.text]
-    return limit.clean(text, min(limit.text, max(_FEWEST_CHARACTERS, limit.text // divisor)))
+    return limit.clean(text, _shrunk(limit.text, divisor, floor=_FEWEST_CHARACTERS))

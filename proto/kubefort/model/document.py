@@ -48,33 +48,57 @@ def decode_response(data: bytes, kind: type[T], what: str) -> T:
     with contextlib.suppress(InvalidInput):
         return decode(data, kind, what)
     try:
-        return cast(T, _tolerant(decode(data, object, what), kind))
+        return cast(T, _convert_tolerantly(decode(data, object, what), kind))
     except (msgspec.ValidationError, TypeError, ValueError, RecursionError) as error:
         raise InvalidInput(f"{what}: {error}") from error
 
 
-_fields = functools.cache(msgspec.structs.fields)
+_struct_fields = functools.cache(msgspec.structs.fields)
 
 
-def _tolerant(value: Any, kind: Any) -> Any:
-    """Convert JSON data to `kind`. Build what msgspec rejects from its parts: constructors check no types."""
+def _convert_tolerantly(value: Any, kind: Any) -> Any:
+    """Convert JSON data to the type `kind`, ignoring unknown fields and keeping unknown values of enums.
+
+    What msgspec rejects is built from its converted parts, because constructors check no types. Raises msgspec's
+    ValidationError if the data does not even have the shape of `kind`.
+    """
     try:
         return msgspec.convert(value, kind, str_keys=True)
     except msgspec.ValidationError:
         origin = get_origin(kind) or kind
-        parts = get_args(kind)
+        type_arguments = get_args(kind)
         if origin in (Union, UnionType, Annotated):
-            for each in parts[:1] if origin is Annotated else parts:
+            # Only the first argument of Annotated is a type.
+            alternatives = type_arguments[:1] if origin is Annotated else type_arguments
+            for alternative in alternatives:
                 with contextlib.suppress(msgspec.ValidationError):
-                    return _tolerant(value, each)
+                    return _convert_tolerantly(value, alternative)
         elif isinstance(value, str) and (origin is Literal or isinstance(kind, enum.EnumType)):
             return value
         elif isinstance(value, dict) and hasattr(kind, "__struct_fields__"):
-            given = (field for field in _fields(kind) if field.encode_name in value)
-            return kind(**{each.name: _tolerant(value[each.encode_name], each.type) for each in given})
+            return _convert_struct(value, kind)
         elif isinstance(value, dict) and origin is dict:
-            return {_tolerant(key, parts[0]): _tolerant(each, parts[1]) for key, each in value.items()}
+            return _convert_dict(value, key_type=type_arguments[0], item_type=type_arguments[1])
         elif isinstance(value, list) and origin in (list, tuple):
-            kinds = parts[:1] * len(value) if origin is list or parts[-1] is ... else parts
-            return origin(_tolerant(*each) for each in zip(value, kinds, strict=True))
+            return origin(_convert_items(value, kind))
         raise
+
+
+def _convert_struct(data: dict[str, Any], struct_type: Any) -> Any:
+    arguments = {}
+    for field in _struct_fields(struct_type):
+        if field.encode_name in data:
+            arguments[field.name] = _convert_tolerantly(data[field.encode_name], field.type)
+    return struct_type(**arguments)
+
+
+def _convert_dict(data: dict[str, Any], key_type: Any, item_type: Any) -> dict[Any, Any]:
+    return {_convert_tolerantly(key, key_type): _convert_tolerantly(item, item_type) for key, item in data.items()}
+
+
+def _convert_items(items: list[Any], sequence_type: Any) -> list[Any]:
+    """Convert the items of a list[T], of a tuple[T, ...], or of a tuple with a type for each position."""
+    item_types = get_args(sequence_type)
+    if get_origin(sequence_type) is list or item_types[-1] is Ellipsis:
+        return [_convert_tolerantly(item, item_types[0]) for item in items]
+    return [_convert_tolerantly(item, item_type) for item, item_type in zip(items, item_types, strict=True)]

@@ -24,10 +24,19 @@ def printable(text: str, limit: int = 1000) -> str:
     Line breaks, terminal escapes, bidirectional overrides and other invisible characters are written out as in Python
     (`\n`, `\x1b`, `\u202e`). Longer text is cut and ends with "...". Applying the function twice changes nothing more.
     """
-    text = text[: limit + 1]
+    text = text[: limit + 1]  # one character more shows that it is too long
     if not text.isprintable():
-        text = "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
-    return text if len(text) <= limit else (text[: max(0, limit - len(ELLIPSIS))] + ELLIPSIS)[:limit]
+        text = "".join(_escape_if_invisible(character) for character in text)
+    if len(text) <= limit:
+        return text
+    shortened = text[: max(0, limit - len(ELLIPSIS))] + ELLIPSIS
+    return shortened[:limit]  # the limit may be shorter than the ellipsis
+
+
+def _escape_if_invisible(character: str) -> str:
+    if character.isprintable():
+        return character
+    return character.encode("unicode_escape").decode()
 
 
 def one_line(text: str, limit: int = 1000) -> str:
@@ -48,7 +57,16 @@ def abridged(text: str, limit: int) -> str:
     if len(text) <= limit:
         return text
     half = (limit - len(ELLIPSIS)) // 2
-    return _FIRST_WORD.sub("", text[:half][::-1])[::-1] + ELLIPSIS + _FIRST_WORD.sub("", text[-half:])
+    return _without_last_word(text[:half]) + ELLIPSIS + _without_first_word(text[-half:])
+
+
+def _without_first_word(text: str) -> str:
+    return _FIRST_WORD.sub("", text)
+
+
+def _without_last_word(text: str) -> str:
+    reversed_text = text[::-1]
+    return _without_first_word(reversed_text)[::-1]
 
 
 def printable_lines(text: str, limit: int = 1 << 20) -> str:
@@ -79,4 +97,6 @@ def format_names(names: Sequence[str], most: int = 5) -> str:
 
 def first_lines(lines: Sequence[str], most: int = 20) -> list[str]:
     """Return at most `most` of the lines, followed by "and N more" if there are more."""
-    return [*lines[:most], f"and {len(lines) - most} more"] if len(lines) > most else list(lines)
+    if len(lines) <= most:
+        return list(lines)
+    return [*lines[:most], f"and {len(lines) - most} more"]

@@ -63,26 +63,29 @@ class Version:
 
 def parse(text: str) -> Version:
     """Parse a version such as v1.36.7 or v1.37.0-rc.1. Raises InvalidInput."""
-    found = _VERSION.fullmatch(text)
-    if found is None or found["major"] != "1":
+    match = _VERSION.fullmatch(text)
+    if match is None or match["major"] != "1":
         raise InvalidInput(f"{text!r} is not a Kubernetes version", "use a version such as v1.36.7")
     if reason := not_supported(text):
         hint = f"use v1.{OLDEST} or newer, such as {DEFAULT}; to adopt an older cluster, upgrade it with kubeadm first"
         raise InvalidInput(reason, hint)
-    return Version(int(found["minor"]), int(found["patch"]), found["suffix"] or "")
+    return Version(int(match["minor"]), int(match["patch"]), match["suffix"] or "")
 
 
-def not_supported(text: str) -> str:
-    """Return why a version such as v1.28.15 is too old. Return "" for a supported one, and for any other text."""
-    found = _VERSION.fullmatch(text)
-    is_old = found is not None and found["major"] == "1" and int(found["minor"]) < OLDEST
-    return f"Kubernetes {text} is older than v1.{OLDEST}, the oldest version that Kubefort supports" if is_old else ""
+def not_supported(text: str) -> str | None:
+    """Return why a version such as v1.28.15 is too old. Return None for a supported one, and for any other text."""
+    match = _VERSION.fullmatch(text)
+    if match is None or match["major"] != "1" or int(match["minor"]) >= OLDEST:
+        return None
+    return f"Kubernetes {text} is older than v1.{OLDEST}, the oldest version that Kubefort supports"
 
 
 def minor_only(text: str) -> int | None:
     """Return 36 for v1.36 or 1.36, and None for any other form. Raises InvalidInput if the version is too old."""
-    found = re.fullmatch(r"v?1\.([1-9][0-9]{0,2})", text)
-    return parse(f"v1.{found[1]}.0").minor if found else None
+    match = re.fullmatch(r"v?1\.([1-9][0-9]{0,2})", text)
+    if match is None:
+        return None
+    return parse(f"v1.{match[1]}.0").minor
 
 
 def pinned(text: str) -> str:
@@ -183,8 +186,12 @@ def rules(version: Version) -> VersionRules:
 
 def image_version(reference: str) -> tuple[int, int, int] | None:
     """Return (3, 5, 16) for registry.k8s.io/etcd:3.5.16-0, or None if the reference has no such tag."""
-    tag = re.search(r":v?([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})", reference.partition("@")[0].rpartition("/")[2])
-    return (int(tag[1]), int(tag[2]), int(tag[3])) if tag else None
+    without_digest = reference.partition("@")[0]
+    name_and_tag = without_digest.rpartition("/")[2]
+    tag = re.search(r":v?([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})", name_and_tag)
+    if tag is None:
+        return None
+    return int(tag[1]), int(tag[2]), int(tag[3])
 
 
 def etcd_rules(table: VersionRules, image: str) -> VersionRules:
@@ -193,17 +200,23 @@ def etcd_rules(table: VersionRules, image: str) -> VersionRules:
     A bundle may hold another etcd than kubeadm's. etcd 3.6 (Kubernetes 1.34) replaced the --experimental-* flags;
     /livez and /readyz exist since 3.5.11 and 3.4.29 (etcd's changelogs).
     """
-    version = image_version(image)
-    if version is None:
+    etcd_version = image_version(image)
+    if etcd_version is None:
         return table
-    if (version >= (3, 6, 0)) != (table.minor >= 34):
-        table = replace(table, etcd_flags=rules(Version(33 if table.minor >= 34 else 34, 0)).etcd_flags)
-    if table.etcd_readiness_path and (version < (3, 4, 29) or (3, 5, 0) <= version < (3, 5, 11)):
-        older = rules(Version(30, 0))
+
+    etcd_has_new_flags = etcd_version >= (3, 6, 0)
+    table_has_new_flags = table.minor >= 34
+    if etcd_has_new_flags != table_has_new_flags:
+        matching_kubernetes = Version(34, 0) if etcd_has_new_flags else Version(33, 0)
+        table = replace(table, etcd_flags=rules(matching_kubernetes).etcd_flags)
+
+    etcd_lacks_readyz = etcd_version < (3, 4, 29) or (3, 5, 0) <= etcd_version < (3, 5, 11)
+    if table.etcd_readiness_path and etcd_lacks_readyz:
+        before_readyz = rules(Version(30, 0))
         table = replace(
             table,
-            etcd_liveness_path=older.etcd_liveness_path,
-            etcd_startup_path=older.etcd_startup_path,
-            etcd_readiness_path=older.etcd_readiness_path,
+            etcd_liveness_path=before_readyz.etcd_liveness_path,
+            etcd_startup_path=before_readyz.etcd_startup_path,
+            etcd_readiness_path=before_readyz.etcd_readiness_path,
         )
     return table

@@ -60,9 +60,11 @@ _PREPARE_SHARE = 0.2
 _MAX_PREPARE_S = 60.0
 _RESERVE_SHARE = 0.4
 _MAX_RESERVE_S = 90.0
-"""The time that the shares below refer to. Each says how much of it is left when a step's time is up."""
+"""The reserve is the end of a shutdown, which is kept for the last steps: that share of the time, up to this much."""
 _RESERVE_LEFT: dict[Step, float] = {"node-critical": 0.75, "control-plane": 0.5, "power-off": 0.35}
+"""Step → the share of the reserve that is left when its time is up."""
 _FORCED_LEFT = 0.1
+"""The share of the reserve that is left when a host is powered off by force."""
 
 
 class Countdown(Document, frozen=True):
@@ -83,12 +85,18 @@ class Countdown(Document, frozen=True):
     def limit(self, step: Step) -> float:
         """Return when the time for a step is up, in monotonic seconds. For the last step, this is etcd's time."""
         if step == "prepare":
-            return self.deadline - self.total_s + min(self.total_s * _PREPARE_SHARE, _MAX_PREPARE_S)
+            started = self.deadline - self.total_s
+            return started + min(self.total_s * _PREPARE_SHARE, _MAX_PREPARE_S)
         if step in _RESERVE_LEFT:
             return self.deadline - self._reserve_s * _RESERVE_LEFT[step]
+
+        # The tiers that have pods share the time between these two limits, by weight.
+        tiers_start = self.limit("prepare")
+        tiers_end = self.limit("node-critical")
         weights = {name: tier.weight for name, tier in TIERS.items() if name not in self.empty_tiers}
-        share = sum(weight for name, weight in weights.items() if has_reached(step, name)) / sum(weights.values())
-        return self.limit("prepare") + (self.limit("node-critical") - self.limit("prepare")) * share
+        weight_up_to_step = sum(weight for name, weight in weights.items() if has_reached(step, name))
+        share = weight_up_to_step / sum(weights.values())
+        return tiers_start + (tiers_end - tiers_start) * share
 
     @property
     def forced(self) -> float:
@@ -109,7 +117,10 @@ class Countdown(Document, frozen=True):
 def countdown(
     total_s: float, left_s: float, step: str = "prepare", now: float | None = None, empty_tiers: Collection[str] = ()
 ) -> Countdown:
-    """Return the countdown for times from the network. Raises InvalidInput if they or the step are out of range."""
+    """Return the countdown for a shutdown of `total_s` seconds, of which `left_s` are left at the monotonic time `now`.
+
+    The values come from the network. Raises InvalidInput if they or the step are out of range.
+    """
     if not MIN_DEADLINE_S <= total_s <= MAX_DEADLINE_S:
         raise InvalidInput(
             f"the deadline is {total_s:g} s, expected {MIN_DEADLINE_S:g} to {MAX_DEADLINE_S:g} s",
@@ -117,17 +128,19 @@ def countdown(
         )
     if not 0 <= left_s <= total_s:
         raise InvalidInput(f"{left_s:g} s are left of the shutdown, expected 0 to {total_s:g} s")
-    for known in STEPS:
-        if known == step:
-            return Countdown(
-                total_s, (time.monotonic() if now is None else now) + left_s, known, skippable(empty_tiers)
-            )
-    raise InvalidInput(f"unknown step {step[:40]!r} of a shutdown, expected one of {', '.join(STEPS)}")
+    if step not in STEPS:
+        raise InvalidInput(f"unknown step {step[:40]!r} of a shutdown, expected one of {', '.join(STEPS)}")
+    if now is None:
+        now = time.monotonic()
+    return Countdown(total_s, deadline=now + left_s, step=step, empty_tiers=skippable(empty_tiers))
 
 
 def tier_of(priority: int) -> Step:
     """Return the step in which a pod with this priority stops."""
-    return next((name for name, tier in TIERS.items() if priority <= tier.priority), "node-critical")
+    for name, tier in TIERS.items():
+        if priority <= tier.priority:
+            return name
+    return "node-critical"
 
 
 def skippable(names: Collection[str]) -> tuple[Step, ...]:

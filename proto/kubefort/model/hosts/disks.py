@@ -35,8 +35,8 @@ class MissingData(Document, frozen=True, forbid_unknown_fields=False):
 
     @property
     def summary(self) -> str:
-        why = _CAUSES[self.cause].format(mount=self.mount) if self.cause in _CAUSES else self.cause
-        return f"the data of {self.directory} is missing: {why}"
+        cause = _CAUSES[self.cause].format(mount=self.mount) if self.cause in _CAUSES else self.cause
+        return f"the data of {self.directory} is missing: {cause}"
 
     @property
     def loss(self) -> str:
@@ -44,16 +44,17 @@ class MissingData(Document, frozen=True, forbid_unknown_fields=False):
         return f"{self.summary}; the host goes on without that data"
 
     @property
-    def blocker(self) -> str:
-        """What the owner must do before the directory can be accepted as it is, or ""."""
-        return {
-            "Configured": "mount the new disk first, or remove the entry from /etc/fstab or disable the mount unit",
-            "Link": "create the directory that the link points to first, or remove the link",
-        }.get(self.cause, "")
+    def blocker(self) -> str | None:
+        """What the owner must do before the directory can be accepted as it is, or None."""
+        if self.cause == "Configured":
+            return "mount the new disk first, or remove the entry from /etc/fstab or disable the mount unit"
+        if self.cause == "Link":
+            return "create the directory that the link points to first, or remove the link"
+        return None
 
 
 def require_acceptable(host: str, missing: Iterable[MissingData]) -> None:
     """Raise Refused if a disk is still expected. It would hide whatever the host writes in its place."""
-    for each in missing:
-        if each.blocker:
-            raise Refused(f"cannot accept the disks of {host}: {each.summary}", each.blocker)
+    for data in missing:
+        if data.blocker:
+            raise Refused(f"cannot accept the disks of {host}: {data.summary}", data.blocker)

@@ -71,8 +71,12 @@ class Node(Document, frozen=True):
 
     def address_towards(self, network: str) -> str:
         """Return the node's address in the same IP family as `network`, or "" if it has none."""
-        own = (self.address, self.second_address)
-        return next((each for each in own if each and (":" in each) == (":" in network)), "")
+        wants_ipv6 = ":" in network
+        for address in (self.address, self.second_address):
+            is_ipv6 = ":" in address
+            if address and is_ipv6 == wants_ipv6:
+                return address
+        return ""
 
 
 class EtcdRestore(Document, frozen=True):
@@ -183,7 +187,7 @@ class NodeSpec(Document, frozen=True):
     Attributes:
         generation: Increases with every change.
         peers: The other control-plane hosts. The routes to all hosts are sent separately; see
-        kubefort.model.network.routes.
+            kubefort.model.network.routes.
         candidates: At the stage "enrolled", some other hosts that the bootstrap will add, if their subnets matter.
         etcd: None after the "etcd" stage means that the control plane is stopped while its etcd member is rebuilt.
         vip_keys: The keys accepted in VRRP advertisements.
@@ -206,8 +210,7 @@ class NodeSpec(Document, frozen=True):
         containerd: The containerd package version to install now, or "" to keep the installed version.
         adopted: kubeadm set up this host, and Kubefort takes over the existing files.
         store_epoch: If not 0, every control-plane host runs a coordinator (kubefort.model.hosts.coordinators) and
-        stores
-            `bundles` for it.
+            stores `bundles` for it.
         service_addresses: The Service addresses for which this node is a candidate, or which it hands over.
         service_key: The key that signs Service advertisements, if there are `service_addresses`. It is never one of
             `vip_keys`, so a worker cannot take the virtual IP.
@@ -284,7 +287,11 @@ class NodeSpec(Document, frozen=True):
     @property
     def vips(self) -> tuple[VirtualIP, ...]:
         """Return the virtual IPs that this host can hold. The first has the VRRP settings in use."""
-        return tuple(filter(None, (self.cluster.vip, *self.other_vips))) if self.is_control_plane else ()
+        if not self.is_control_plane:
+            return ()
+        if self.cluster.vip is None:
+            return self.other_vips
+        return (self.cluster.vip, *self.other_vips)
 
     @property
     def runs_vrrp(self) -> bool:
@@ -294,20 +301,28 @@ class NodeSpec(Document, frozen=True):
     @property
     def serves_api(self) -> bool:
         """Return whether the API server, controller manager and scheduler must run. They require etcd."""
-        stored = self.etcd is not None or bool(self.cluster.external_etcd)
-        return self.is_control_plane and self.reaches("control-plane") and stored
+        has_etcd = self.etcd is not None or bool(self.cluster.external_etcd)
+        return self.is_control_plane and self.reaches("control-plane") and has_etcd
 
     @property
     def restored_snapshots(self) -> tuple[Artifact, ...]:
         """Return the decrypted snapshots that the host needs for a restore."""
-        sources = (self.restore_check, self.etcd.restore if self.etcd else None)
-        return tuple(source.snapshot for source in sources if source and source.snapshot)
+        snapshots = []
+        if self.restore_check and self.restore_check.snapshot:
+            snapshots.append(self.restore_check.snapshot)
+        if self.etcd and self.etcd.restore and self.etcd.restore.snapshot:
+            snapshots.append(self.etcd.restore.snapshot)
+        return tuple(snapshots)
 
     @property
     def is_first(self) -> bool:
         """Return whether the cluster was bootstrapped on this host."""
-        return self.etcd is not None and self.etcd.initial_cluster[0][0] == self.node.name
+        if self.etcd is None:
+            return False
+        first_member_name, _ = self.etcd.initial_cluster[0]
+        return first_member_name == self.node.name
 
     def control_planes(self) -> tuple[Node, ...]:
         """Return all control-plane nodes, including this one, sorted by name."""
-        return tuple(sorted((n for n in (self.node, *self.peers) if n.role == CONTROL_PLANE), key=lambda n: n.name))
+        nodes = [node for node in (self.node, *self.peers) if node.role == CONTROL_PLANE]
+        return tuple(sorted(nodes, key=lambda node: node.name))

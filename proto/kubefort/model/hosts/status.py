@@ -71,7 +71,7 @@ class Check(AgentReport, frozen=True):
 
     def unless_ignored(self, ignored: Iterable[str]) -> Check:
         """Return the check, as a warning if the names from --ignore-preflight-errors cover it."""
-        is_ignored = any(each.lower() in (self.name.lower(), "all") for each in ignored)
+        is_ignored = any(ignored_name.lower() in (self.name.lower(), "all") for ignored_name in ignored)
         return replace(self, severity="warning") if is_ignored else self
 
 
@@ -345,15 +345,15 @@ class NodeStatus(AgentReport, frozen=True):
 
     def condition(self, name: str) -> Condition | None:
         """Return the named condition, or None."""
-        return next((c for c in self.conditions if c.name == name), None)
+        return next((condition for condition in self.conditions if condition.name == name), None)
 
     def pending_with(self, reason: str) -> tuple[Pending, ...]:
         """Return the pending entries that have this reason."""
-        return tuple(each for each in self.pending if each.reason == reason)
+        return tuple(entry for entry in self.pending if entry.reason == reason)
 
     @property
     def healthy(self) -> bool:
-        return self.converged and all(c.ok for c in self.conditions)
+        return self.converged and all(condition.ok for condition in self.conditions)
 
 
 class Event(AgentReport, frozen=True):

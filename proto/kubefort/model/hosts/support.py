@@ -14,20 +14,52 @@ MAX_FILE_BYTES = 1 << 20
 MAX_HOST_BYTES = 16 << 20
 
 LOGS = (
-    *("kubefort-agent", "kubefort-coordinator", "kubefort-vip", "kubelet", "containerd", "kernel", "etcd"),
-    *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "haproxy", "nginx", "bird"),
+    "kubefort-agent",
+    "kubefort-coordinator",
+    "kubefort-vip",
+    "kubelet",
+    "containerd",
+    "kernel",
+    "etcd",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kube-proxy",
+    "haproxy",
+    "nginx",
+    "bird",
 )
 FACTS = (
-    *("versions", "system", "addresses", "routes", "sockets", "units", "disks", "firewall", "sysctls", "processes"),
-    *("runtime", "files", "bgp", "plan"),
+    "versions",
+    "system",
+    "addresses",
+    "routes",
+    "sockets",
+    "units",
+    "disks",
+    "firewall",
+    "sysctls",
+    "processes",
+    "runtime",
+    "files",
+    "bgp",
+    "plan",
 )
 CONFIGS = (
-    *("agent.yaml", "kubelet.yaml", "kubeadm-flags.env", "resolv.conf", "cni.conflist", "etcd.yaml"),
-    *("kube-apiserver.yaml", "kube-controller-manager.yaml", "kube-scheduler.yaml"),
+    "agent.yaml",
+    "kubelet.yaml",
+    "kubeadm-flags.env",
+    "resolv.conf",
+    "cni.conflist",
+    "etcd.yaml",
+    "kube-apiserver.yaml",
+    "kube-controller-manager.yaml",
+    "kube-scheduler.yaml",
 )
-FILES = frozenset(
-    ("spec.json", "health.json", *(f"logs/{log}.log" for log in LOGS), *(f"facts/{each}.txt" for each in FACTS))
-) | {f"config/{config}" for config in CONFIGS}
+_LOG_FILES = [f"logs/{name}.log" for name in LOGS]
+_FACT_FILES = [f"facts/{name}.txt" for name in FACTS]
+_CONFIG_FILES = [f"config/{name}" for name in CONFIGS]
+FILES = frozenset(["spec.json", "health.json", *_LOG_FILES, *_FACT_FILES, *_CONFIG_FILES])
 """The only names that a host's files can have in an archive."""
 
 

@@ -313,15 +313,20 @@ class DrainSettings(Document, frozen=True):
     answered: bool = False
     ignored_workloads: tuple[str, ...] = ()
 
-    def for_repair(self, is_repair: bool = True) -> DrainSettings:
-        """Return the settings for a repair, which must not wait until pods can be created: it may be what they need."""
-        return msgspec.structs.replace(self, ignore_admission_errors=True) if is_repair else self
+    def for_repair(self, *, is_repair: bool = True) -> DrainSettings:
+        """Return the settings for a repair, or the same settings unless `is_repair`.
+
+        A repair must not wait until the API server admits pods, because it may be what makes that possible again.
+        """
+        if not is_repair:
+            return self
+        return msgspec.structs.replace(self, ignore_admission_errors=True)
 
 
 D = TypeVar("D", bound=Document)
 
 
-def with_confirmation(arguments: D, lost: Sequence[Loss], *, answered: bool) -> D:
+def with_confirmation(arguments: D, losses: Sequence[Loss], *, answered: bool) -> D:
     """Return a request whose drains may cause the losses that the operator has seen.
 
     `answered` is true for a typed answer, and false for --yes, which does not cover a degraded workload.
@@ -329,9 +334,9 @@ def with_confirmation(arguments: D, lost: Sequence[Loss], *, answered: bool) -> 
     drain = getattr(arguments, "drain", None)
     if drain is None:
         return arguments
-    workloads = {loss.workload for loss in lost if loss.workload}
+    workloads = {loss.workload for loss in losses if loss.workload}
     if not answered:
-        workloads -= degraded_workloads(lost)
+        workloads -= degraded_workloads(losses)
     drain = msgspec.structs.replace(drain, confirmed=True, downtime=tuple(sorted(workloads)), answered=answered)
     return msgspec.structs.replace(arguments, drain=drain)
 
@@ -345,9 +350,9 @@ def without_confirmation(arguments: D) -> D:
     return msgspec.structs.replace(arguments, drain=drain)
 
 
-def degraded_workloads(lost: Iterable[Loss]) -> set[str]:
+def degraded_workloads(losses: Iterable[Loss]) -> set[str]:
     """Return the workloads of the "downtime" losses that --yes does not cover, as "KIND NAMESPACE/NAME"."""
-    return {loss.workload for loss in lost if loss.workload and loss.degraded}
+    return {loss.workload for loss in losses if loss.workload and loss.degraded}
 
 
 class ResetArguments(Document, frozen=True):
@@ -620,10 +625,13 @@ class EtcdStep(Document, frozen=True):
     def __str__(self) -> str:
         when = f"from bundle {self.bundle}, before" if self.is_separate else "with"
         undo = "can be undone" if self.reversible else "cannot be undone once all members run it"
-        return (
+        text = (
             f"etcd: {self.old} -> {self.new} {when} the upgrade to {self.upgrade}; a snapshot is saved first; "
-            f"this {undo}" + "; this step has never run in Kubefort's tests" * self.never_run
+            f"this {undo}"
         )
+        if self.never_run:
+            text += "; this step has never run in Kubefort's tests"
+        return text
 
 
 class Plan(Document, frozen=True):

@@ -22,10 +22,12 @@ def changed_positions(old: tuple[PhaseState, ...], new: tuple[PhaseState, ...]) 
     if len(old) != len(new):
         return list(range(len(new)))
     # Comparing slices is a hundred times faster than a loop, because unchanged phases are the same objects.
-    starts = (
-        start for start in range(0, len(new), _SLICE) if old[start : start + _SLICE] != new[start : start + _SLICE]
-    )
-    return [at for start in starts for at in range(start, min(start + _SLICE, len(new))) if old[at] != new[at]]
+    positions = []
+    for start in range(0, len(new), _SLICE):
+        end = min(start + _SLICE, len(new))
+        if old[start:end] != new[start:end]:
+            positions += [position for position in range(start, end) if old[position] != new[position]]
+    return positions
 
 
 def with_phases(state: OperationState, changes: Iterable[tuple[int, PhaseState]]) -> OperationState:
@@ -38,19 +40,28 @@ def with_phases(state: OperationState, changes: Iterable[tuple[int, PhaseState]]
 
 def current_position(state: OperationState) -> int:
     """Return the position of the first phase that is not done, or the number of phases."""
-    return next((at for at, phase in enumerate(state.phases) if phase.status != "done"), len(state.phases))
+    for position, phase in enumerate(state.phases):
+        if phase.status != "done":
+            return position
+    return len(state.phases)
 
 
 def only_waits(state: OperationState, now: float) -> bool:
     """Return whether this is a rollout that is at a gate, or has stalled. It must not keep a repair from running."""
-    at = next((phase for phase in state.phases if phase.status == "running"), None)
-    if at is None or not (at.name == GATE or now - at.started > STALLED_S):
+    running = next((phase for phase in state.phases if phase.status == "running"), None)
+    if running is None:
         return False
-    return any(phase.name == GATE for phase in state.phases)
+    has_stalled = now - running.started > STALLED_S
+    if running.name != GATE and not has_stalled:
+        return False
+    return any(phase.name == GATE for phase in state.phases)  # only a rollout has gates
 
 
 def summarized(state: OperationState, around: int = 5) -> OperationState:
-    """Keep only `around` phases before and after the current one, if there are more than MANY, and no batches."""
+    """Return a smaller `state`, whose phases do not list their batches.
+
+    If there are more than MANY phases, keep only the current one, and `around` phases before and after it.
+    """
     if len(state.phases) <= MANY:
         return _without_batches(state)
     current = current_position(state)

@@ -47,4 +47,6 @@ def gate_settings(schedule: RebootSchedule) -> GateSettings:
 def suspends_schedule(operations: Iterable[OperationState]) -> OperationState | None:
     """Return the last reboot if it failed, paused or was aborted. `operations` are in the order of the journal."""
     reboots = [operation for operation in operations if operation.kind == "reboot"]
-    return reboots[-1] if reboots and reboots[-1].status in ("failed", "paused", "aborted") else None
+    if reboots and reboots[-1].status in ("failed", "paused", "aborted"):
+        return reboots[-1]
+    return None

@@ -21,33 +21,43 @@ _MAX_REFERENCE = 240
 """The agent names a file after the reference, and a file name has at most 255 bytes."""
 
 
-def name_problem(what: str, name: str) -> str:
-    """Return why `name` is not a plain file name, or "" if it is one."""
-    return "" if _NAME.fullmatch(name) else _invalid(what, name, "up to 128 letters, digits and ._+~-")
+def name_problem(subject: str, name: str) -> str | None:
+    """Return why `name` is not a plain file name, or None if it is one. The message calls the name `subject`."""
+    if _NAME.fullmatch(name):
+        return None
+    return _describe_invalid(subject, name, "up to 128 letters, digits and ._+~-")
 
 
-def path_problem(path: str) -> str:
-    """Return why `path` is not a relative path of plain file names, or "" if it is one."""
+def path_problem(path: str) -> str | None:
+    """Return why `path` is not a relative path of plain file names, or None if it is one."""
     parts = path.split("/")
-    if len(parts) <= _MAX_DEPTH and all(map(_NAME.fullmatch, parts)):
-        return ""
-    return _invalid("file", path, "a relative path of plain names that does not lead outside the bundle")
+    if len(parts) <= _MAX_DEPTH and all(_NAME.fullmatch(part) for part in parts):
+        return None
+    return _describe_invalid("file", path, "a relative path of plain names that does not lead outside the bundle")
 
 
-def problem(artifact: Artifact) -> str:
-    """Return what is wrong with an artifact, or "" if nothing is."""
+def problem(artifact: Artifact) -> str | None:
+    """Return the first thing that is wrong with an artifact, or None if nothing is."""
     name = artifact.name
-    ref = artifact.ref
-    if found := path_problem(name) if artifact.kind == "file" else name_problem("artifact", name):
-        return found
+    invalid_name = path_problem(name) if artifact.kind == "file" else name_problem("artifact", name)
+    if invalid_name is not None:
+        return invalid_name
     if not _DIGEST.fullmatch(artifact.sha256):
-        return _invalid(f"checksum of {name}", artifact.sha256, "a SHA-256 in lower-case hexadecimal")
+        return _describe_invalid(f"checksum of {name}", artifact.sha256, "a SHA-256 in lower-case hexadecimal")
     if not 0 <= artifact.size <= MAX_BYTES:
         return f"invalid size of {name} (expected 0 to {MAX_BYTES} bytes)"
-    if (ref or artifact.kind == "image") and not (len(ref) <= _MAX_REFERENCE and _REFERENCE.fullmatch(ref)):
-        return _invalid(f"reference of {name}", ref, "an image reference such as registry.k8s.io/pause:3.10")
-    return name_problem(f"version of {name}", artifact.version) if artifact.version else ""
+    needs_valid_reference = artifact.kind == "image" or bool(artifact.ref)
+    if needs_valid_reference and not _is_image_reference(artifact.ref):
+        expected = "an image reference such as registry.k8s.io/pause:3.10"
+        return _describe_invalid(f"reference of {name}", artifact.ref, expected)
+    if artifact.version:
+        return name_problem(f"version of {name}", artifact.version)
+    return None
 
 
-def _invalid(what: str, value: str, expected: str) -> str:
-    return f"invalid {what} {value[:80]!a} (expected {expected})"
+def _is_image_reference(text: str) -> bool:
+    return len(text) <= _MAX_REFERENCE and _REFERENCE.fullmatch(text) is not None
+
+
+def _describe_invalid(subject: str, value: str, expected: str) -> str:
+    return f"invalid {subject} {value[:80]!a} (expected {expected})"

@@ -71,6 +71,11 @@ class BundleArtifact(Document, frozen=True):
         return self.kind != "chart" and (self.kind, self.name) != ("binary", HELM)
 
 
+def _identity(artifact: BundleArtifact) -> tuple[str, str]:
+    """Return what makes an artifact the same in two bundles: its kind, and its image reference or else its name."""
+    return artifact.kind, artifact.ref or artifact.name
+
+
 class Manifest(Document, frozen=True):
     """The content of manifest.json."""
 
@@ -86,18 +91,22 @@ class Manifest(Document, frozen=True):
 
     def lacks(self, other: Manifest, addons: Collection[str]) -> list[BundleArtifact]:
         """Return the charts and images that `other` has for any of these add-ons, and that this bundle does not."""
-        found = {(artifact.kind, artifact.ref or artifact.name) for artifact in self.artifacts}
-        needed = (artifact for artifact in other.artifacts if any(name in addons for name in artifact.addons))
-        return [each for each in needed if (each.kind, each.ref or each.name) not in found]
+        present = {_identity(artifact) for artifact in self.artifacts}
+        missing = []
+        for artifact in other.artifacts:
+            is_needed = any(name in addons for name in artifact.addons)
+            if is_needed and _identity(artifact) not in present:
+                missing.append(artifact)
+        return missing
 
     def require_architecture(self, host: str, machine: str) -> None:
         """Raise Refused unless the bundle runs on `machine`, the host's `uname -m`. An empty `machine` is unknown."""
-        found = ARCHITECTURES.get(machine, machine)
-        if found and found != self.architecture:
+        host_arch = ARCHITECTURES.get(machine, machine)
+        if host_arch and host_arch != self.architecture:
             raise Refused(
-                f"the bundle for {self.kubernetes_version} is for {self.architecture}, but {host} is {found}",
+                f"the bundle for {self.kubernetes_version} is for {self.architecture}, but {host} is {host_arch}",
                 "all hosts of a cluster must have the same architecture; to create a bundle for this one, run "
-                f"`kfctl bundle create {self.kubernetes_version} --architecture {found}`",
+                f"`kfctl bundle create {self.kubernetes_version} --architecture {host_arch}`",
             )
 
 
@@ -133,29 +142,45 @@ def read_bundle(directory: Path, keys: Sequence[str] = ()) -> Bundle:
         ) from error
     file.verify(keys, SIGN_HINT)
     manifest = document.decode(file.content, Manifest, str(path))
-    if problem := next(filter(None, _problems(manifest)), ""):
-        raise InvalidInput(f"{path}: {problem}", "recreate the bundle with `kfctl bundle create`")
+    for problem in _check_results(manifest):
+        if problem is not None:
+            raise InvalidInput(f"{path}: {problem}", "recreate the bundle with `kfctl bundle create`")
     return Bundle(manifest, file)
 
 
-def _problems(manifest: Manifest) -> Iterator[str]:
-    """Yield the result of each check, or "" if it passed. A check assumes that the earlier ones passed."""
+def _check_results(manifest: Manifest) -> Iterator[str | None]:
+    """Yield each problem of a manifest, and None for some checks that pass.
+
+    The caller must stop at the first problem, because a check assumes that the earlier ones passed.
+    """
     yield artifact_rules.name_problem("Kubernetes version", manifest.kubernetes_version)
     yield not_supported(manifest.kubernetes_version)
-    if (version := str(parse(manifest.kubernetes_version))) != manifest.kubernetes_version:
-        yield f"invalid Kubernetes version {manifest.kubernetes_version} (expected {version})"
+    canonical_version = str(parse(manifest.kubernetes_version))
+    if canonical_version != manifest.kubernetes_version:
+        yield f"invalid Kubernetes version {manifest.kubernetes_version} (expected {canonical_version})"
     yield artifact_rules.name_problem("etcd version", manifest.etcd_version)
     if not re.match(r"\d+\.\d+(\.|$)", manifest.etcd_version):
         yield f"invalid etcd version {manifest.etcd_version} (expected X.Y.Z)"
     if len(manifest.artifacts) > MAX_ARTIFACTS:
         yield f"{len(manifest.artifacts)} artifacts (expected at most {MAX_ARTIFACTS})"
-    claimed = Counter({f"file {MANIFEST}": 1, f"file {SIGNATURE}": 1})
-    for each in manifest.artifacts:
-        yield artifact_rules.path_problem(each.file)
-        yield artifact_rules.problem(each.artifact)
-        yield from (artifact_rules.name_problem("add-on", name) for name in each.addons)
-        if each.kind == "runtime" and not numbers(each.version):
-            yield f'{each.name} has the version "{each.version}" (expected X.Y.Z)'
-        kind = "binary" if each.kind == "runtime" else each.kind  # they share a directory on the hosts
-        claimed.update([f"file {each.file}", f"{kind} {each.name}", *([f"reference {each.ref}"] if each.ref else [])])
-    yield from (f"the {what} is used more than once" for what, count in claimed.items() if count > 1)
+    for entry in manifest.artifacts:
+        yield artifact_rules.path_problem(entry.file)
+        yield artifact_rules.problem(entry.artifact)
+        for addon in entry.addons:
+            yield artifact_rules.name_problem("add-on", addon)
+        if entry.kind == "runtime" and not numbers(entry.version):
+            yield f'{entry.name} has the version "{entry.version}" (expected X.Y.Z)'
+    for name in _duplicate_names(manifest):
+        yield f"the {name} is used more than once"
+
+
+def _duplicate_names(manifest: Manifest) -> list[str]:
+    """Return the files, artifact names and image references that are used twice, such as "binary kubelet"."""
+    names = [f"file {MANIFEST}", f"file {SIGNATURE}"]
+    for entry in manifest.artifacts:
+        kind = "binary" if entry.kind == "runtime" else entry.kind  # they share a directory on the hosts
+        names.append(f"file {entry.file}")
+        names.append(f"{kind} {entry.name}")
+        if entry.ref:
+            names.append(f"reference {entry.ref}")
+    return [name for name, count in Counter(names).items() if count > 1]

@@ -38,12 +38,12 @@ END_OF_LIFE: dict[Product, dict[str, str]] = {
 
 
 class KnownFault(NamedTuple):
-    """A fault in the patches of a minor version before `fixed`. `known` is the date of the fix or the advisory."""
+    """A fault in the patches of a minor version before `fixed`. `published` is the date of the fix or the advisory."""
 
     product: Product
     fixed: str
-    known: str
-    what: str
+    published: str
+    description: str
 
 
 FAULTS = (
@@ -60,15 +60,18 @@ def today() -> str:
     return datetime.datetime.now(datetime.UTC).date().isoformat()
 
 
-def warning(product: Product, version: str) -> str:
-    """Return why `version` should be replaced, or "". A distribution's suffix, as in 1.7.24~ds1, is ignored."""
-    found = numbers(version)
-    now = today()
-    minor = ".".join(map(str, found[:2]))
-    if (end := END_OF_LIFE[product].get(minor)) and now[: len(end)] > end:
-        return f"{product} {version} is out of support (end of life: {end}), and gets no more upstream fixes"
+def warning(product: Product, version: str) -> str | None:
+    """Return why `version` should be replaced, or None. A distribution's suffix, as in 1.7.24~ds1, is ignored."""
+    version_numbers = numbers(version)
+    major_minor = version_numbers[:2]
+    date = today()
+    end_of_life = END_OF_LIFE[product].get(".".join(str(number) for number in major_minor))
+    # The end is a day or only a month, so compare as much of the date as it has.
+    if end_of_life is not None and date[: len(end_of_life)] > end_of_life:
+        return f"{product} {version} is out of support (end of life: {end_of_life}), and gets no more upstream fixes"
     for fault in FAULTS:
-        fixed = numbers(fault.fixed)
-        if fault.product == product and found[:2] == fixed[:2] and found < fixed and now >= fault.known:
-            return f"{product} {version} has {fault.what}, fixed in {fault.fixed}"
-    return ""
+        fixed_numbers = numbers(fault.fixed)
+        is_same_minor = fault.product == product and fixed_numbers[:2] == major_minor
+        if is_same_minor and version_numbers < fixed_numbers and date >= fault.published:
+            return f"{product} {version} has {fault.description}, fixed in {fault.fixed}"
+    return None

@@ -50,23 +50,28 @@ class Release:
 
 def listed(sums: SignedFile) -> list[re.Match[str]]:
     """Return the lines that name a package, with the groups sha256, file and version."""
-    return [line for line in map(_LINE.fullmatch, sums.content.decode(errors="replace").splitlines()) if line]
+    lines = sums.content.decode(errors="replace").splitlines()
+    matches = (_LINE.fullmatch(line) for line in lines)
+    return [match for match in matches if match is not None]
 
 
 def read_release(directory: Path, keys: Sequence[str] = ()) -> Release:
     """Read a release's SHA256SUMS. Raises InvalidInput, or Refused if there are `keys` and none of them signed it."""
+    packages: list[Artifact] = []
+    versions: set[str] = set()
     try:
         sums = SignedFile.read(directory / SUMS, MAX_SUMS_BYTES)
         signer = sums.verify(keys, SIGN_HINT)
-        found = [line for line in listed(sums) if os.path.lexists(directory / line["file"])]
-        sizes = [(directory / line["file"]).lstat().st_size for line in found]
+        for line in listed(sums):
+            file = directory / line["file"]
+            if os.path.lexists(file):
+                packages.append(Artifact("package", line["file"], line["sha256"], size=file.lstat().st_size))
+                versions.add(line["version"])
     except OSError as error:
         raise InvalidInput(f"{directory / SUMS}: {error.strerror}", HINT) from error
-    versions = sorted({line["version"] for line in found})
     if len(versions) != 1:
-        found_versions = " and ".join(versions) or "no version"
+        found_versions = " and ".join(sorted(versions)) or "no version"
         raise InvalidInput(f"{directory} has Kubefort packages of {found_versions} (expected one version)", HINT)
-    packages = (
-        Artifact("package", line["file"], line["sha256"], size) for line, size in zip(found, sizes, strict=True)
-    )
-    return Release(versions[0], tuple(dict.fromkeys(packages)), sums, signer)
+    (version,) = versions
+    unique_packages = tuple(dict.fromkeys(packages))
+    return Release(version, unique_packages, sums, signer)

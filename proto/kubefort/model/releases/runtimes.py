@@ -30,28 +30,35 @@ OLDEST_CONTAINERD: tuple[tuple[int, tuple[int, int]], ...] = (
 
 def numbers(version: str) -> tuple[int, ...]:
     """Return (1, 7, 24) for a version such as v1.7.24 or 1.7.24~ds1, or () if the text is not a version."""
-    found = re.match(r"v?(\d+)\.(\d+)\.(\d+)", version)
-    return tuple(map(int, found.groups())) if found else ()
+    match = re.match(r"v?(\d+)\.(\d+)\.(\d+)", version)
+    return tuple(map(int, match.groups())) if match else ()
 
 
-def unmet_requirement(kubernetes: Version, containerd: str) -> str:
-    """Return the containerd versions that `kubernetes` needs, or "" if `containerd` is one of them or is unknown."""
-    found = numbers(containerd)
-    oldest = max(version for minor, version in OLDEST_CONTAINERD if minor <= kubernetes.minor)
-    return f"{oldest[0]}.{oldest[1]} or newer" if found and found < oldest else ""
+def unmet_requirement(kubernetes: Version, containerd: str) -> str | None:
+    """Return the containerd versions that `kubernetes` needs, or None if `containerd` is one of them or is unknown."""
+    containerd_numbers = numbers(containerd)
+    oldest = max(version for since_minor, version in OLDEST_CONTAINERD if since_minor <= kubernetes.minor)
+    if not containerd_numbers or containerd_numbers >= oldest:
+        return None
+    major, minor = oldest
+    return f"{major}.{minor} or newer"
 
 
 def artifacts_of(part: Part, artifacts: Iterable[Artifact]) -> tuple[Artifact, ...]:
     """Return the artifacts of a part, or () if a required one is missing. The part's main binary is the first."""
-    found = {
-        artifact.name: artifact for artifact in artifacts if artifact.kind == ("cni" if part == "cni" else "runtime")
-    }
-    required = BINARIES.get(part, CNI_PLUGINS)
-    if not found.keys() >= set(required):
+    kind = "cni" if part == "cni" else "runtime"
+    required_names = CNI_PLUGINS if part == "cni" else BINARIES[part]
+    by_name = {artifact.name: artifact for artifact in artifacts if artifact.kind == kind}
+    if any(name not in by_name for name in required_names):
         return ()
-    return tuple(found.values()) if part == "cni" else tuple(found[name] for name in required)
+    if part == "cni":  # this includes the plugins that are not required
+        return tuple(by_name.values())
+    return tuple(by_name[name] for name in required_names)
 
 
 def version_of(part: Part, artifacts: Iterable[Artifact]) -> str:
     """Return the version of a part, such as "2.1.4", or "" if the artifacts do not include the part."""
-    return next((each.version.removeprefix("v") for each in artifacts_of(part, artifacts)), "")
+    part_artifacts = artifacts_of(part, artifacts)
+    if not part_artifacts:
+        return ""
+    return part_artifacts[0].version.removeprefix("v")

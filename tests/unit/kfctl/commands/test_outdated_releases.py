@@ -45,8 +45,8 @@ def test_warning(product: Product, version: str, today: str, warns: bool, monkey
 
 def test_the_defaults_are_not_outdated_and_every_minor_version_has_a_date() -> None:
     version = pinned(DEFAULT)
-    assert outdated.warning("Kubernetes", version) == ""
-    assert outdated.warning("containerd", rules(parse(version)).containerd) == ""
+    assert outdated.warning("Kubernetes", version) is None
+    assert outdated.warning("containerd", rules(parse(version)).containerd) is None
     assert [*outdated.END_OF_LIFE["Kubernetes"]] == [f"1.{minor}" for minor in PATCHES]
 
 

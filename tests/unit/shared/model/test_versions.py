@@ -41,7 +41,7 @@ def test_versions_before_the_table_are_refused(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["v1.29.0", "v1.29.0-rc.1", "v1.100.0", "3.5.16-0", "latest"])
 def test_other_text_is_not_called_too_old(text: str) -> None:
-    assert not_supported(text) == ""
+    assert not_supported(text) is None
 
 
 def test_versions_are_ordered() -> None:
