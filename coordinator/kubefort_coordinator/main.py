@@ -214,11 +214,8 @@ def describe_state(state_dir: Path) -> StoredState:
 def _describe_backup(arguments: argparse.Namespace) -> StoredState:
     """Unpack the backup that --backup names into the empty state directory, and describe it."""
     secret = _read_secret()
-    return asyncio.run(
-        restore_cluster.describe_backup(
-            arguments.state_dir, arguments.backup, arguments.s3_endpoint, arguments.downloads, secret, arguments.trusted
-        )
-    )
+    source = restore_cluster.BackupSource(arguments.backup, arguments.s3_endpoint, arguments.downloads)
+    return asyncio.run(restore_cluster.describe_backup(arguments.state_dir, source, secret, arguments.trusted))
 
 
 def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:

@@ -510,7 +510,7 @@ async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> 
 
     if arguments.drain is None or (arguments.force and _is_offline(coordinator, name)):
         return tuple(of_removal)
-    settings = arguments.drain.for_repair(arguments.force)
+    settings = arguments.drain.for_repair(is_repair=arguments.force)
     of_drain = await feature.blockers(coordinator, hooks.PlannedDrain((name,), settings, ends_pods=True))
     return (*of_drain, *of_removal)
 

@@ -184,7 +184,7 @@ def _is_too_new(database: Path) -> bool:
     return False
 
 
-def _is_rolled_back(directory: Path, upgrade_id: str) -> bool:
+def _is_rolled_back(directory: Path, upgrade_id: int) -> bool:
     """Return whether the agent's script has begun to roll back a self-upgrade on this host."""
     state_file = directory.parent / paths.self_upgrade(upgrade_id).name / "state"
     return state_file.exists() and state_file.read_text().startswith(("returning", "returned"))

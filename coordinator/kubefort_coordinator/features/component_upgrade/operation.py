@@ -53,7 +53,7 @@ def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tu
     version = arguments.version
     requested_at = coordinator.records.require_cluster().restarts.get(component, "")
     ahead = _ahead(arguments, coordinator)
-    settings = arguments.drain.for_repair(bool(ahead))
+    settings = arguments.drain.for_repair(is_repair=bool(ahead))
 
     def step(batch: rollout.Batch) -> list[Phase]:
         if component == "etcd" and not coordinator.publisher.spec(batch[0]).is_control_plane:
@@ -230,7 +230,7 @@ async def live_warnings(arguments: ComponentUpgradeArguments, coordinator: Coord
     planned = [name for batch in rollout.batches(resolved, coordinator) for name in batch]
     hosts = [] if component == "etcd" else ahead or planned
     drained = (name for name in hosts if component != "containerd" or runtimes.is_affected(coordinator, name, version))
-    settings = arguments.drain.for_repair(bool(ahead))
+    settings = arguments.drain.for_repair(is_repair=bool(ahead))
     kind = None if ahead else OPERATION_TYPE.name  # nothing that the upgrade has broken holds its rollback
     drain = hooks.PlannedDrain(
         tuple(drained), settings, maintenance=True, kind=kind, options=resolved, is_rollback=bool(ahead)

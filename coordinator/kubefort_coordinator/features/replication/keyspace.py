@@ -19,6 +19,8 @@ T = TypeVar("T")
 ABSENT = b""
 """The value of a key that does not exist."""
 
+_NO_LEASE = 0
+
 TIMEOUT_S = 1.5
 """Seconds per member. Short, so that a lease does not expire while a dead member is being tried."""
 
@@ -69,7 +71,7 @@ class Keyspace:
         only_if: Mapping[str, bytes],
         put: Mapping[str, bytes],
         delete: KeyRange | None = None,
-        lease: int | None = None,
+        lease: int = _NO_LEASE,
     ) -> bool:
         """Put and delete keys atomically, if the keys in `only_if` have these values. Return whether they did.
 

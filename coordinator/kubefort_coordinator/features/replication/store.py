@@ -29,7 +29,7 @@ def phases(to: StoreSetting) -> tuple[Phase, ...]:
     return (MigrateStore(to=to),)
 
 
-def alone(coordinator: Coordinator, *work: Phase) -> tuple[Phase, ...]:
+def with_single_coordinator(coordinator: Coordinator, *work: Phase) -> tuple[Phase, ...]:
     """Return `work`, which needs a single coordinator, between the phases that leave etcd and return to it.
 
     The operation must list LeaveEtcd in `repeated_phases`, because a controller returns to etcd after it has stopped.

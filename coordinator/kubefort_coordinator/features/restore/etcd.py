@@ -52,7 +52,7 @@ from kubefort_coordinator.features.backups.retention import BEFORE_RESTORE, next
 from kubefort_coordinator.features.backups.snapshot_contents import ca_digests
 from kubefort_coordinator.features.certificates.old_keys import DropOldCAs, ReencryptSecrets
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
-from kubefort_coordinator.features.replication.store import alone
+from kubefort_coordinator.features.replication.store import with_single_coordinator
 from kubefort_coordinator.features.replication.store_phases import DeleteOldState, LeaveEtcd
 
 LIVENESS_TIMEOUT_S = 60.0
@@ -427,7 +427,7 @@ def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase
         steps += after_snapshot(coordinator)
     if arguments.discard:
         steps.append(CopySnapshots())  # SaveCurrentData has added one
-    return (*checks, *alone(coordinator, *steps))
+    return (*checks, *with_single_coordinator(coordinator, *steps))
 
 
 def after_snapshot(coordinator: Coordinator) -> tuple[Phase, ...]:

@@ -34,7 +34,7 @@ from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Outcome, Ph
 from kubefort_coordinator.core.operations.upgrade.batched_updates import in_batches
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
-from kubefort_coordinator.features.replication.store import alone
+from kubefort_coordinator.features.replication.store import with_single_coordinator
 from kubefort_coordinator.features.replication.store_phases import LeaveEtcd
 from kubefort_coordinator.features.self_upgrade import packages
 from kubefort_coordinator.features.self_upgrade.packages import stored_packages
@@ -55,7 +55,7 @@ def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[P
     )
     planes = any(coordinator.records.require_host(name).role == CONTROL_PLANE for name in arguments.hosts)
     # An older coordinator may be unable to read what a newer one writes.
-    return alone(coordinator, *work) if planes else work
+    return with_single_coordinator(coordinator, *work) if planes else work
 
 
 def _coordinator_host(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]:

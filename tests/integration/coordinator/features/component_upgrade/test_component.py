@@ -94,7 +94,7 @@ async def test_an_upgrade_warns_about_what_would_be_out_of_support(
     await report_runtimes(running, ("w-1",))
     monkeypatch.setattr(outdated, "today", lambda: "2028-01-01")
     state = await upgrade(running, options())
-    (containerd,) = (each for each in state.warnings if outdated.warning("containerd", "1.7.24") in each)
+    (containerd,) = (each for each in state.warnings if str(outdated.warning("containerd", "1.7.24")) in each)
     assert (state.status, "w-1" in containerd, "w-2" in containerd) == ("succeeded", False, True)
     assert outdated.warning("Kubernetes", NEW) in state.warnings
 

@@ -248,7 +248,7 @@ async def test_commits_survive_the_loss_of_the_etcd_member_that_they_use(
             store.add_event(b"%d" % number)
             await asyncio.sleep(0)  # the commit is on its way
             if number == 10:
-                os.kill(three.processes[(1, 0, 2)[hosts.keys._index]].pid, signal.SIGKILL)
+                os.kill(three.processes[(1, 0, 2)[hosts.keys._endpoint_index]].pid, signal.SIGKILL)
             store.put("host", "a", b"%d" % number)
             await store.durable()
         successor = await hosts.leader()
