@@ -132,7 +132,7 @@ def test_an_interrupted_restore_leaves_no_state_that_could_start_unfenced(
     original: Coordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backup.write(original.directory, tmp_path / "file", PUBLIC)
-    monkeypatch.setattr(backup, "_supersede", lambda *_: 1 / 0)
+    monkeypatch.setattr(backup, "_supersede", lambda *_, **__: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
     monkeypatch.undo()
