@@ -95,14 +95,15 @@ class MoveCoordinator(Phase):
         remaining = [host for host in coordinator.hosts.control_planes("node") if host.name != self.host]
         leader_remains = any(host.address == coordinator.records.settings().address for host in remaining)
         if coordinator.store_kind == "etcd" and remaining and not leader_remains:
-            blockers = [host_health.health_blocker(coordinator, host.name) for host in remaining]
-            has_healthy_successor = any(not blocker for blocker in blockers)
+            checks = [host_health.health_blocker(coordinator, host.name) for host in remaining]
+            blockers = [blocker for blocker in checks if blocker]
+            has_healthy_successor = len(blockers) < len(remaining)
             if has_healthy_successor:
                 coordinator.memory(ReplicationMemory).resign.set()
                 return Wait("another coordinator to lead")
             if len(remaining) == 1:
                 # Leaving etcd now would keep the only copy of the state on the host that is removed.
-                return wait_for_all(blockers, 1.0)
+                return Wait(blockers[0], 1.0)
         if len(remaining) <= 1:
             return await LeaveEtcd().run(coordinator)
         return DONE
