@@ -29,7 +29,7 @@ def test_doctor_leads_back_to_a_healthy_cluster(case: Case) -> None:
 
 
 def test_a_missing_fix_is_a_dead_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hosts, "_works", lambda *_: False)
+    monkeypatch.setattr(hosts, "_is_healthy_anywhere", lambda *_: False)
     with pytest.raises(Violation) as caught:
         sequence.run(1, ["lose w1"])
     assert caught.value.kind == "dead end"
