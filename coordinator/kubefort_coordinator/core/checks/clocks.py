@@ -17,15 +17,16 @@ TOLERANCE_S = BACKDATED.total_seconds()
 """Clocks that differ by less accept each other's new certificates."""
 
 
-class Comparison(NamedTuple):
+class ClockComparison(NamedTuple):
     """The names of the connected hosts whose clocks are within TOLERANCE_S of the coordinator's, and of the others.
 
-    `own` is the host that shares the coordinator's clock, and so confirms nothing, unless it is the only host.
+    `coordinator_host` shares the coordinator's clock, and so confirms nothing. It is None if the coordinator runs on
+    none of the hosts, or on the only one, whose word must then do.
     """
 
     agree: list[str]
     differ: list[str]
-    own: str = ""
+    coordinator_host: str | None = None
 
     @property
     def disputed(self) -> bool:
@@ -34,28 +35,40 @@ class Comparison(NamedTuple):
 
     @property
     def confirmed(self) -> bool:
-        """Whether a host confirms the clock, and most do not contradict it. None connects if it is years ahead."""
-        return any(name != self.own for name in self.agree) and not self.disputed
+        """Whether another host confirms the clock, and most do not contradict it.
+
+        The lack of contradiction is not enough: if the clock is years ahead, no host can connect.
+        """
+        return any(name != self.coordinator_host for name in self.agree) and not self.disputed
 
 
-def compare(coordinator: Coordinator) -> Comparison:
+def compare(coordinator: Coordinator) -> ClockComparison:
     """Compare the clocks, as of each host's last report."""
     hosts = coordinator.records.hosts()
     address = coordinator.records.settings().address
-    found = Comparison([], [], next((host.name for host in hosts if host.address == address and len(hosts) > 1), ""))
+    coordinator_host = None
+    if len(hosts) > 1:
+        coordinator_host = next((host.name for host in hosts if host.address == address), None)
+
+    agree: list[str] = []
+    differ: list[str] = []
     for host in hosts:
         session = coordinator.sessions.session(host.name)
-        if session.connections and session.is_current and session.status and session.status.facts.time:
-            agrees = abs(session.status.facts.time - session.last_seen) <= TOLERANCE_S
-            (found.agree if agrees else found.differ).append(host.name)
-    return found
+        if not session.connections or not session.is_current or not session.status or not session.status.facts.time:
+            continue
+        if abs(session.status.facts.time - session.last_seen) <= TOLERANCE_S:
+            agree.append(host.name)
+        else:
+            differ.append(host.name)
+    return ClockComparison(agree, differ, coordinator_host)
 
 
 def require_undisputed(coordinator: Coordinator, action: str) -> None:
     """Raise Refused if most connected hosts contradict the coordinator's clock. `action` completes "cannot"."""
-    if (found := compare(coordinator)).disputed:
+    comparison = compare(coordinator)
+    if comparison.disputed:
         raise Refused(
             f"cannot {action}: the coordinator's clock differs by more than {TOLERANCE_S / 60:.0f} minutes from "
-            f"those of most hosts ({format_names(found.differ)})",
+            f"those of most hosts ({format_names(comparison.differ)})",
             "run `kfctl doctor`, and correct the clocks that are wrong",
         )

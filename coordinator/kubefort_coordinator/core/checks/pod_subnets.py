@@ -20,7 +20,11 @@ def capacities(cluster: Cluster) -> dict[str, int]:
     if not allocates_pod_cidrs(cluster.component("kube-controller-manager")):
         return {}
     prefixes = node_prefixes(cluster)
-    return {str(subnet): 1 << max(prefixes[subnet.version] - subnet.prefixlen, 0) for subnet in subnets}
+    host_counts = {}
+    for subnet in subnets:
+        host_bits = max(prefixes[subnet.version] - subnet.prefixlen, 0)
+        host_counts[str(subnet)] = 2**host_bits
+    return host_counts
 
 
 def checks(cluster: Cluster, hosts: int) -> list[Check]:

@@ -30,6 +30,7 @@ class UptimeWatch:
     """
 
     def __init__(self) -> None:
+        # (pod UID, restart count) -> when that run was first seen ready. A restart thus starts from 0 again.
         self._ready_since: dict[tuple[str, int], float] = {}
 
     def observe(self, pods: Iterable[PodView], now: float) -> health.Uptimes:
@@ -68,7 +69,8 @@ def with_ignored_workloads(drain: DrainSettings, gate: GateSettings) -> DrainSet
     return replace(drain, ignored_workloads=(*drain.ignored_workloads, *gate.ignored_workloads))
 
 
-def _kind(coordinator: Coordinator) -> str:
+def _running_kind(coordinator: Coordinator) -> str:
+    """Return the kind of the running rollout, which is the key of its records; or "", which no rollout has."""
     running = running_rollout(coordinator)
     return running.state.kind if running else ""
 
@@ -78,18 +80,18 @@ def _kind(coordinator: Coordinator) -> str:
 
 def stakes(coordinator: Coordinator) -> BatchStakes:
     """Return what is at stake in the running rollout. It is empty before the first batch."""
-    kind = _kind(coordinator)
+    kind = _running_kind(coordinator)
     return STAKES_TABLE.get(coordinator.records, kind) or BatchStakes(kind)
 
 
 def baseline(coordinator: Coordinator) -> WorkloadBaseline | None:
     """Return the baseline of the running rollout, or None before the first batch."""
-    return BASELINE_TABLE.get(coordinator.records, _kind(coordinator))
+    return BASELINE_TABLE.get(coordinator.records, _running_kind(coordinator))
 
 
 def forget(coordinator: Coordinator) -> None:
     """Delete the records of the running rollout."""
-    kind = _kind(coordinator)
+    kind = _running_kind(coordinator)
     STAKES_TABLE.delete(coordinator.records, kind)
     BASELINE_TABLE.delete(coordinator.records, kind)
 
@@ -99,12 +101,12 @@ def start_again(coordinator: Coordinator) -> None:
 
     Otherwise the workloads that it broke would count as broken before, and a second try would break the other hosts.
     """
-    kind = _kind(coordinator)
+    kind = _running_kind(coordinator)
     STAKES_TABLE.delete(coordinator.records, kind)
-    before = BASELINE_TABLE.get(coordinator.records, kind)
+    old_baseline = BASELINE_TABLE.get(coordinator.records, kind)
     # The baseline of a rollback has no stable workloads, so neither uptimes nor restarts would count.
-    if before is not None and before.stable and has_just_stopped(coordinator, kind):
-        BASELINE_TABLE.put(coordinator.records, replace(before, proven=()))  # this one may bring another change
+    if old_baseline is not None and old_baseline.stable and has_just_stopped(coordinator, kind):
+        BASELINE_TABLE.put(coordinator.records, replace(old_baseline, proven=()))  # this one may bring another change
     else:
         BASELINE_TABLE.delete(coordinator.records, kind)
 
@@ -115,44 +117,56 @@ def has_just_stopped(coordinator: Coordinator, kind: str) -> bool:
     ended = [state for state in states if state.kind == kind and state.status not in ("running", "queued")]
     if not ended:
         return False
-    return ended[-1].status in ("paused", "failed") and abs(coordinator.clock() - ended[-1].ended) < CONTINUE_S
+    last = ended[-1]
+    return last.status in ("paused", "failed") and abs(coordinator.clock() - last.ended) < CONTINUE_S
 
 
 async def record(
     coordinator: Coordinator, view: View, batch: Sequence[str], *, everywhere: bool, is_rollback: bool
 ) -> None:
-    """Record what is at stake in the next batch. Before the first one, also record the baseline."""
+    """Record which ready pods the next batch can affect. Before the first batch, also record the baseline.
+
+    With `everywhere`, it can affect the pods of all nodes.
+    """
     now = coordinator.clock()
-    view = await reader.with_owners(coordinator.kubernetes(), view, filter(health.can_change, view.by_owner))
-    last = stakes(coordinator)
-    visited = tuple(dict.fromkeys((*last.visited, *batch)))
-    new = BatchStakes(last.kind, batch=tuple(batch), visited=visited, everywhere=everywhere, is_rollback=is_rollback)
-    before = baseline(coordinator)
-    if before is None or (last.is_rollback and not is_rollback):  # an upgrade can follow a rollback that has stopped
-        before = health.take_baseline(view, last.kind, now, is_repair=is_rollback)
-    elif not last.batch:  # this attempt continues a baseline, and other workloads may have become stable since
-        before = health.with_stable_workloads(view, before, now)
-    before = health.without_failing(view, before, now)
-    changed = {host: restarts for host, restarts in before.changed.items() if host not in batch}
+    changeable_owners = [owner for owner in view.by_owner if health.can_change(owner)]
+    view = await reader.with_owners(coordinator.kubernetes(), view, changeable_owners)
+    previous_batch = stakes(coordinator)
+    visited = tuple(dict.fromkeys((*previous_batch.visited, *batch)))
+    next_batch = BatchStakes(
+        previous_batch.kind, batch=tuple(batch), visited=visited, everywhere=everywhere, is_rollback=is_rollback
+    )
+
+    workloads = baseline(coordinator)
+    follows_stopped_rollback = previous_batch.is_rollback and not is_rollback
+    if workloads is None or follows_stopped_rollback:
+        workloads = health.take_baseline(view, previous_batch.kind, now, is_repair=is_rollback)
+    elif not previous_batch.batch:
+        # This attempt continues an earlier baseline, and other workloads may have become stable since.
+        workloads = health.with_stable_workloads(view, workloads, now)
+    workloads = health.without_failing(view, workloads, now)
+
+    # A host that is changed again counts as changed only after this batch.
+    changed = {host: restarts for host, restarts in workloads.changed.items() if host not in batch}
     with coordinator.records.transaction():
-        STAKES_TABLE.put(coordinator.records, health.take_stakes(view, new, now))
-        BASELINE_TABLE.put(coordinator.records, replace(before, changed=changed))
+        STAKES_TABLE.put(coordinator.records, health.take_stakes(view, next_batch, now))
+        BASELINE_TABLE.put(coordinator.records, replace(workloads, changed=changed))
 
 
 def note_changed(coordinator: Coordinator, hosts: Iterable[str]) -> None:
     """Record that these hosts have been changed, and may still be booting."""
-    before = baseline(coordinator)
-    if before is not None:
-        booting = {host: None for host in hosts if host not in before.changed}
-        BASELINE_TABLE.put(coordinator.records, replace(before, changed=before.changed | booting))
+    workloads = baseline(coordinator)
+    if workloads is not None:
+        booting = {host: None for host in hosts if host not in workloads.changed}
+        BASELINE_TABLE.put(coordinator.records, replace(workloads, changed=workloads.changed | booting))
 
 
 def note_recovered(coordinator: Coordinator, view: View) -> None:
     """Record that the changed hosts have booted, and that the pods of the last batch have been replaced."""
-    before = baseline(coordinator)
-    if before is not None:
+    workloads = baseline(coordinator)
+    if workloads is not None:
         with coordinator.records.transaction():
-            BASELINE_TABLE.put(coordinator.records, health.after_boot(view, before))
+            BASELINE_TABLE.put(coordinator.records, health.after_boot(view, workloads))
             STAKES_TABLE.put(coordinator.records, health.after_recovery(view, stakes(coordinator)))
 
 
@@ -163,36 +177,46 @@ async def waits(coordinator: Coordinator, view: View, next_batch: Collection[str
     """Return workload -> what the gate waits for, for each workload that the rollout has to account for."""
     gate = settings(coordinator)
     at_stake = stakes(coordinator)
-    before = baseline(coordinator) or WorkloadBaseline(at_stake.kind)
-    before = health.without_failing(view, before, coordinator.clock())
+    workloads = baseline(coordinator) or WorkloadBaseline(at_stake.kind)
+    workloads = health.without_failing(view, workloads, coordinator.clock())
     view = health.without_ignored(view, gate)
 
-    short = health.short_stakes(view, at_stake, gate)
-    restarted = health.restarted_pods(view, before, next_batch)
-    owners = [*(stake.owner for stake in short), *(pod.owner for pod in restarted if health.can_change(pod.owner))]
+    short_of_pods = health.short_stakes(view, at_stake, gate)
+    restarted = health.restarted_pods(view, workloads, next_batch)
+    owners = [stake.owner for stake in short_of_pods]
+    owners += [pod.owner for pod in restarted if health.can_change(pod.owner)]
     view = await reader.with_owners(coordinator.kubernetes(), view, owners)
+
     uptimes = coordinator.memory(UptimeWatch).observe(restarted, coordinator.monotonic())
-    return health.missing(view, at_stake, short) | health.restarting(view, before, restarted, uptimes, gate)
+    missing_waits = health.missing(view, at_stake, short_of_pods)
+    restart_waits = health.restarting(view, workloads, restarted, uptimes, gate)
+    return missing_waits | restart_waits
 
 
 async def left_by_stopped_rollout(coordinator: Coordinator, view: View, kind: str, gate: GateSettings) -> list[str]:
     """Return what a new attempt of a stopped rollout would wait for, because of what the stopped one has changed."""
-    before = BASELINE_TABLE.get(coordinator.records, kind)
+    workloads = BASELINE_TABLE.get(coordinator.records, kind)
     upgrade = coordinator.records.require_cluster().upgrade
-    continues_upgrade = kind == "upgrade" and upgrade is not None and not upgrade.done  # even after an abort
-    if before is None or "pods" in gate.ignored or not (continues_upgrade or has_just_stopped(coordinator, kind)):
+    if workloads is None or "pods" in gate.ignored:
         return []
+    continues_upgrade = kind == "upgrade" and upgrade is not None and not upgrade.done  # even after an abort
+    if not continues_upgrade and not has_just_stopped(coordinator, kind):
+        return []
+
     now = coordinator.clock()
     at_stake = BatchStakes(kind)
     if continues_upgrade:  # any other new attempt counts the ready pods again; see `start_again`
         at_stake = STAKES_TABLE.get(coordinator.records, kind) or at_stake
-    before = health.without_failing(view, before, now)
+    workloads = health.without_failing(view, workloads, now)
     view = health.without_ignored(view, gate)
 
-    short = health.short_stakes(view, at_stake, gate)
-    pods = [*health.restarted_pods(view, before, ()), *health.moved_pods(view, before, before.changed)]
-    failing = [pod for pod in pods if not pod.is_ready or health.is_crash_looping(pod, now)]
-    owners = [*(stake.owner for stake in short), *(pod.owner for pod in failing)]
+    short_of_pods = health.short_stakes(view, at_stake, gate)
+    restarted = health.restarted_pods(view, workloads, batch=())
+    moved = health.moved_pods(view, workloads, workloads.changed)
+    failing = [pod for pod in restarted + moved if not pod.is_ready or health.is_crash_looping(pod, now)]
+    owners = [stake.owner for stake in short_of_pods] + [pod.owner for pod in failing]
     view = await reader.with_owners(coordinator.kubernetes(), view, owners)
-    unproven = health.judge_uptimes(view, before, failing, {}, gate).waits
-    return list((health.missing(view, at_stake, short) | unproven).values())
+
+    uptime_waits = health.judge_uptimes(view, workloads, failing, uptimes={}, gate=gate).waits
+    missing_waits = health.missing(view, at_stake, short_of_pods)
+    return list((missing_waits | uptime_waits).values())

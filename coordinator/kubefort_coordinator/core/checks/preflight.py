@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
+from typing import NamedTuple
 
 import msgspec
 from kubefort import findings
@@ -35,16 +36,28 @@ UNANSWERED = Check(
     "Preflight", "warning", "the agent did not finish the checks in time; they run again before the host is upgraded"
 )
 
-Found = tuple[str, Check]
-"""A host's name, and a check that it did not pass."""
+_UNANSWERED_ERROR = Check(
+    "Preflight",
+    "error",
+    "the agent did not finish the checks in time",
+    "run `journalctl -u kubefort-agent` on the host",
+)
+
+
+class HostCheck(NamedTuple):
+    """A host's name, and a check that it did not pass."""
+
+    host: str
+    check: Check
 
 
 def check_clock(host: str, host_time: float, coordinator_time: float) -> None:
     """Raise Refused if a host's clock differs from the coordinator's by more than MAX_SKEW_S."""
     offset = host_time - coordinator_time
     if abs(offset) > MAX_SKEW_S:
+        direction = "ahead of" if offset > 0 else "behind"
         raise Refused(
-            f"the clock of {host} is {abs(offset):.0f} s {'ahead of' if offset > 0 else 'behind'} the coordinator's",
+            f"the clock of {host} is {abs(offset):.0f} s {direction} the coordinator's",
             "synchronize the clock, for example with `systemctl restart systemd-timesyncd` or chrony",
         )
 
@@ -64,36 +77,50 @@ def clock(coordinator: Coordinator, host: str) -> list[Check]:
 def product_uuid(coordinator: Coordinator, host: str) -> list[Check]:
     """Check for cloned virtual machines, which some storage and network plugins mistake for a single host."""
     record = coordinator.records.require_host(host)
-    own = record.facts.product_uuid.lower()
-    others = (
-        each for each in coordinator.records.similar_hosts(host, record.address, record.facts) if each.name != host
-    )
-    duplicates = [each.name for each in others if own and each.facts.product_uuid.lower() == own]
+    uuid = record.facts.product_uuid.lower()
+    if not uuid:
+        return []
+    duplicates = [
+        similar.name
+        for similar in coordinator.records.similar_hosts(host, record.address, record.facts)
+        if similar.name != host and similar.facts.product_uuid.lower() == uuid
+    ]
     if not duplicates:
         return []
     hint = "give each virtual machine a unique UUID; with libvirt, run `virsh edit MACHINE`"
-    return [Check("ProductUUID", "warning", f"product_uuid {own} is also used by {', '.join(duplicates)}", hint)]
+    return [Check("ProductUUID", "warning", f"product_uuid {uuid} is also used by {', '.join(duplicates)}", hint)]
 
 
 def subnet_mask(coordinator: Coordinator, host: str) -> list[Check]:
     """Check that a host and the control plane agree on whether they share a subnet. Otherwise they need the tunnel."""
-
-    def subnet(record: HostRecord) -> str:
-        status = coordinator.sessions.session(record.name).status
-        networks = status.facts.networks if status else ()
-        return next((network for network in networks if _is_in(record.address, network)), "")
-
     record = coordinator.records.require_host(host)
-    own = subnet(record) if coordinator.records.require_cluster().cluster.pod_network == "routed" else ""
-    for other in coordinator.records.control_plane_hosts() if own else ():
-        if (theirs := subnet(other)) and _is_in(other.address, own) != _is_in(record.address, theirs):
-            message = f"the subnet {own} overlaps {theirs} of {other.name}, so only one host reaches the other directly"
+    if coordinator.records.require_cluster().cluster.pod_network != "routed":
+        return []
+    subnet = _subnet_of(coordinator, record)
+    if subnet is None:
+        return []
+    for plane in coordinator.records.control_plane_hosts():
+        plane_subnet = _subnet_of(coordinator, plane)
+        if plane_subnet is None:
+            continue
+        reaches_plane_directly = _is_in(plane.address, subnet)
+        is_reached_directly = _is_in(record.address, plane_subnet)
+        if reaches_plane_directly != is_reached_directly:
+            overlap = f"the subnet {subnet} overlaps {plane_subnet} of {plane.name}"
+            message = f"{overlap}, so only one host reaches the other directly"
             return [Check("SubnetMask", "warning", message, "give both addresses the network's prefix length")]
     return []
 
 
+def _subnet_of(coordinator: Coordinator, host: HostRecord) -> str | None:
+    """Return the network of a host's address, or None if the host has not reported it."""
+    status = coordinator.sessions.session(host.name).status
+    networks = status.facts.networks if status else ()
+    return next((network for network in networks if _is_in(host.address, network)), None)
+
+
 def _is_in(address: str, network: str) -> bool:
-    with contextlib.suppress(ValueError):  # the host reported the network
+    with contextlib.suppress(ValueError):  # the network is as the host reported it, and may be malformed
         return bool(network_of(address, (network,)))
     return False
 
@@ -112,7 +139,7 @@ def checks(coordinator: Coordinator, host: str) -> list[Check] | None:
     if status is None or status.observed_generation < spec.generation or status.preflight is None:
         return None
     compared = [check for compare in COMPARISONS.values() for check in compare(coordinator, host)]
-    return [each.unless_ignored(spec.ignored_checks) for each in (*status.preflight, *compared)]
+    return [check.unless_ignored(spec.ignored_checks) for check in (*status.preflight, *compared)]
 
 
 async def of_members(
@@ -123,46 +150,61 @@ async def of_members(
     *,
     total_s: float = TOTAL_TIMEOUT_S,
     final: bool = False,
-) -> list[Found]:
+) -> list[HostCheck]:
     """Check the connected nodes that do not run `version` yet, AT_ONCE at a time. Ignored errors become warnings.
 
-    A worker that has not answered in its time, or after `total_s` seconds, gets the warning UNANSWERED. That is an
-    error for a control-plane host, and with `final` for every host.
+    A worker that has not answered in its time, or after `total_s` seconds, gets the warning UNANSWERED. That is
+    an
+    error for a control-plane host, and with `final` for every host. `among` limits the hosts; by default, all
+    members.
     """
     hosts = coordinator.hosts.members() if among is None else among
-    hosts = [host for host in hosts if coordinator.sessions.session(host.name).connections]
-    due = {host.name: host for host in hosts if not coordinator.hosts.has_version(host.name, version)}
-    required = {name for name, host in due.items() if final or host.role == CONTROL_PLANE}
+    connected = [host for host in hosts if coordinator.sessions.session(host.name).connections]
+    outdated = {host.name: host for host in connected if not coordinator.hosts.has_version(host.name, version)}
+    must_answer = {name for name, host in outdated.items() if final or host.role == CONTROL_PLANE}
 
     def ask(name: str) -> Awaitable[tuple[Check, ...]]:
-        return _ask(coordinator, due[name], version, RESPONSE_TIMEOUT_S if name in required else WORKER_TIMEOUT_S)
+        timeout = RESPONSE_TIMEOUT_S if name in must_answer else WORKER_TIMEOUT_S
+        return _run_upgrade_checks(coordinator, outdated[name], version, timeout)
 
-    order = sorted(due, key=lambda name: name not in required)
+    # The hosts that must answer are asked first, so that the total time cannot run out for them.
+    order = sorted(outdated, key=lambda name: name not in must_answer)
     answers = await fan_out(order, ask, timeout=None, at_once=AT_ONCE, total=None if final else total_s)
     for error in answers.failures.values():
         if not isinstance(error, TimeoutError):
             raise error
-    message = "the agent did not finish the checks in time"
-    hint = "run `journalctl -u kubefort-agent` on the host"
-    found: list[Found] = []
-    for name, host in due.items():
-        status = coordinator.sessions.session(name).status
-        silence = Check("Preflight", "error", message, hint)
-        answer = answers.results.get(name, (silence if name in required else UNANSWERED,))
-        own = dict.fromkeys((*(status.warnings if status else ()), *clock(coordinator, name), *answer))
-        skipped = (*coordinator.publisher.spec(host.name).ignored_checks, *ignored) if own else ()
-        found += ((name, check.unless_ignored(skipped)) for check in own)
-    return found
+
+    host_checks: list[HostCheck] = []
+    for name in outdated:
+        unanswered = _UNANSWERED_ERROR if name in must_answer else UNANSWERED
+        answer = answers.results.get(name, (unanswered,))
+        host_checks += _all_checks_of_member(coordinator, name, answer, ignored)
+    return host_checks
 
 
-async def _ask(coordinator: Coordinator, host: HostRecord, version: str, timeout: float) -> tuple[Check, ...]:
+def _all_checks_of_member(
+    coordinator: Coordinator, name: str, answer: tuple[Check, ...], ignored: tuple[str, ...]
+) -> list[HostCheck]:
+    """Combine a host's answer with its standing warnings and its clock skew. Ignored errors become warnings."""
+    status = coordinator.sessions.session(name).status
+    standing_warnings = status.warnings if status else ()
+    unique_checks = dict.fromkeys((*standing_warnings, *clock(coordinator, name), *answer))
+    if not unique_checks:
+        return []
+    all_ignored = (*coordinator.publisher.spec(name).ignored_checks, *ignored)
+    return [HostCheck(name, check.unless_ignored(all_ignored)) for check in unique_checks]
+
+
+async def _run_upgrade_checks(
+    coordinator: Coordinator, host: HostRecord, version: str, timeout: float
+) -> tuple[Check, ...]:
     """Run the checks on one node."""
     cluster = coordinator.records.require_cluster().cluster
     artifacts = artifacts_for(cluster, host, coordinator.publisher.artifacts(version, host))
     return await coordinator.questions.preflight.ask(host.name, Upgrade(version, artifacts, "artifacts"), timeout)
 
 
-async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[Found]:
+async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[HostCheck]:
     """Check on every control-plane host that it can serve `vip`. Raises TimeoutError if one does not answer.
 
     The hints are left out, because they are for `kfctl init`.
@@ -173,47 +215,54 @@ async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[Found]
     )
     for error in answers.failures.values():
         raise error
-    return [
-        (name, msgspec.structs.replace(check, hint="").unless_ignored(coordinator.publisher.spec(name).ignored_checks))
-        for name in names
-        for check in answers.results[name]
-    ]
+    host_checks = []
+    for name in names:
+        for check in answers.results[name]:
+            ignored = coordinator.publisher.spec(name).ignored_checks
+            without_hint = msgspec.structs.replace(check, hint="")
+            host_checks.append(HostCheck(name, without_hint.unless_ignored(ignored)))
+    return host_checks
 
 
 async def of_settings(
-    coordinator: Coordinator, what: str, settings: Mapping[str, Bgp | ServiceLoadBalancer | tuple[str, ...]]
-) -> list[Found]:
-    """Check that each host can use its new settings or kernel modules. A silent one gets the warning `what`."""
+    coordinator: Coordinator, check_name: str, settings: Mapping[str, Bgp | ServiceLoadBalancer | tuple[str, ...]]
+) -> list[HostCheck]:
+    """Check that each host can use its new settings or kernel modules.
+
+    A host that does not answer gets a warning with the name `check_name`.
+    """
 
     def ask(name: str) -> Awaitable[tuple[Check, ...]]:
         return coordinator.questions.preflight.ask(name, settings[name], WORKER_TIMEOUT_S)
 
     connected = [name for name in settings if coordinator.sessions.session(name).connections]
     answers = await fan_out(connected, ask, timeout=None, at_once=AT_ONCE, total=TOTAL_TIMEOUT_S)
-    silence = (Check(what, "warning", "not checked, because the agent did not answer"),)
-    return [
-        (name, check.unless_ignored(coordinator.publisher.spec(name).ignored_checks))
-        for name in settings
-        for check in answers.results.get(name, silence)
-    ]
+    unanswered = Check(check_name, "warning", "not checked, because the agent did not answer")
+    host_checks = []
+    for name in settings:
+        for check in answers.results.get(name, (unanswered,)):
+            ignored = coordinator.publisher.spec(name).ignored_checks
+            host_checks.append(HostCheck(name, check.unless_ignored(ignored)))
+    return host_checks
 
 
-def by_check(found: Iterable[Found]) -> dict[Check, list[str]]:
+def by_check(host_checks: Iterable[HostCheck]) -> dict[Check, list[str]]:
     """Group the hosts by finding."""
     hosts: dict[Check, list[str]] = {}
-    for host, check in found:
+    for host, check in host_checks:
         hosts.setdefault(check, []).append(host)
     return hosts
 
 
-def report(found: Iterable[Found]) -> str:
+def report(host_checks: Iterable[HostCheck]) -> str:
     """Format errors, then warnings. Each finding appears once, with its hosts and with its hint below it."""
-    hosts = by_check(found)
+    hosts_by_check = by_check(host_checks)
     lines = []
     for severity in ("error", "warning"):
-        matching = {check: names for check, names in hosts.items() if check.severity == severity}
+        matching = {check: names for check, names in hosts_by_check.items() if check.severity == severity}
         if matching:
-            lines.append(f"{len(matching)} {severity}{'s' if len(matching) > 1 else ''}:")
+            noun = f"{severity}s" if len(matching) > 1 else severity
+            lines.append(f"{len(matching)} {noun}:")
         for check, names in islice(matching.items(), MAX_FINDINGS):
             lines.append(f"  {format_names(names, 50)}: " + findings.describe(check, names[0], "\n    "))
         if len(matching) > MAX_FINDINGS:

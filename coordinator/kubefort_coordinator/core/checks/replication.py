@@ -28,34 +28,36 @@ def wanted(coordinator: Coordinator) -> bool:
     if record is None or not record.bootstrapped or not record.cluster.may_replicate:
         return False
     is_large = len(coordinator.hosts.control_planes("enrolled")) >= MIN_CONTROL_PLANES
-    return is_large or record.cluster.store == "etcd" or bool(record.store_epoch)
+    is_replicated_already = bool(record.store_epoch)
+    return is_large or record.cluster.store == "etcd" or is_replicated_already
 
 
-def blocker(coordinator: Coordinator) -> str:
-    """Return what must happen before the state can move to etcd, completing "waiting for ...", or ""."""
-    planes = coordinator.hosts.control_planes("node")
-    if len(planes) < MIN_CONTROL_PLANES:
-        return f"{MIN_CONTROL_PLANES} control-plane hosts (found {len(planes)})"
-    if coordinator.records.settings().address not in [host.address for host in planes]:
+def blocker(coordinator: Coordinator) -> str | None:
+    """Return what must happen before the state can move to etcd, completing "waiting for ...", or None."""
+    control_planes = coordinator.hosts.control_planes("node")
+    if len(control_planes) < MIN_CONTROL_PLANES:
+        return f"{MIN_CONTROL_PLANES} control-plane hosts (found {len(control_planes)})"
+    if coordinator.records.settings().address not in [host.address for host in control_planes]:
         return "the coordinator to run on a control-plane host"
     if coordinator.records.are_operators_unconfirmed():  # with several coordinators, root can get no key that acts
         return "root to confirm the restored operators with `kfctl restore`"
-    stacked = not coordinator.records.require_cluster().cluster.external_etcd
-    for host in planes:
+    has_stacked_etcd = not coordinator.records.require_cluster().cluster.external_etcd
+    for host in control_planes:
         if coordinator.sessions.session(host.name).connections <= 0:
             return f"the agent on {host.name} to connect"
-        if stacked and host.etcd is None:
+        if has_stacked_etcd and host.etcd is None:
             return f"{host.name} to rejoin etcd"
         # An older coordinator may be unable to read what a newer one writes.
         if host.self_upgrade is not None or coordinator.sessions.version_of(host.name) != kubefort.__version__:
             return f"{host.name} to run Kubefort {kubefort.__version__}"
-    return ""
+    return None
 
 
 def warnings(cluster: Cluster, planes: Mapping[str, str]) -> Iterator[str]:
     """Yield what to tell an operator who gives a cluster these control-plane hosts (address or name → name)."""
-    if len(planes) > 1 and (depends := on_one_host(cluster, planes)):
-        yield f"{depends}; to survive its loss, set `vip`, or `loadBalancer: external`, with `kfctl apply`"
+    dependency = on_one_host(cluster, planes) if len(planes) > 1 else None
+    if dependency:
+        yield f"{dependency}; to survive its loss, set `vip`, or `loadBalancer: external`, with `kfctl apply`"
     if len(planes) >= MIN_CONTROL_PLANES and cluster.may_replicate:
         yield f"{notice(list(planes.values()))}; to keep one coordinator, set `store: sqlite` with `kfctl config edit`"
 
@@ -66,35 +68,44 @@ def join_addresses(coordinator: Coordinator) -> list[str]:
     Until the other control-plane hosts are known, the API's address stands for them: `kfctl join` asks there.
     """
     record = coordinator.records.cluster()
-    found = [coordinator.records.settings().address]
+    addresses = [coordinator.records.settings().address]
     if record is not None and record.bootstrapped and record.cluster.may_replicate:
-        planes = [plane.address for plane in coordinator.hosts.control_planes("node")]
-        found += planes
-        host, port = split_endpoint(record.cluster.endpoint)
-        shared = record.cluster.vip.address if record.cluster.vip else host if port == API_PORT else ""
-        found += [shared] if shared and len(planes) < MIN_CONTROL_PLANES else []
-    return list(dict.fromkeys(found))
+        control_planes = coordinator.hosts.control_planes("node")
+        addresses += [plane.address for plane in control_planes]
+        api_address = _api_address(record.cluster)
+        if api_address and len(control_planes) < MIN_CONTROL_PLANES:
+            addresses.append(api_address)
+    return list(dict.fromkeys(addresses))
+
+
+def _api_address(cluster: Cluster) -> str | None:
+    """Return the virtual IP, or else the endpoint's host if it uses the API servers' own port, or else None."""
+    host, port = split_endpoint(cluster.endpoint)
+    if cluster.vip:
+        return cluster.vip.address
+    return host if port == API_PORT else None
 
 
 async def copied(coordinator: Coordinator) -> list[str]:
     """Wait until the other coordinators have the bundles. Return the hosts that may not have them, and copy later."""
     record = coordinator.records.cluster()
-    own = coordinator.records.settings().address
-    planes = coordinator.hosts.control_planes("node") if record is not None and record.store_epoch else []
-    names = [plane.name for plane in planes if plane.address != own]
+    leader_address = coordinator.records.settings().address
+    is_replicated = record is not None and bool(record.store_epoch)
+    planes = coordinator.hosts.control_planes("node") if is_replicated else []
+    standbys = [plane.name for plane in planes if plane.address != leader_address]
     sessions = coordinator.sessions
 
     def is_copying(name: str) -> bool:
         status = sessions.session(name).status
         if status is None or not sessions.session(name).connections or coordinator.hosts.is_paused(name):
             return False
-        is_working = any(each.reason in (reasons.COMPARING, reasons.APPLYING) for each in status.pending)
+        is_working = any(resource.reason in (reasons.COMPARING, reasons.APPLYING) for resource in status.pending)
         return is_working or status.observed_generation < coordinator.publisher.generation(name)
 
-    async def wait() -> None:
-        while any(map(is_copying, names)):
+    async def wait_for_copies() -> None:
+        while any(map(is_copying, standbys)):
             await coordinator.changed.wait(coordinator.changed.count, 1.0)
 
     with contextlib.suppress(TimeoutError):
-        await within(COPY_TIMEOUT_S, wait())
-    return [name for name in names if sessions.not_converged(name, coordinator.publisher.generation(name))]
+        await within(COPY_TIMEOUT_S, wait_for_copies())
+    return [name for name in standbys if sessions.not_converged(name, coordinator.publisher.generation(name))]

@@ -7,6 +7,7 @@ So a host has failed if a component keeps exiting although everything that it ne
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.status import Condition, NodeStatus
@@ -23,54 +24,95 @@ START_ORDER = ("containerd", "kubelet", "etcd", "kube-apiserver")
 """Each of these components may need the ones before it. Any other component may need all of them."""
 
 
+class _StartupState(NamedTuple):
+    """How far a host has come: its unhealthy components, and the next resource that it must apply, if any."""
+
+    unhealthy: frozenset[str]
+    next_resource: str | None
+
+
 @dataclass
 class StartupWatch:
-    """What one host has reported since a change. Times are monotonic seconds."""
+    """What one host has reported since a change. Times are monotonic seconds.
 
-    _states: set[object] = field(default_factory=set)
-    _progress: float | None = None
-    _counts: dict[str, int] = field(default_factory=dict)
-    _restarts: dict[str, list[float]] = field(default_factory=dict)
+    Attributes:
+        _seen_states: Only a state that is not among these is progress, so that a loop is none.
+        _last_progress: None while the clock is stopped, because nothing is known.
+        _restart_counts: Component → the restart count against which its next report is compared.
+        _restart_times: Component → when it was seen to have restarted.
+    """
 
-    def failure(self, status: NodeStatus | None, waiting_for: str, now: float) -> str:
-        """Take a report of a host that is not healthy yet, and return why it has failed, or "" to keep waiting.
+    _seen_states: set[_StartupState] = field(default_factory=set)
+    _last_progress: float | None = None
+    _restart_counts: dict[str, int] = field(default_factory=dict)
+    _restart_times: dict[str, list[float]] = field(default_factory=dict)
+
+    def observe(self, status: NodeStatus | None, waiting_for: str, now: float) -> str | None:
+        """Take a report of a host that is not healthy yet, and return why it has failed, or None to keep waiting.
 
         `status` is None if nothing is known about the host in its new state. That time does not count.
         """
         if status is None:
-            self._progress = None
-            return ""
-        unhealthy = sorted((condition for condition in status.conditions if not condition.ok), key=_rank)
-        causes = [each for each in unhealthy if _rank(each) == _rank(unhealthy[0])]
+            self._last_progress = None
+            return None
+        causes = _root_causes(status)
         if causes and all(cause.unknown for cause in causes):  # the agent reports a failure if the timeouts persist
-            self._progress = None
-            return ""
-        counts = self._counts
-        self._counts = {k: v for k, v in self._counts.items() if _is_ok(status, k)}
-        for each in causes:
-            signature = explain(each.name, each.log)
-            if each.restarts is None or (signature is not None and signature.indirect):
-                continue
-            self._counts[each.name] = each.restarts
-            times = self._restarts.setdefault(each.name, [])
-            if each.restarts > counts.get(each.name, each.restarts):
-                times.append(now)
-            if len(times) >= MIN_RESTARTS and times[-1] - times[0] >= CRASH_LOOP_S:
-                return f"{each.name} keeps exiting{_explanation(each)}"
-        first = status.pending[0] if status.pending else None
-        state = (frozenset(each.name for each in unhealthy), first and first.resource)
-        working = first is not None and first.reason in (reasons.APPLYING, reasons.COMPARING)  # each step has a timeout
-        if self._progress is None or working or state not in self._states:
-            self._progress = now
-        self._states.add(state)
-        if now - self._progress < STALLED_S:
-            return ""
-        if causes and not first:
+            self._last_progress = None
+            return None
+
+        if crashing := self._track_restarts(status, causes, now):
+            return f"{crashing.name} keeps exiting{_explanation(crashing)}"
+        if self._track_progress(status, now) < STALLED_S:
+            return None
+        if causes and not status.pending:
             return f"{causes[0].name} is still unhealthy after {STALLED_S:.0f} s{_explanation(causes[0])}"
         return f"no progress for {STALLED_S:.0f} s while waiting for {waiting_for}"
 
+    def _track_restarts(self, status: NodeStatus, causes: list[Condition], now: float) -> Condition | None:
+        """Note which of the `causes` have restarted since the last report. Return one that is in a crash loop."""
+        previous_counts = self._restart_counts
+        # Forget the counts of unhealthy components: restarts while something else was the cause must not count.
+        self._restart_counts = {name: count for name, count in previous_counts.items() if _is_ok(status, name)}
+        for cause in causes:
+            signature = explain(cause.name, cause.log)
+            blames_another_component = signature is not None and signature.indirect
+            if cause.restarts is None or blames_another_component:
+                continue
+            self._restart_counts[cause.name] = cause.restarts
+            times = self._restart_times.setdefault(cause.name, [])
+            if cause.name in previous_counts and cause.restarts > previous_counts[cause.name]:
+                times.append(now)
+            if len(times) >= MIN_RESTARTS and times[-1] - times[0] >= CRASH_LOOP_S:
+                return cause
+        return None
 
-def _rank(condition: Condition) -> int:
+    def _track_progress(self, status: NodeStatus, now: float) -> float:
+        """Note whether the report shows progress. Return the seconds since the last progress."""
+        unhealthy = frozenset(condition.name for condition in status.conditions if not condition.ok)
+        if status.pending:
+            next_step = status.pending[0]
+            state = _StartupState(unhealthy, next_step.resource)
+            # A step that the agent is working on has a timeout of its own.
+            is_working = next_step.reason in (reasons.APPLYING, reasons.COMPARING)
+        else:
+            state = _StartupState(unhealthy, None)
+            is_working = False
+        if self._last_progress is None or is_working or state not in self._seen_states:
+            self._last_progress = now
+        self._seen_states.add(state)
+        return now - self._last_progress
+
+
+def _root_causes(status: NodeStatus) -> list[Condition]:
+    """Return the unhealthy components that come first in START_ORDER. The others may only be waiting for them."""
+    unhealthy = [condition for condition in status.conditions if not condition.ok]
+    if not unhealthy:
+        return []
+    earliest = min(_start_position(condition) for condition in unhealthy)
+    return [condition for condition in unhealthy if _start_position(condition) == earliest]
+
+
+def _start_position(condition: Condition) -> int:
     return START_ORDER.index(condition.name) if condition.name in START_ORDER else len(START_ORDER)
 
 
@@ -80,6 +122,9 @@ def _is_ok(status: NodeStatus, name: str) -> bool:
 
 
 def _explanation(condition: Condition) -> str:
+    """Return the end of a failure message: the known cause and the last log line, or else the agent's message."""
+    if not condition.log:
+        return f": {condition.message}"
     signature = explain(condition.name, condition.log)
     cause = f": {signature.summary}" if signature else ""
-    return f"{cause} {quoted('last log line', condition.log[-1])}" if condition.log else f": {condition.message}"
+    return f"{cause} {quoted('last log line', condition.log[-1])}"

@@ -26,13 +26,13 @@ def offline_workers(coordinator: Coordinator, hosts: Iterable[HostRecord]) -> se
 
 
 def defer(coordinator: Coordinator, names: Iterable[str]) -> str:
-    """Record that these workers must be checked before their own step. Return a warning, or "" if there are none."""
+    """Record that these workers must be checked before their own step. Return the text of the warning, if any."""
     plan = coordinator.records.require_cluster().upgrade
-    late = sorted(names)
-    if plan is None or not late:
+    deferred = sorted(names)
+    if plan is None or not deferred:
         return ""
-    coordinator.publisher.update_cluster(upgrade=replace(plan, unchecked=tuple(sorted({*plan.unchecked, *late}))))
-    return f"no answer from {format_names(late, 20)}: each is checked again before it is upgraded"
+    coordinator.publisher.update_cluster(upgrade=replace(plan, unchecked=tuple(sorted({*plan.unchecked, *deferred}))))
+    return f"no answer from {format_names(deferred, 20)}: each is checked again before it is upgraded"
 
 
 def among(coordinator: Coordinator, names: Iterable[str]) -> list[str]:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from kubefort.kubeadm.addresses import canonical
 from kubefort.model.hosts.spec import VipKeyReference
 from kubefort.model.network.vip import VipStatus, status_of
 
 from kubefort_coordinator.core.checks.bgp_peers import not_established
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records.documents import HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
 KEY_IDS = 255
+"""Key IDs run from 1 to this number."""
 
 
 def candidates(coordinator: Coordinator) -> list[HostRecord]:
@@ -29,41 +32,71 @@ def reported(coordinator: Coordinator, name: str) -> VipStatus | None:
 
 def holders(coordinator: Coordinator) -> list[str]:
     """Return the hosts that report holding the virtual IP."""
-    return [
-        candidate.name
-        for candidate in candidates(coordinator)
-        if (s := reported(coordinator, candidate.name)) and s.holder
-    ]
+    names = []
+    for candidate in candidates(coordinator):
+        status = reported(coordinator, candidate.name)
+        if status and status.holder:
+            names.append(candidate.name)
+    return names
 
 
-def not_serving(coordinator: Coordinator) -> str:
-    """Return what to wait for until every kubefort-vip uses the recorded virtual IPs and they are served, or ""."""
+def not_serving(coordinator: Coordinator) -> str | None:
+    """Return what to wait for until every kubefort-vip uses the recorded virtual IPs and they are served, or None."""
     record = coordinator.records.require_cluster()
-    held = []
-    if not (vips := record.vips):
-        return ""
-    wanted = {vip.address for vip in vips}, {vip.vrid for vip in vips}, vips[0].vrid, vips[0].interval_ms
-    if record.announces_vip:
-        wanted = {canonical(vip.address) for vip in vips}, {0}, 0, 0
-    reason = ""
+    if not record.vips:
+        return None
+    wanted = _wanted_configuration(record)
+    holding_hosts = []
+    last_reason = ""
     for host in coordinator.hosts.control_planes("node"):
-        if (status := reported(coordinator, host.name)) is None:
+        status = reported(coordinator, host.name)
+        if status is None:
             return f"kubefort-vip on {host.name} to respond"
-        addresses = {address.partition("/")[0] for address in status.addresses}
-        if (addresses, {status.vrid, *status.other_vrids}, status.vrid, status.interval_ms) != wanted:
+        if _loaded_configuration(status) != wanted:
             return f"kubefort-vip on {host.name} to load its new configuration"
-        held += [host.name] if status.holder else []
-        reason = f"{host.name}: {status.reason}"
+        if status.holder:
+            holding_hosts.append(host.name)
+        last_reason = f"{host.name}: {status.reason}"
+
     if record.announces_vip:
         return unannounced(coordinator)
-    return "" if len(held) == 1 else f"one host to hold the virtual IP ({' and '.join(held) or reason})"
+    if len(holding_hosts) == 1:
+        return None
+    detail = " and ".join(holding_hosts) if holding_hosts else last_reason
+    return f"one host to hold the virtual IP ({detail})"
 
 
-def unannounced(coordinator: Coordinator) -> str:
-    """Return what to wait for if the virtual IP is for BGP and no host announces it, or ""."""
-    hosts = coordinator.hosts.control_planes("node") if coordinator.records.require_cluster().announces_vip else ()
-    blockers = [not_announcing(coordinator, host.name) for host in hosts]
-    return f"a host to announce the virtual IP ({blockers[0]})" if blockers and all(blockers) else ""
+class _VipConfiguration(NamedTuple):
+    """The settings that the status of kubefort-vip shows. With BGP, it reports 0 for those of VRRP."""
+
+    addresses: set[str]
+    vrids: set[int]
+    first_vrid: int
+    interval_ms: int
+
+
+def _wanted_configuration(record: ClusterRecord) -> _VipConfiguration:
+    vips = record.vips
+    if record.announces_vip:
+        return _VipConfiguration({canonical(vip.address) for vip in vips}, vrids={0}, first_vrid=0, interval_ms=0)
+    addresses = {vip.address for vip in vips}
+    vrids = {vip.vrid for vip in vips}
+    return _VipConfiguration(addresses, vrids, vips[0].vrid, vips[0].interval_ms)
+
+
+def _loaded_configuration(status: VipStatus) -> _VipConfiguration:
+    addresses = {cidr.partition("/")[0] for cidr in status.addresses}
+    return _VipConfiguration(addresses, {status.vrid, *status.other_vrids}, status.vrid, status.interval_ms)
+
+
+def unannounced(coordinator: Coordinator) -> str | None:
+    """Return what to wait for if the virtual IP is for BGP and no host announces it, or None."""
+    if not coordinator.records.require_cluster().announces_vip:
+        return None
+    blockers = [not_announcing(coordinator, host.name) for host in coordinator.hosts.control_planes("node")]
+    if blockers and all(blockers):
+        return f"a host to announce the virtual IP ({blockers[0]})"
+    return None
 
 
 def exports(coordinator: Coordinator, name: str) -> bool:
@@ -73,20 +106,24 @@ def exports(coordinator: Coordinator, name: str) -> bool:
     return status is not None and status.bgp is not None and all(status.bgp.announces(vip.address) for vip in vips)
 
 
-def not_announcing(coordinator: Coordinator, name: str) -> str:
-    """Return why the routers cannot be relied on to send the connections for the virtual IP to a host, or ""."""
-    if (status := reported(coordinator, name)) is None:
+def not_announcing(coordinator: Coordinator, name: str) -> str | None:
+    """Return why the routers cannot be relied on to send the connections for the virtual IP to a host, or None."""
+    status = reported(coordinator, name)
+    if status is None:
         return f"kubefort-vip on {name} does not respond"
-    if status.preference != "normal" or not status.health.healthy:
-        return f"{name}: {status.health.reason if status.preference == 'normal' else status.reason}"
+    if status.preference != "normal":
+        return f"{name}: {status.reason}"
+    if not status.health.healthy:
+        return f"{name}: {status.health.reason}"
     if exports(coordinator, name):
-        return ""
-    session = not_established(coordinator, name)
-    return f"{session} is not established" if session else f"{name} has no BGP session that carries the virtual IP"
+        return None
+    if session := not_established(coordinator, name):
+        return f"{session} is not established"
+    return f"{name} has no BGP session that carries the virtual IP"
 
 
-def blocker(coordinator: Coordinator, name: str) -> str:
-    """Return why a host cannot take over the virtual IP now, or "" if it can."""
+def blocker(coordinator: Coordinator, name: str) -> str | None:
+    """Return why a host cannot take over the virtual IP now, or None if it can."""
     if coordinator.sessions.session(name).connections <= 0:
         return f"the agent on {name} is not connected"
     if coordinator.hosts.is_paused(name):
@@ -98,14 +135,16 @@ def blocker(coordinator: Coordinator, name: str) -> str:
         return f"kubefort-vip on {name} has not joined the VRRP group: {status.reason}"
     if not status.health.healthy:
         return f"the API server on {name} is unhealthy: {status.health.reason}"
-    return ""
+    return None
 
 
-def successor(coordinator: Coordinator) -> str:
-    """Return the first host that could take over the virtual IP, or "" if there is none."""
-    held = holders(coordinator)
-    others = [candidate.name for candidate in candidates(coordinator) if candidate.name not in held]
-    return next((name for name in others if not blocker(coordinator, name)), "")
+def successor(coordinator: Coordinator) -> str | None:
+    """Return the first host that could take over the virtual IP, or None if there is none."""
+    holding_hosts = holders(coordinator)
+    for candidate in candidates(coordinator):
+        if candidate.name not in holding_hosts and not blocker(coordinator, candidate.name):
+            return candidate.name
+    return None
 
 
 def clear_preferences(coordinator: Coordinator) -> None:
@@ -115,12 +154,15 @@ def clear_preferences(coordinator: Coordinator) -> None:
 
 
 def send_key(keys: tuple[VipKeyReference, ...], chosen: int) -> int:
-    """Return the ID of the key that signs advertisements, or 0 if there is none."""
-    return chosen or (keys[-1].id if keys else 0)
+    """Return the ID of the key that signs advertisements: `chosen`, or else the newest. The ID 0 stands for none."""
+    if chosen:
+        return chosen
+    return keys[-1].id if keys else 0
 
 
 def free_key_id(keys: tuple[VipKeyReference, ...]) -> int:
     """Return the first unused key ID after the newest key's, wrapping from 255 to 1."""
     used = {key.id for key in keys}
-    start = keys[-1].id if keys else 0
-    return next(id for id in ((start + n) % KEY_IDS + 1 for n in range(KEY_IDS)) if id not in used)
+    newest_id = keys[-1].id if keys else 0
+    ids_after_newest = [(newest_id + offset) % KEY_IDS + 1 for offset in range(KEY_IDS)]
+    return next(key_id for key_id in ids_after_newest if key_id not in used)

@@ -13,10 +13,11 @@ from __future__ import annotations
 from abc import abstractmethod
 from dataclasses import dataclass, field
 from functools import partial
-from typing import ClassVar, cast
+from typing import ClassVar, NamedTuple, cast
 
 import msgspec
 from kubefort.errors import Unavailable
+from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import first_lines
 
@@ -34,8 +35,9 @@ class _ChangeProgress:
     """What a phase has seen. A restarted coordinator finds it out again.
 
     Attributes:
-        watches: By host and by whether it is being reverted.
+        watches: (host, whether it has been reverted) → what the host has reported since its change or its revert.
         failures: Host → the final report on its failure.
+        finished: The hosts that need no further step.
         reverting: Whether a host of the batch has been told to revert.
     """
 
@@ -45,11 +47,23 @@ class _ChangeProgress:
     reverting: bool = False
 
 
+class _StartupVerdict(NamedTuple):
+    """The state of a host after its change or its revert. Both fields are None if it is healthy.
+
+    Attributes:
+        wait: What the host lacks to be healthy.
+        failure: Why waiting any longer will not help; None if it may.
+    """
+
+    wait: str | None = None
+    failure: str | None = None
+
+
 @dataclass(frozen=True)
 class ChangeHosts(BatchPhase):
     """Change hosts concurrently. Revert each one that does not become healthy, and then pause the operation.
 
-    The methods that return a string return what to wait for, or "" when they are done.
+    `prepare`, `health_blocker` and `finish` are called repeatedly. They return what to wait for, or None when done.
 
     Attributes:
         reverts: False for a change that cannot or must not be undone, such as a restart. A failure then only pauses.
@@ -78,24 +92,24 @@ class ChangeHosts(BatchPhase):
         """Return the change to the host's record, or {} if it has been made."""
 
     @abstractmethod
-    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         """Make the change safe, for example by draining the node."""
 
     @abstractmethod
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         """Check that the host is healthy with its current spec, whether that is the changed or the reverted one."""
 
-    async def finish(self, coordinator: Coordinator, name: str) -> str:
+    async def finish(self, coordinator: Coordinator, name: str) -> str | None:
         """Complete the change on a healthy host."""
-        return ""
+        return None
 
-    def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str:
-        """Return why the change must not be reverted automatically, or "" if it may be."""
-        return ""
+    def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str | None:
+        """Return why the change must not be reverted automatically, or None if it may be."""
+        return None
 
-    def hint(self, coordinator: Coordinator) -> str:
-        """Return how to undo the whole operation, as a sentence that starts with "to", or "" if there is no way."""
-        return ""
+    def hint(self, coordinator: Coordinator) -> str | None:
+        """Return how to undo the whole operation, as a sentence that starts with "to", or None if there is no way."""
+        return None
 
     def unchanged(self, coordinator: Coordinator) -> tuple[str, ...]:
         return tuple(name for name in self.hosts if self.changes(coordinator, coordinator.records.require_host(name)))
@@ -105,114 +119,153 @@ class ChangeHosts(BatchPhase):
         self.progress.reverting = any(attempt and attempt.failure for attempt in attempts)
         step = partial(self._step, coordinator)
         outcome = await wait_concurrently(self.hosts, step, self.progress.finished, self.poll_interval_s)
-        failures = self.progress.failures
-        if not isinstance(outcome, Done) or not failures:
-            return outcome
-        id = self.operation_id(coordinator)
-        hints = (
-            "to see the log lines of a crash, run `kfctl events`",
-            f"to try again after you fix the cause, run `kfctl operation resume {id}`",
-            self.hint(coordinator),
-            f"to leave the hosts as they are now, run `kfctl operation abort {id}`",
-        )
-        return Pause(
-            "\n".join(first_lines([failures[name] for name in sorted(failures)])), "\n".join(filter(None, hints))
-        )
+        if isinstance(outcome, Done) and self.progress.failures:
+            return self._pause_for_failures(coordinator)
+        return outcome
 
-    async def _step(self, coordinator: Coordinator, name: str) -> str:
+    def _pause_for_failures(self, coordinator: Coordinator) -> Pause:
+        operation_id = self.operation_id(coordinator)
+        hints = [
+            "to see the log lines of a crash, run `kfctl events`",
+            f"to try again after you fix the cause, run `kfctl operation resume {operation_id}`",
+        ]
+        if undo_hint := self.hint(coordinator):
+            hints.append(undo_hint)
+        hints.append(f"to leave the hosts as they are now, run `kfctl operation abort {operation_id}`")
+        reports = [report for _, report in sorted(self.progress.failures.items())]
+        return Pause("\n".join(first_lines(reports)), "\n".join(hints))
+
+    async def _step(self, coordinator: Coordinator, name: str) -> str | None:
+        """Advance one host. Return what to wait for, or None if it has succeeded, has failed, or is left unchanged."""
         host = coordinator.records.require_host(name)
         if name in self.progress.failures:
-            return ""
-        if (attempt := self._attempt(host)) and attempt.failure:
-            return await self._recover(coordinator, name, attempt.failure)
+            return None
+        attempt = self._attempt(host)
+        if attempt and attempt.failure:
+            return await self._await_recovery(coordinator, name, attempt.failure)
+
         if self.changes(coordinator, host):
             if self.progress.failures or self.progress.reverting:
-                return ""
-            if wait := await self.prepare(coordinator, host) or _absent_control_plane(coordinator, host):
+                return None  # a change that has broken one host is not made to another
+            if wait := await self.prepare(coordinator, host):
                 return wait
-            self._change(coordinator, coordinator.records.require_host(name))
-        wait, failure = await self._watch(coordinator, name, reverted=False)
-        if failure and not self.reverts:
-            self.progress.failures[name] = f"{name}: {failure}"
-            return ""
-        if failure:
-            return await self._revert(coordinator, name, failure)
-        if wait := wait or await self.finish(coordinator, name):
+            if wait := _disconnected_control_plane_blocker(coordinator, host):
+                return wait
+            self._publish_change(coordinator, coordinator.records.require_host(name))
+        return await self._verify_change(coordinator, name)
+
+    async def _verify_change(self, coordinator: Coordinator, name: str) -> str | None:
+        """Finish the change of a host that is healthy, or revert one that has failed. Return what to wait for."""
+        verdict = await self._judge_startup(coordinator, name, reverted=False)
+        if verdict.failure:
+            if self.reverts:
+                return await self._revert(coordinator, name, verdict.failure)
+            self.progress.failures[name] = f"{name}: {verdict.failure}"
+            return None
+        if verdict.wait:
+            return verdict.wait
+        if wait := await self.finish(coordinator, name):
             return wait
         if self.reverts:
             coordinator.publisher.update_host(name, attempt=None)
-        return ""
+        return None
 
     def _attempt(self, host: HostRecord) -> Attempt | None:
         """Return the host's attempt, unless a different change, which was aborted, left it behind."""
         return host.attempt if host.attempt is not None and host.attempt.change == self.change_id else None
 
-    def _change(self, coordinator: Coordinator, host: HostRecord) -> None:
+    def _publish_change(self, coordinator: Coordinator, host: HostRecord) -> None:
+        """Write the change to the host's record, together with the values that a revert restores."""
         changes = self.changes(coordinator, host)
         if self.reverts:
             status = coordinator.sessions.session(host.name).status
-            repairs = host.attempt is not None and status is not None and not status.healthy
-            previous = {} if repairs else {name: msgspec.to_builtins(getattr(host, name)) for name in changes}
-            changes["attempt"] = Attempt(self.change_id, previous)
+            is_broken_by_earlier_change = host.attempt is not None and status is not None and not status.healthy
+            if is_broken_by_earlier_change:
+                previous_values = {}  # they are not known to work, so there is nothing to revert to
+            else:
+                previous_values = {key: msgspec.to_builtins(getattr(host, key)) for key in changes}
+            changes["attempt"] = Attempt(self.change_id, previous_values)
         coordinator.publisher.update_host(host.name, **changes)
 
-    async def _watch(self, coordinator: Coordinator, name: str, *, reverted: bool) -> tuple[str, str]:
-        """Return what to wait for, and why the host has failed if it has."""
+    async def _judge_startup(self, coordinator: Coordinator, name: str, *, reverted: bool) -> _StartupVerdict:
+        """Check whether a host is healthy, is still starting, or has failed."""
         try:
             wait = await self.health_blocker(coordinator, name)
-            unavailable = False
+            is_cluster_unavailable = False
         except Unavailable as error:
             wait = error.message
-            unavailable = True
+            is_cluster_unavailable = True
         if not wait:
-            return "", ""
-        session = coordinator.sessions.session(name)
-        status = session.status if session.connections and not coordinator.hosts.is_paused(name) else None
-        if status and (
-            status.observed_generation != coordinator.publisher.generation(name) or (unavailable and status.healthy)
-        ):
-            status = None  # the report is outdated, or the problem is on another host
-        if status and not status.converged and _waits_for_external_ca(coordinator, name):
-            status = None  # a person may take hours to sign
+            return _StartupVerdict()
+        status = _status_to_judge(coordinator, name, is_cluster_unavailable=is_cluster_unavailable)
         watch = self.progress.watches.setdefault((name, reverted), StartupWatch())
-        return wait, watch.failure(status, wait, coordinator.monotonic())
+        return _StartupVerdict(wait, watch.observe(status, wait, coordinator.monotonic()))
 
-    async def _revert(self, coordinator: Coordinator, name: str, failure: str) -> str:
+    async def _revert(self, coordinator: Coordinator, name: str, failure: str) -> str | None:
+        """Restore the values that a failed host had before the change, if that is allowed. Return what to wait for."""
         host = coordinator.records.require_host(name)
         attempt = self._attempt(host)
         blocker = self.revert_blocker(coordinator, host)
         if blocker or attempt is None or not attempt.previous:
-            why = blocker or "it has no earlier state that is known to work"
-            self.progress.failures[name] = f"{name}: {failure}; the host was not reverted, because {why}"
-            return ""
+            reason = blocker or "it has no earlier state that is known to work"
+            self.progress.failures[name] = f"{name}: {failure}; the host was not reverted, because {reason}"
+            return None
+
         status = coordinator.sessions.session(name).status
-        member = status.condition("etcd") if status else None
-        in_quorum = self.stops_etcd and member is not None and not member.failed
-        if in_quorum and (wait := await etcd_members.prepare_stop(coordinator, host)):
-            return f"{wait}, to revert {name} ({failure})"
-        fields = {field.name: field.type for field in msgspec.structs.fields(HostRecord)}
-        changes = {key: msgspec.convert(value, fields[key]) for key, value in attempt.previous.items()}
+        etcd_condition = status.condition("etcd") if status else None
+        stops_working_member = self.stops_etcd and etcd_condition is not None and not etcd_condition.failed
+        if stops_working_member:
+            wait = await etcd_members.prepare_stop(coordinator, host)
+            if wait:
+                return f"{wait}, to revert {name} ({failure})"
+
+        field_types = {host_field.name: host_field.type for host_field in msgspec.structs.fields(HostRecord)}
+        changes = {key: msgspec.convert(value, field_types[key]) for key, value in attempt.previous.items()}
         changes["attempt"] = msgspec.structs.replace(attempt, failure=failure)
         coordinator.publisher.update_host(name, **cast(HostChanges, changes))
         self.progress.reverting = True
         coordinator.events.record(name, "Reverting", f"{self.title}: reverting {name}: {failure}", warning=True)
-        return await self._recover(coordinator, name, failure)
+        return await self._await_recovery(coordinator, name, failure)
 
-    async def _recover(self, coordinator: Coordinator, name: str, failure: str) -> str:
-        wait, again = await self._watch(coordinator, name, reverted=True)
-        if wait and not again:
+    async def _await_recovery(self, coordinator: Coordinator, name: str, failure: str) -> str | None:
+        """Return what a reverted host waits for. Once it has recovered or failed again, record the final report."""
+        verdict = await self._judge_startup(coordinator, name, reverted=True)
+        if verdict.failure:
+            result = f"but is not healthy: {verdict.failure}"
+        elif verdict.wait:
             return f"{name} to recover after its change was reverted ({failure})"
-        if not again and (wait := await cordon.release_in_rollout(coordinator, name)):
-            return wait
-        result = f"but is not healthy: {again}" if again else "and is healthy again"
+        else:
+            if wait := await cordon.release_in_rollout(coordinator, name):
+                return wait
+            result = "and is healthy again"
         self.progress.failures[name] = f"{name}: {failure}; the host was reverted {result}"
-        return ""
+        return None
 
 
-def _absent_control_plane(coordinator: Coordinator, host: HostRecord) -> str:
-    """What `prepare` has checked holds only now. When the host returns, the quorum may depend on it."""
-    is_absent = host.role == CONTROL_PLANE and not coordinator.sessions.session(host.name).connections
-    return host_health.health_blocker(coordinator, host.name) if is_absent else ""
+def _disconnected_control_plane_blocker(coordinator: Coordinator, host: HostRecord) -> str | None:
+    """Return what to wait for if this is a control-plane host that is not connected.
+
+    Such a host would apply the change when it returns. By then, the checks of `prepare` are outdated, and the quorum
+    may depend on the host.
+    """
+    if host.role == CONTROL_PLANE and not coordinator.sessions.session(host.name).connections:
+        return host_health.health_blocker(coordinator, host.name)
+    return None
+
+
+def _status_to_judge(coordinator: Coordinator, name: str, *, is_cluster_unavailable: bool) -> NodeStatus | None:
+    """Return the host's last report, or None if that cannot show whether the change has broken the host."""
+    session = coordinator.sessions.session(name)
+    if not session.connections or coordinator.hosts.is_paused(name):
+        return None
+    status = session.status
+    if status is None or status.observed_generation != coordinator.publisher.generation(name):
+        return None
+    if is_cluster_unavailable and status.healthy:
+        return None  # the problem is on another host
+    if not status.converged and _waits_for_external_ca(coordinator, name):
+        return None  # a person may take hours to sign
+    return status
 
 
 def _waits_for_external_ca(coordinator: Coordinator, name: str) -> bool:

@@ -41,27 +41,30 @@ class StartFirstControlPlane(Phase):
 
     @property
     def title(self) -> str:
-        more = f" and etcd on {format_names(self.others)}" if self.others else ""
-        return f"Start the control plane on {self.host}{more}"
+        if self.others:
+            return f"Start the control plane on {self.host} and etcd on {format_names(self.others)}"
+        return f"Start the control plane on {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         cluster = coordinator.records.require_cluster().cluster
-        first, *others = hosts = [coordinator.records.require_host(name) for name in (self.host, *self.others)]
+        first_host = coordinator.records.require_host(self.host)
+        other_hosts = [coordinator.records.require_host(name) for name in self.others]
+        hosts = [first_host, *other_hosts]
         membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in hosts), "new")
         with coordinator.publisher.transaction():
-            address = endpoint(cluster, node_of(cluster, first))
+            address = endpoint(cluster, node_of(cluster, first_host))
             coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=address))
             for host in hosts:
                 if host.etcd is None and not cluster.external_etcd:
                     coordinator.publisher.update_host(host.name, etcd=membership)
-            for host in others:
+            for host in other_hosts:
                 coordinator.publisher.advance_stage(host.name, "etcd")
-            coordinator.publisher.advance_stage(first.name, "control-plane")
-        async with coordinator.etcd(first) as etcd:
+            coordinator.publisher.advance_stage(first_host.name, "control-plane")
+        async with coordinator.etcd(first_host) as etcd:
             try:
                 await etcd.members()
             except Unavailable as error:
-                return Wait(f"etcd on {first.name} to respond ({error.message})", POLL_INTERVAL_S)
+                return Wait(f"etcd on {first_host.name} to respond ({error.message})", POLL_INTERVAL_S)
         return DONE
 
 
@@ -78,70 +81,98 @@ class JoinEtcd(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.require_host(self.host)
-        others = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != host.name]
-        if not others and coordinator.records.require_cluster().bootstrapped:
-            return Wait("the lost etcd data to be restored (run `kfctl restore`)")
-        if not others:
+        peers = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != host.name]
+        if not peers:
+            if coordinator.records.require_cluster().bootstrapped:
+                return Wait("the lost etcd data to be restored (run `kfctl restore`)")
             raise KubefortError("no control-plane host runs etcd yet", "re-run `kfctl init` to finish the bootstrap")
-        async with coordinator.etcd(*others) as etcd:
+
+        async with coordinator.etcd(*peers) as etcd:
             members = await list_members(etcd, coordinator.records)
-            own = member_of(members, host)
-            if own is not None and host.etcd is None and await _is_stale(etcd, members, own):
-                await etcd.remove(own.id)
+            member = member_of(members, host)
+            if member is not None and host.etcd is None and await _is_stale(etcd, members, member):
+                await etcd.remove(member.id)
                 coordinator.events.record(host.name, "EtcdMemberRemoved", f"removed the stale etcd member {host.name}")
                 members = await list_members(etcd, coordinator.records)
-                own = None
-            if own is None:
-                blocker = add_blocker(await member_health(etcd, members))
-                if blocker:
+                member = None
+
+            if member is None:
+                if blocker := add_blocker(await member_health(etcd, members)):
                     return Wait(f"etcd to be ready for a new member ({blocker})", 1.0)
-                own = await etcd.add_learner([peer_url(host)])
+                member = await etcd.add_learner([peer_url(host)])
                 members = await list_members(etcd, coordinator.records)
+
             if host.etcd is None:
-                named = [(member.name, url) for member in members for url in member.peer_urls if member.id != own.id]
-                first = coordinator.records.require_cluster().first
-                initial = sorted((*named, (host.name, peer_url(host))), key=lambda each: each[0] != first)
-                membership = EtcdMembership(tuple(initial), "existing", f"{own.id:x}")
-                overrides = _overrides(coordinator, host, others)
+                membership = _membership_for(coordinator, host, member, members)
+                overrides = _overrides_for_new_member(coordinator, host, peers)
                 coordinator.publisher.update_host(host.name, etcd=membership, overrides=overrides)
             coordinator.publisher.advance_stage(host.name, "etcd")
-            if not own.is_learner:
-                return DONE
-            if not own.started:
-                return Wait(not_converged(coordinator, host.name) or f"etcd on {host.name} to start", POLL_INTERVAL_S)
-            try:
-                await etcd.promote(own.id)
-            except NotInSync as error:
-                return Wait(f"etcd on {host.name} to be in sync ({error.message})", POLL_INTERVAL_S)
+            return await self._promote(coordinator, etcd, member)
+
+    async def _promote(self, coordinator: Coordinator, etcd: EtcdClient, member: EtcdClusterMember) -> Outcome:
+        """Make a learner a voting member, once it has started and is in sync."""
+        if not member.is_learner:
+            return DONE
+        if not member.started:
+            return Wait(not_converged(coordinator, self.host) or f"etcd on {self.host} to start", POLL_INTERVAL_S)
+        try:
+            await etcd.promote(member.id)
+        except NotInSync as error:
+            return Wait(f"etcd on {self.host} to be in sync ({error.message})", POLL_INTERVAL_S)
         return DONE
 
 
-def _overrides(coordinator: Coordinator, host: HostRecord, others: Sequence[HostRecord]) -> dict[str, str]:
-    """Return the overrides of a new member. etcd rejects one with an older minor version than all the `others`."""
+def _membership_for(
+    coordinator: Coordinator, host: HostRecord, new_member: EtcdClusterMember, members: Sequence[EtcdClusterMember]
+) -> EtcdMembership:
+    """Return the settings with which a host's new member starts for the first time."""
+    initial_cluster: list[tuple[str, str]] = []
+    for member in members:
+        if member.id != new_member.id:
+            initial_cluster.extend((member.name, url) for url in member.peer_urls)
+    initial_cluster.append((host.name, peer_url(host)))
 
-    def minor(each: HostRecord) -> tuple[int, ...]:
-        return etcd_sort_key(coordinator.bundles.get(etcd_source(coordinator, each)).etcd_version)[:2]
+    # EtcdMembership lists the cluster's first host first.
+    first_host = coordinator.records.require_cluster().first
+    of_first_host = [(name, url) for name, url in initial_cluster if name == first_host]
+    of_other_hosts = [(name, url) for name, url in initial_cluster if name != first_host]
+    return EtcdMembership(tuple(of_first_host + of_other_hosts), "existing", token=f"{new_member.id:x}")
 
-    if all(etcd_source(coordinator, each) == etcd_source(coordinator, host) for each in others):
+
+def _overrides_for_new_member(
+    coordinator: Coordinator, host: HostRecord, peers: Sequence[HostRecord]
+) -> dict[str, str]:
+    """Return the version overrides with which a host can join the etcd members on `peers`.
+
+    etcd rejects a member whose minor version is older than that of all others, so such a host gets the oldest peer's.
+    """
+
+    def etcd_minor_version(record: HostRecord) -> tuple[int, ...]:
+        bundle = coordinator.bundles.get(etcd_source(coordinator, record))
+        return etcd_sort_key(bundle.etcd_version)[:2]
+
+    if all(etcd_source(coordinator, peer) == etcd_source(coordinator, host) for peer in peers):
         return host.overrides
-    oldest = min(others, key=minor)
-    return host.overrides | ({"etcd": etcd_source(coordinator, oldest)} if minor(oldest) > minor(host) else {})
+    oldest_peer = min(peers, key=etcd_minor_version)
+    if etcd_minor_version(host) < etcd_minor_version(oldest_peer):
+        return host.overrides | {"etcd": etcd_source(coordinator, oldest_peer)}
+    return host.overrides
 
 
-async def _is_stale(etcd: EtcdClient, members: Sequence[EtcdClusterMember], own: EtcdClusterMember) -> bool:
+async def _is_stale(etcd: EtcdClient, members: Sequence[EtcdClusterMember], member: EtcdClusterMember) -> bool:
     """Return whether a member is left over from an earlier installation of its host.
 
     Such a member has lost its data, so it does not respond and must not start again. Raises Refused if it is stale but
     cannot be removed safely.
     """
-    health = await member_health(etcd, members)
-    view = next(each for each in health if each.id == own.id)
-    if view.healthy or not view.started:
+    cluster_health = await member_health(etcd, members)
+    state = next(health for health in cluster_health if health.id == member.id)
+    if state.healthy or not state.started:
         return False
-    blocker = remove_blocker(health, own.id)
+    blocker = remove_blocker(cluster_health, member.id)
     if blocker:
         raise Refused(
-            f"cannot remove the stale etcd member {view.name}: {blocker}",
+            f"cannot remove the stale etcd member {state.name}: {blocker}",
             "run `kfctl doctor` and repair the other members first",
         )
     return True
@@ -173,10 +204,8 @@ class WaitForApiServer(Phase):
         return f"Wait for the API server on {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        ready, why = await coordinator.kubernetes(self.host).ready()
+        ready, reason = await coordinator.kubernetes(self.host).ready()
         if ready:
             return DONE
-        return Wait(
-            f"the API server on {self.host} to be ready ({why or not_converged(coordinator, self.host)})",
-            POLL_INTERVAL_S,
-        )
+        reason = reason or not_converged(coordinator, self.host) or ""
+        return Wait(f"the API server on {self.host} to be ready ({reason})", POLL_INTERVAL_S)

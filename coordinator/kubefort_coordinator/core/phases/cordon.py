@@ -23,7 +23,9 @@ LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
 BATCH_DELAY_S = 0.1
 _DRAIN_TIMERS: tuple[Purpose, ...] = ("drain", "drain-api", "drain-overtime", "long-drain", "no-node", "moved-pods")
-_OTHER_TIMERS: tuple[Purpose, ...] = ("service-addresses", "detach", "pods-work")
+"""The timers of a node that end with its drain."""
+_CORDON_TIMERS: tuple[Purpose, ...] = ("service-addresses", "detach", "pods-work")
+"""The timers of a node that end only when it is released."""
 
 
 @dataclass
@@ -31,21 +33,21 @@ class DrainProgress:
     """What this coordinator has seen of one drain. A new one finds it out again.
 
     Attributes:
-        next_attempt: In monotonic seconds.
-        wait: What the last attempt was left to wait for.
+        next_attempt: The earliest time for the next attempt, in monotonic seconds; at first, at once.
+        wait: What the last attempt was left to wait for, or None.
         refused: The UIDs of the pods whose last eviction was refused.
         leaving: The UIDs of the pods that this drain removes. Other drains must not count on them, even if they have
             read them as ready a moment ago.
-        newest_ready_pod: See `drain.newest_ready_pod`.
+        newest_ready_pod: When the newest ready pod of the workloads that hold the drain was created, or None.
         kept_pods: Whether the last attempt had to leave some pods.
         is_cordon_refused: Whether the last attempt could not cordon the node.
     """
 
     next_attempt: float = -inf
-    wait: str = ""
+    wait: str | None = None
     refused: set[str] = field(default_factory=set)
     leaving: set[str] = field(default_factory=set)
-    newest_ready_pod: str = ""
+    newest_ready_pod: str | None = None
     kept_pods: bool = False
     is_cordon_refused: bool = False
 
@@ -74,27 +76,28 @@ def forget_drain(coordinator: Coordinator, name: str) -> None:
 
 def forget_stopped_drains(coordinator: Coordinator) -> None:
     """Forget the drains of operations that have ended. The next drain of a node lists its pods again."""
-    busy = {name for operation in coordinator.records.running() for name in operation.hosts}
+    busy_hosts = {name for operation in coordinator.records.running() for name in operation.hosts}
     for host in coordinator.records.hosts():
-        if host.name in busy:
+        if host.name in busy_hosts:
             continue
         forget_drain(coordinator, host.name)
         if host.cordon is not None and host.cordon.start is not None:
             coordinator.publisher.update_host(host.name, cordon=replace(host.cordon, start=None))
 
 
-async def set_unschedulable(coordinator: Coordinator, name: str, unschedulable: bool) -> bool:
+async def set_unschedulable(coordinator: Coordinator, name: str, *, unschedulable: bool) -> bool:
     """Cordon or uncordon a node. Returns False if it does not exist. Raises the API client's errors."""
     is_cordoned = await _is_cordoned(coordinator, name)
     if is_cordoned is None:
         return False
     if is_cordoned != unschedulable:
-        await coordinator.kubernetes().patch_node(name, {"spec": {"unschedulable": unschedulable or None}})
+        value = True if unschedulable else None  # in a merge patch, None removes the field
+        await coordinator.kubernetes().patch_node(name, {"spec": {"unschedulable": value}})
     return True
 
 
 async def _is_cordoned(coordinator: Coordinator, name: str) -> bool | None:
-    """Return None if the node does not exist."""
+    """Return whether a node is cordoned, or None if it does not exist."""
     node = await coordinator.kubernetes().get("Node", name)
     return None if node is None else bool((node.get("spec") or {}).get("unschedulable"))
 
@@ -106,8 +109,11 @@ async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> st
     """
     is_cordoned = await _is_cordoned(coordinator, name)
     record = coordinator.records.require_host(name).cordon
-    if record is None or (keep and not record.keep):
-        record = replace(record or Cordon(was_cordoned=bool(is_cordoned)), keep=keep)
+    if record is None:
+        record = Cordon(was_cordoned=bool(is_cordoned), keep=keep)
+        coordinator.publisher.update_host(name, cordon=record)
+    elif keep and not record.keep:
+        record = replace(record, keep=True)
         coordinator.publisher.update_host(name, cordon=record)
     if is_cordoned is None or is_cordoned:
         return None
@@ -125,35 +131,36 @@ async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> st
 async def release(coordinator: Coordinator, name: str) -> None:
     """Restore the schedulability that a node had before `hold`. Raises the API client's errors."""
     forget_drain(coordinator, name)
-    for purpose in _OTHER_TIMERS:
+    for purpose in _CORDON_TIMERS:
         coordinator.timers.reset(purpose, name)
     host = coordinator.records.host(name)
     if host is None or host.cordon is None:
         return
-    was_schedulable = not host.cordon.was_cordoned and not host.cordon.keep
-    uncordons = was_schedulable and await _is_cordoned(coordinator, name)
-    if uncordons:
+    should_be_schedulable = not host.cordon.was_cordoned and not host.cordon.keep
+    needs_uncordon = should_be_schedulable and await _is_cordoned(coordinator, name)
+    if needs_uncordon:
         await coordinator.kubernetes().patch_node(name, {"spec": {"unschedulable": None}})
     with coordinator.publisher.transaction():
-        if uncordons:
+        if needs_uncordon:
             coordinator.events.record(name, "Uncordoned", f"node {name} was uncordoned")
         coordinator.publisher.update_host(name, cordon=None)
 
 
-async def release_in_rollout(coordinator: Coordinator, name: str) -> str:
-    """Release a node. Return what to wait for, or "". Raises Paused if that fails for the timeout of the drain."""
+async def release_in_rollout(coordinator: Coordinator, name: str) -> str | None:
+    """Release a node. Return what to wait for, or None. Raises Paused if that fails for the timeout of the drain."""
     refused = coordinator.memory(RefusedUncordons)
     if name in refused.left:
-        return ""
+        return None
     try:
         await release(coordinator, name)
     except KubefortError as error:
-        return _wait_for_uncordon(coordinator, name, error)
+        return _handle_refused_uncordon(coordinator, name, error)
     refused.awaited.discard(name)
-    return ""
+    return None
 
 
-def _wait_for_uncordon(coordinator: Coordinator, name: str, error: KubefortError) -> str:
+def _handle_refused_uncordon(coordinator: Coordinator, name: str, error: KubefortError) -> str | None:
+    """Return what to wait for until the drain's timeout. After it, raise Paused or leave the node cordoned."""
     settings = pods_gate.drain_settings(coordinator)
     wait = f"the API server to accept the uncordon of {name} ({error.message})"
     refused = coordinator.memory(RefusedUncordons)
@@ -162,24 +169,27 @@ def _wait_for_uncordon(coordinator: Coordinator, name: str, error: KubefortError
         coordinator.timers.reset("uncordon", name)
     if coordinator.timers.elapsed("uncordon", name) < settings.timeout_s:
         return wait
+
     refused.awaited.remove(name)
-    if settings.on_timeout != "stop":  # the controller `cordons` tries again when the rollout has ended
+    if settings.on_timeout != "stop":
+        # The controller `cordons` tries again when the rollout has ended.
         refused.left.add(name)
         coordinator.events.record(name, "UncordonFailed", f"node {name} stays cordoned: {error.message}", warning=True)
-        return ""
+        return None
     hint = "repair the webhook or change the policy; then resume"
     if not settings.scheduled:
         hint += "\nto leave the node cordoned until then, re-run the command with --on-drain-timeout=ignore"
     raise Paused(f"timed out after {settings.timeout_s:.0f} s waiting for {wait}", hint)
 
 
-async def return_to_service(coordinator: Coordinator, name: str) -> str:
-    """Uncordon a host that a rollout has changed, unless its pods are checked first.
+async def return_to_service(coordinator: Coordinator, name: str) -> str | None:
+    """Uncordon a host that a rollout has changed. Return what to wait for, or None.
 
-    Returns what to wait for, or "".
+    A host that passed a connectivity check before its change stays cordoned until it has passed that check again.
     """
-    if any(name in operation.worked for operation in coordinator.records.running()):
-        return await feature.prepare(coordinator, hooks.ReturnToService(name)) or ""
+    is_checked_afterwards = any(name in operation.worked for operation in coordinator.records.running())
+    if is_checked_afterwards:
+        return await feature.prepare(coordinator, hooks.ReturnToService(name))
     return await release_in_rollout(coordinator, name)
 
 
@@ -194,21 +204,30 @@ def orphaned(coordinator: Coordinator) -> list[str]:
 
 
 def left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
+    """Return the hosts that an operation has cordoned, and that no running operation works on.
+
+    There are none while a restored state is unconfirmed, because its records may be outdated.
+    """
     if coordinator.records.is_unconfirmed():
         return []
-    busy = {name for record in coordinator.records.running() for name in record.hosts}
-    return [host for host in coordinator.records.hosts() if host.cordon is not None and host.name not in busy]
+    busy_hosts = {name for operation in coordinator.records.running() for name in operation.hosts}
+    return [host for host in coordinator.records.hosts() if host.cordon is not None and host.name not in busy_hosts]
 
 
 def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a stopped rollout left the host down or unhealthy. Its node can be Ready nevertheless."""
-    if host.cordon and host.cordon.needs and not coordinator.connectivity.passes(host.name, host.cordon.needs):
+    required_checks = host.cordon.needs if host.cordon else ()
+    if required_checks and not coordinator.connectivity.passes(host.name, required_checks):
         return True
+
     session = coordinator.sessions.session(host.name)
-    seen = session.status.observed_generation if session.status else 0
-    if (host.node_upgrade or host.attempt) and seen < coordinator.publisher.generation(host.name):
+    observed_generation = session.status.observed_generation if session.status else 0
+    is_being_changed = host.node_upgrade or host.attempt
+    if is_being_changed and observed_generation < coordinator.publisher.generation(host.name):
         return True  # its kubelet may still restart
-    if host.reboot.step in ("pending", "done"):
+
+    is_rebooting = host.reboot.step not in ("pending", "done")
+    if not is_rebooting:
         return False
     if not session.connections or session.status is None or not session.status.healthy:
         return True
@@ -220,7 +239,7 @@ class Cordons(Controller):
 
     name = "cordons"
     interval_s = RETRY_INTERVAL_S
-    _is_done = False
+    _has_released_all = False
 
     def record_changed(self, kind: str, name: str) -> None:
         """Wake up only when an operation stops, because each check reads every host."""
@@ -230,15 +249,15 @@ class Cordons(Controller):
                 self.due.set()
 
     async def check(self) -> None:
-        self._is_done = False
+        self._has_released_all = False
         for name in orphaned(self._coordinator):
             try:
                 await release(self._coordinator, name)
             except KubefortError as error:  # the node is reported as cordoned, and must not hold up the others
                 LOG.warning("cannot uncordon node", host=name, error=error.message)
-        self._is_done = not left_cordoned(self._coordinator)
+        self._has_released_all = not left_cordoned(self._coordinator)
 
     async def idle(self) -> None:
-        if self._is_done:
+        if self._has_released_all:
             await self.due.wait()
         await asyncio.sleep(BATCH_DELAY_S)

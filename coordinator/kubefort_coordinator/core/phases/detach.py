@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from math import inf
 
 from kubefort.errors import KubefortError
 from kubefort.model.operations.operation import DrainSettings
@@ -20,62 +19,85 @@ REUSE_FACTOR = 4
 
 
 @dataclass
-class _Listing:
-    found: dict[str, set[str]] = field(default_factory=dict)
-    at: float = -inf
-    took: float = 0.0
+class _AttachmentCache:
+    """The last list of VolumeAttachments, which the drains of a batch share.
+
+    Attributes:
+        volumes_by_node: Node → the PersistentVolumes that are attached to it.
+        listed_at: In monotonic seconds; None before the first list.
+        duration_s: How long the list took.
+    """
+
+    volumes_by_node: dict[str, set[str]] = field(default_factory=dict)
+    listed_at: float | None = None
+    duration_s: float = 0.0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
-async def await_volumes(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
-    """Return which volumes of a drained node to wait for, or "".
+async def await_volumes(coordinator: Coordinator, name: str, settings: DrainSettings) -> str | None:
+    """Return which volumes of a drained node to wait for, or None.
 
     The wait has its own `settings.timeout_s`. After that, it raises KubefortError if `settings.on_timeout` is "stop",
     and otherwise ends.
     """
-    left = await _not_detached(coordinator, name)
-    wait = f"volume{'s' * (len(left) > 1)} {format_names(left)} to be detached from {name}" if left else ""
-    if coordinator.timers.elapsed("detach", name, active=bool(wait)) < settings.timeout_s or not wait:
+    attached = await _volumes_to_detach(coordinator, name)
+    waited_s = coordinator.timers.elapsed("detach", name, active=bool(attached))
+    if not attached:
+        return None
+    noun = "volumes" if len(attached) > 1 else "volume"
+    wait = f"{noun} {format_names(attached)} to be detached from {name}"
+    if waited_s < settings.timeout_s:
         return wait
     if settings.on_timeout != "stop":
-        return ""
+        return None
+
     coordinator.timers.reset("detach", name)
-    instead = "" if settings.scheduled else "; to go on regardless, re-run the command with --on-drain-timeout=ignore"
+    hint = "run `kubectl get volumeattachments`, repair the storage driver, and then resume"
+    if not settings.scheduled:
+        hint += "; to go on regardless, re-run the command with --on-drain-timeout=ignore"
     raise KubefortError(
-        f"cannot drain node {name}: timed out after {settings.timeout_s:.0f} s waiting for {wait}",
-        f"run `kubectl get volumeattachments`, repair the storage driver, and then resume{instead}",
+        f"cannot drain node {name}: timed out after {settings.timeout_s:.0f} s waiting for {wait}", hint
     )
 
 
-async def _not_detached(coordinator: Coordinator, name: str) -> list[str]:
-    """Return the volumes that no pod on the node needs any more. A dead kubelet unmounts nothing, so it has none."""
+async def _volumes_to_detach(coordinator: Coordinator, name: str) -> list[str]:
+    """Return the volumes that are still attached to a node or mounted on it, although no pod there needs them."""
     kubernetes = coordinator.kubernetes()
     node = await kubernetes.get("Node", name)
     if node is None or out_of_service.is_silent(node):
-        return []
+        return []  # a dead kubelet unmounts nothing, so waiting cannot help
     pods = await kubernetes.list("Pod", fields=f"spec.nodeName={name}")
-    staying = [pod for pod in pods if (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")]
-    found = (await _attachments(coordinator)).get(name, set()) if await _has_other_node(coordinator, name) else set()
-    if attached := found and sorted(found - await volumes.bound_to(kubernetes, staying)):
-        return attached
-    return await volumes.in_use(kubernetes, node, staying)
+    remaining_pods = [pod for pod in pods if (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")]
+
+    if await _can_run_driver_elsewhere(coordinator, name):
+        volumes_by_node = await _attached_volumes_by_node(coordinator)
+        if attached := volumes_by_node.get(name):
+            unneeded = attached - await volumes.bound_to(kubernetes, remaining_pods)
+            if unneeded:
+                return sorted(unneeded)
+    return await volumes.in_use(kubernetes, node, remaining_pods)
 
 
-async def _has_other_node(coordinator: Coordinator, name: str) -> bool:
-    """Return whether the driver's controller, which detaches volumes, can run while this node is drained."""
-    if sum(host.role != CONTROL_PLANE for host in coordinator.hosts.members()) > 1:
+async def _can_run_driver_elsewhere(coordinator: Coordinator, name: str) -> bool:
+    """Return whether the storage driver's controller, which detaches volumes, can run while this node is drained."""
+    worker_count = sum(host.role != CONTROL_PLANE for host in coordinator.hosts.members())
+    if worker_count > 1:
         return True
-    others = (each for each in await coordinator.kubernetes().list("Node") if each["metadata"]["name"] != name)
-    return any(admits({}, {}, (each.get("spec") or {}).get("taints") or ()) for each in others)
+    for node in await coordinator.kubernetes().list("Node"):
+        taints = (node.get("spec") or {}).get("taints") or ()
+        # The empty spec stands for a pod that has no tolerations.
+        if node["metadata"]["name"] != name and admits({}, {}, taints):
+            return True
+    return False
 
 
-async def _attachments(coordinator: Coordinator) -> dict[str, set[str]]:
-    """Return `volumes.attached`. The drains of a batch share one recent list."""
-    shared = coordinator.memory(_Listing)
-    async with shared.lock:
-        if coordinator.monotonic() - shared.at >= shared.took * REUSE_FACTOR:
-            began = coordinator.monotonic()
-            shared.found = await volumes.attached(coordinator.kubernetes())
-            shared.at = coordinator.monotonic()
-            shared.took = shared.at - began
-    return shared.found
+async def _attached_volumes_by_node(coordinator: Coordinator) -> dict[str, set[str]]:
+    """Return node → its attached PersistentVolumes, from a recent list of VolumeAttachments or a new one."""
+    cache = coordinator.memory(_AttachmentCache)
+    async with cache.lock:
+        now = coordinator.monotonic()
+        if cache.listed_at is None or now - cache.listed_at >= cache.duration_s * REUSE_FACTOR:
+            cache.volumes_by_node = await volumes.attached(coordinator.kubernetes())
+            cache.listed_at = coordinator.monotonic()
+            cache.duration_s = cache.listed_at - now
+    return cache.volumes_by_node

@@ -31,7 +31,7 @@ class CordonNode(Phase):
         return f"Cordon node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await _set_cordoned(coordinator, self.host, True)
+        return await _set_cordoned(coordinator, self.host, unschedulable=True)
 
 
 @dataclass(frozen=True)
@@ -45,17 +45,17 @@ class UncordonNode(Phase):
         return f"Uncordon node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await _set_cordoned(coordinator, self.host, False)
+        return await _set_cordoned(coordinator, self.host, unschedulable=False)
 
 
-async def _set_cordoned(coordinator: Coordinator, name: str, unschedulable: bool) -> Outcome:
+async def _set_cordoned(coordinator: Coordinator, name: str, *, unschedulable: bool) -> Outcome:
     """Cordon or uncordon a node. The request overrides the earlier state that a running operation would restore."""
     cordon = coordinator.records.require_host(name).cordon
     if cordon is not None:
-        coordinator.publisher.update_host(
-            name, cordon=msgspec.structs.replace(cordon, was_cordoned=unschedulable, keep=False, needs=())
-        )
-    if not await cordons.set_unschedulable(coordinator, name, unschedulable):
+        cordon = msgspec.structs.replace(cordon, was_cordoned=unschedulable, keep=False, needs=())
+        coordinator.publisher.update_host(name, cordon=cordon)
+    node_exists = await cordons.set_unschedulable(coordinator, name, unschedulable=unschedulable)
+    if not node_exists:
         raise Refused(f"node {name} not found", "run `kubectl get nodes` to list the nodes")
     return DONE
 
@@ -75,10 +75,12 @@ class DrainNode(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         eviction = Eviction(coordinator, self.host, self.settings, keep_cordon=True)
 
-        async def attempt() -> str:
-            await cordons.hold(coordinator, self.host, keep=True)  # the eviction tries again, and reports a refusal
-            wait = await feature.prepare(coordinator, hooks.PlannedDrain((self.host,), self.settings))
-            return wait or await eviction.step()
+        async def attempt() -> str | None:
+            # If the cordon is refused here, `eviction.step` tries again and reports that.
+            await cordons.hold(coordinator, self.host, keep=True)
+            if wait := await feature.prepare(coordinator, hooks.PlannedDrain((self.host,), self.settings)):
+                return wait
+            return await eviction.step()
 
         if wait := await eviction.with_deadline(attempt()):
             return Wait(wait, POLL_INTERVAL_S)
@@ -86,34 +88,48 @@ class DrainNode(Phase):
         return DONE
 
 
-async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings, *, ends_pods: bool = False) -> str:
-    """Cordon and drain a node in a rollout. Return what to wait for, or "". Raises like `Eviction.step`.
+async def vacate(
+    coordinator: Coordinator, name: str, settings: DrainSettings, *, ends_pods: bool = False
+) -> str | None:
+    """Cordon and drain a node in a rollout. Return what to wait for, or None. Raises like `Eviction.step`.
 
     The only node is left as it is: a drain would just stop its pods for longer, including those that the node needs to
     become Ready or to be uncordoned, such as the operator of a network plugin or an admission webhook.
     """
     settings = pods_gate.with_ignored_workloads(settings, pods_gate.settings(coordinator))
     eviction = Eviction(coordinator, name, settings, in_rollout=True, ends_pods=ends_pods)
-    return await eviction.with_deadline(_vacate(coordinator, name, eviction))
+    return await eviction.with_deadline(_attempt_vacate(coordinator, name, eviction))
 
 
-async def _vacate(coordinator: Coordinator, name: str, eviction: Eviction) -> str:
+async def _attempt_vacate(coordinator: Coordinator, name: str, eviction: Eviction) -> str | None:
     settings = eviction.settings
     if wait := await feature.prepare(coordinator, hooks.PlannedDrain((name,), settings, maintenance=True)):
         return wait
     if await cordons.is_only_node(coordinator):
-        return ""
-    if kept := await pod_uptime.kept_pods(coordinator, name, settings):
-        if wait := await eviction.step(kept) or await pod_uptime.wait(coordinator, name, settings):
+        return None
+
+    # Pods that cannot move stay until those that have moved have passed the uptime check.
+    if kept_uids := await pod_uptime.kept_pods(coordinator, name, settings):
+        if wait := await eviction.step(kept_uids):
             return wait
-        pod_uptime.let_go(coordinator, name)
-    return await eviction.step() or await pod_uptime.wait(coordinator, name, settings)
+        if wait := await pod_uptime.wait(coordinator, name, settings):
+            return wait
+        pod_uptime.release_kept_pods(coordinator, name)
+
+    if wait := await eviction.step():
+        return wait
+    return await pod_uptime.wait(coordinator, name, settings)
 
 
-async def drain_host(coordinator: Coordinator, name: str, settings: DrainSettings, *, ends_pods: bool = False) -> str:
-    """Cordon and drain the node, and prepare its etcd member to stop. Return what to wait for, or "" when done."""
+async def drain_host(
+    coordinator: Coordinator, name: str, settings: DrainSettings, *, ends_pods: bool = False
+) -> str | None:
+    """Cordon and drain the node, and prepare its etcd member to stop. Return what to wait for, or None when done."""
     wait = await vacate(coordinator, name, settings, ends_pods=ends_pods)
     host = coordinator.records.require_host(name)
-    if not wait and host.etcd is not None:  # after the drain, which may take hours
-        wait = await etcd_members.prepare_stop(coordinator, host)
-    return wait
+    if wait:
+        return wait
+    if host.etcd is None:
+        return None
+    # The quorum is checked last, because the drain may take hours.
+    return await etcd_members.prepare_stop(coordinator, host)

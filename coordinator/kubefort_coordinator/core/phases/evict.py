@@ -6,7 +6,7 @@ import asyncio
 import shlex
 from collections.abc import Awaitable, Collection
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 import msgspec
 from kubefort.errors import KubefortError, Unavailable
@@ -29,10 +29,20 @@ from kubefort_coordinator.core.rules.view import PodView, View
 RETRY_S = 2.0
 """The time between two attempts to evict the same pods. Each reads their workloads."""
 NO_NODE_TIMEOUT_S = 20.0
-"""The first half lets an ordinary drain finish. The second lets the scheduler notice what has changed."""
+"""When a drain stops early because its pods need a node that does not exist.
+
+The first half lets an ordinary drain finish. The second lets the scheduler notice what has changed.
+"""
 MAX_EXTENSION = 3
 """For this multiple of its timeout, the progress of a workload that a drain waits for counts as that of the drain."""
-_NEED_CONSENT = (HoldReason.LAST_READY_POD, HoldReason.UNREAD_WORKLOAD)
+MAX_NAMED_WORKLOADS = 20
+MAX_NAMED_REFUSALS = 5
+_HOLDS_THAT_NEED_CONSENT = (HoldReason.LAST_READY_POD, HoldReason.UNREAD_WORKLOAD)
+
+
+class _RefusedEviction(NamedTuple):
+    pod: PodView
+    reason: str
 
 
 @dataclass(frozen=True)
@@ -41,7 +51,7 @@ class Eviction:
 
     Attributes:
         in_rollout: A rollout returns the host to service afterwards. It pauses where another operation would fail.
-        ends_pods: See NodeDrain.
+        ends_pods: A reboot or a removal follows, which ends the pods that are still on the node.
         keep_cordon: The node stays cordoned when the operation ends.
     """
 
@@ -52,8 +62,8 @@ class Eviction:
     ends_pods: bool = False
     keep_cordon: bool = False
 
-    async def step(self, kept: Collection[str] = ()) -> str:
-        """Return what to wait for, or "" if only the pods with the UIDs in `kept` have yet to leave.
+    async def step(self, kept: Collection[str] = ()) -> str | None:
+        """Return what to wait for, or None if only the pods with the UIDs in `kept` have yet to leave.
 
         Raises KubefortError if a pod must not be evicted, or if the drain has timed out and cannot go on. In a rollout,
         raises Paused for a timeout, or Postponed if another host can go first. For Unavailable, see `with_deadline`.
@@ -61,18 +71,23 @@ class Eviction:
         if self._progress.kept_pods and not kept:
             self.coordinator.timers.reset("drain", self.name)  # the uptime check has used up the time
         self._progress.kept_pods = bool(kept)
-        wait = await self._wait_before_cordon()
-        wait = wait or await self._cordon()
-        wait = wait or await feature.prepare(self.coordinator, hooks.Evict(self.name)) or ""
-        return wait or await self._remove_pods(kept)
+        if wait := await self._wait_before_cordon():
+            return wait
+        if wait := await self._cordon():
+            return wait
+        if wait := await feature.prepare(self.coordinator, hooks.Evict(self.name)):
+            return wait
+        return await self._remove_pods(kept)
 
-    async def with_deadline(self, attempt: Awaitable[str]) -> str:
+    async def with_deadline(self, attempt: Awaitable[str | None]) -> str | None:
         """Await one attempt at the whole drain, of which `step` is a part. Stop if the API stays unavailable."""
         try:
             wait = await attempt
         except Unavailable as error:
             if self.coordinator.timers.elapsed("drain-api", self.name) >= self.settings.timeout_s:
-                self._stop(self._timed_out(f"the API server ({error.message})"), "run `kfctl doctor`; then resume")
+                self._stop(
+                    self._timeout_message(f"the API server ({error.message})"), "run `kfctl doctor`; then resume"
+                )
             return error.message
         self.coordinator.timers.reset("drain-api", self.name)
         return wait
@@ -83,35 +98,40 @@ class Eviction:
 
     @property
     def _elapsed_s(self) -> float:
+        """The time since the drain last made progress. The first use starts the timer."""
         return self.coordinator.timers.elapsed("drain", self.name)
 
-    async def _wait_before_cordon(self) -> str:
-        """Leave a host in service for as long as a last ready pod would hold its drain anyway."""
+    async def _wait_before_cordon(self) -> str | None:
+        """Leave a host in service while a last ready pod would hold its drain anyway. Return what to wait for."""
         if not self.in_rollout or self.coordinator.records.require_host(self.name).cordon is not None:
-            return ""
+            return None
         progress = self._progress
         if self.coordinator.monotonic() < progress.next_attempt:
             return progress.wait
+
         api = self.coordinator.kubernetes()
-        view = await reader.with_replicas(api, await reader.read_pods_on(api, self.name))
+        view = await reader.read_pods_on(api, self.name)
+        view = await reader.with_replicas(api, view)
         holds = drain.holds_before_cordon(view, self.name, self.settings)
         if not holds:
-            if progress.wait:
+            if progress.wait:  # the drain itself gets the full timeout
                 self.coordinator.timers.reset("drain", self.name)
-            progress.wait = ""
-            return ""
+            progress.wait = None
+            return None
+        waits = [hold.what for hold in holds]
         if self._elapsed_s >= self.settings.timeout_s:
-            await self._stop_for_last_pods(holds, self._timed_out(_first([hold.what for hold in holds])))
-        return self._wait([hold.what for hold in holds])
+            await self._stop_for_last_pods(holds, self._timeout_message(_summarize(waits)))
+        return self._retry_later(waits)
 
-    async def _cordon(self) -> str:
+    async def _cordon(self) -> str | None:
+        """Cordon the node. If that is refused, return what to wait for until the timeout, and then stop or go on."""
         refusal = await cordon.hold(self.coordinator, self.name, keep=self.keep_cordon)
         was_refused = self._progress.is_cordon_refused
         self._progress.is_cordon_refused = refusal is not None
         if refusal is None:
             if was_refused:  # the pods have had none of their time yet
                 self.coordinator.timers.reset("drain", self.name)
-            return ""
+            return None
         wait = f"the API server to accept the cordon of {self.name} ({refusal})"
         if self._elapsed_s < self.settings.timeout_s:
             return wait
@@ -119,77 +139,99 @@ class Eviction:
             hint = "repair the webhook or change the policy; then resume"
             if not self.settings.scheduled:
                 hint += "\nto go on without a drain, re-run the command with --on-drain-timeout=ignore"
-            self._stop(self._timed_out(wait), hint)
-        return ""
+            self._stop(self._timeout_message(wait), hint)
+        return None
 
-    async def _remove_pods(self, kept: Collection[str]) -> str:
+    async def _remove_pods(self, kept: Collection[str]) -> str | None:
+        """Read the node's pods, and remove those that may go now. Return what to wait for, or None if none is left."""
         api = self.coordinator.kubernetes()
         progress = self._progress
         view = await reader.read_pods_on(api, self.name)
         start = self._recorded_start()
-        is_resting = progress.wait != "" and self.coordinator.monotonic() < progress.next_attempt
-        if is_resting and start is not None and any(start.lists(pod.uid) and pod.uid not in kept for pod in view.pods):
-            return progress.wait
+        # Between two attempts, only notice whether the last pod has left. Reading the workloads costs more.
+        is_between_attempts = progress.wait is not None and self.coordinator.monotonic() < progress.next_attempt
+        if is_between_attempts and start is not None:
+            has_pods_left = any(start.lists(pod.uid) and pod.uid not in kept for pod in view.pods)
+            if has_pods_left:
+                return progress.wait
         view = await reader.with_replicas(api, view)
         if start is None:
-            start = self._record_start(drain.begin(view, self.name))
+            start = drain.begin(view, self.name)
+            self._record_start(start)
         self._note_pods_left(view, start)
 
         # Nothing is awaited from here until the pods are marked as leaving, so two drains never count the same pod.
-        view = drain.without_readiness(view, self._leaving_other_nodes())
-        current = NodeDrain(self.name, self.settings, start, self.ends_pods, self._elapsed_s, kept, progress.refused)
-        decision = drain.decide(view, current)
+        view = drain.without_readiness(view, self._pods_leaving_other_nodes())
+        node_drain = NodeDrain(
+            self.name,
+            self.settings,
+            start,
+            ends_pods=self.ends_pods,
+            elapsed_s=self._elapsed_s,
+            kept=kept,
+            refused=progress.refused,
+        )
+        decision = drain.decide(view, node_drain)
         require_evictable(self.name, decision.refusals, self.settings)
         if not decision.remove and not decision.holds:
-            if self.ends_pods and not kept:
+            if self.ends_pods and not kept:  # the reboot or removal ends the pods that are still here
                 progress.leaving.update(pod.uid for pod in view.pods_on(self.name))
-            progress.wait = ""
-            return ""
+            progress.wait = None
+            return None
+        delete = node_drain.is_timed_out and self.settings.on_timeout == "delete"
+        return await self._carry_out(view, decision, delete=delete)
 
-        refusals = await self._remove(
-            decision.remove, delete=current.is_timed_out and self.settings.on_timeout == "delete"
-        )
-        waits = [f"pod {pod.full_name} to be evicted ({refusal})" for pod, refusal in refusals]
+    async def _carry_out(self, view: View, decision: DrainDecision, *, delete: bool) -> str:
+        """Remove the pods that the decision lets go, and check the deadlines. Return what to wait for."""
+        progress = self._progress
+        refusals = await self._evict_or_delete(decision.remove, delete=delete)
+        waits = [f"pod {refusal.pod.full_name} to be evicted ({refusal.reason})" for refusal in refusals]
         waits += [hold.what for hold in decision.holds]
-        if len(refusals) < len(decision.remove):
+        has_removed_pods = len(refusals) < len(decision.remove)
+        if has_removed_pods:
             self.coordinator.timers.reset("drain-overtime", self.name)
             waits += [f"pod {pod.full_name} to terminate" for pod in decision.remove if pod.uid not in progress.refused]
-        if len(refusals) == len(decision.remove) or self.settings.on_timeout == "stop":
-            await self._check_deadlines(view, decision, [pod for pod, _ in refusals], waits)
-        return self._wait(waits)
+        if not has_removed_pods or self.settings.on_timeout == "stop":
+            await self._check_deadlines(view, decision, [refusal.pod for refusal in refusals], waits)
+        return self._retry_later(waits)
 
-    def _wait(self, waits: list[str]) -> str:
-        self._progress.wait = _first(waits)
+    def _retry_later(self, waits: list[str]) -> str:
+        """Schedule the next attempt, and return what the drain waits for until then."""
+        self._progress.wait = _summarize(waits)
         self._progress.next_attempt = self.coordinator.monotonic() + RETRY_S
         return self._progress.wait
 
     def _recorded_start(self) -> DrainStart | None:
+        """Return what the drain found when it began, or None if it has yet to list the node's pods."""
         record = self.coordinator.records.require_host(self.name).cordon
         return record.start if record else None
 
-    def _record_start(self, start: DrainStart) -> DrainStart:
+    def _record_start(self, start: DrainStart) -> None:
         record = self.coordinator.records.require_host(self.name).cordon
         if record is not None:
             self.coordinator.publisher.update_host(self.name, cordon=msgspec.structs.replace(record, start=start))
-        return start
 
     def _note_pods_left(self, view: View, start: DrainStart) -> None:
         """Start the timeout again if a pod has left. What `on_timeout` removes is no progress."""
         if self._elapsed_s < self.settings.timeout_s or self.settings.on_timeout == "stop":
-            left = sum(start.lists(pod.uid) for pod in view.pods_on(self.name))
-            self.coordinator.timers.note_progress("drain", self.name, left)
+            pod_count = sum(start.lists(pod.uid) for pod in view.pods_on(self.name))
+            self.coordinator.timers.note_progress("drain", self.name, pod_count)
 
-    def _leaving_other_nodes(self) -> set[str]:
-        others = self.coordinator.memory(cordon.Drains)
-        return {uid for name, progress in others.items() if name != self.name for uid in progress.leaving}
+    def _pods_leaving_other_nodes(self) -> set[str]:
+        """Return the UIDs of the pods that the drains of other nodes are removing."""
+        uids: set[str] = set()
+        for name, progress in self.coordinator.memory(cordon.Drains).items():
+            if name != self.name:
+                uids |= progress.leaving
+        return uids
 
-    async def _remove(self, pods: list[PodView], *, delete: bool) -> list[tuple[PodView, str]]:
-        """Evict or delete pods. Return each that stays, with the reason."""
+    async def _evict_or_delete(self, pods: list[PodView], *, delete: bool) -> list[_RefusedEviction]:
+        """Evict or delete pods. Return those for which the API server has refused that."""
         progress = self._progress
         progress.leaving.update(pod.uid for pod in pods)
         reasons = await api_drain.remove(self.coordinator.kubernetes(), [pod.full_name for pod in pods], delete=delete)
-        refusals = [(pod, reasons[pod.full_name]) for pod in pods if pod.full_name in reasons]
-        progress.refused = {pod.uid for pod, _ in refusals}
+        refusals = [_RefusedEviction(pod, reasons[pod.full_name]) for pod in pods if pod.full_name in reasons]
+        progress.refused = {refusal.pod.uid for refusal in refusals}
         progress.leaving -= progress.refused
         return refusals
 
@@ -199,25 +241,28 @@ class Eviction:
         self, view: View, decision: DrainDecision, refused: list[PodView], waits: list[str]
     ) -> None:
         """Stop the drain if its time is over, or if only a node that does not exist could help."""
-        last_pods = [hold for hold in decision.holds if hold.reason in _NEED_CONSENT]
-        held = [*refused, *(hold.pod for hold in last_pods)]
-        self._note_workload_progress(view, held)
-        is_stuck = len(held) == len(decision.remove) + len(decision.holds)
-        missing_node = await self._missing_node(view, held) if is_stuck else None
-        lasted_s = self.coordinator.timers.elapsed("no-node", self.name, active=missing_node is not None)
-        if lasted_s >= NO_NODE_TIMEOUT_S / 2:
-            message = f"{missing_node}, so there is no use in waiting for {_first(waits)}"
+        last_pod_holds = [hold for hold in decision.holds if hold.reason in _HOLDS_THAT_NEED_CONSENT]
+        blocked_pods = refused + [hold.pod for hold in last_pod_holds]
+        self._note_workload_progress(view, blocked_pods)
+
+        are_all_blocked = len(blocked_pods) == len(decision.remove) + len(decision.holds)
+        missing_node = await self._missing_node_reason(view, blocked_pods) if are_all_blocked else None
+        missing_for_s = self.coordinator.timers.elapsed("no-node", self.name, active=missing_node is not None)
+        if missing_for_s >= NO_NODE_TIMEOUT_S / 2:
+            message = f"{missing_node}, so there is no use in waiting for {_summarize(waits)}"
             advice = "add or uncordon a node"
         elif self._is_overdue(decision):
-            message = self._timed_out(_first(waits))
+            message = self._timeout_message(_summarize(waits))
             advice = "add replicas"
         else:
             return
-        if last_pods and not refused:
-            await self._stop_for_last_pods(last_pods, message)
+
+        if last_pod_holds and not refused:
+            await self._stop_for_last_pods(last_pod_holds, message)
         self._stop(message, self._timeout_hint(advice, decision, refused))
 
     def _is_overdue(self, decision: DrainDecision) -> bool:
+        """Return whether the drain has timed out, and so has the overtime for what it removes at the timeout."""
         if self._elapsed_s < self.settings.timeout_s:
             return False
         if self.settings.on_timeout == "ignore":
@@ -225,26 +270,33 @@ class Eviction:
         if self.settings.on_timeout == "stop" and not self._removes_unfinished_pod(decision):
             return True
         # What is removed at the timeout needs time to terminate, and a last ready pod needs time to be replaced.
-        grace_s = min(max((hold.pod.grace_s for hold in decision.holds), default=0.0), DRAIN_TIMEOUT_S)
+        longest_grace_s = max((hold.pod.grace_s for hold in decision.holds), default=0.0)
+        grace_s = min(longest_grace_s, DRAIN_TIMEOUT_S)
         return self.coordinator.timers.elapsed("drain-overtime", self.name) > self.settings.timeout_s + grace_s
 
     def _removes_unfinished_pod(self, decision: DrainDecision) -> bool:
-        pods = [*decision.remove, *(hold.pod for hold in decision.holds)]
-        return self.settings.delete_unmanaged_pods and any(
-            not pod.has_controller and not pod.keeps_running for pod in pods
-        )
+        """Return whether the timeout lets the drain evict a pod without a controller that it has waited for."""
+        if not self.settings.delete_unmanaged_pods:
+            return False
+        pods = decision.remove + [hold.pod for hold in decision.holds]
+        return any(not pod.has_controller and not pod.keeps_running for pod in pods)
 
     def _note_workload_progress(self, view: View, held: list[PodView]) -> None:
         """Start the timeout again if a workload that holds the drain has a new ready pod, as in its rolling update."""
         progress = self._progress
         newest = drain.newest_ready_pod(view, held)
-        is_patient = self.coordinator.timers.elapsed("long-drain", self.name) < MAX_EXTENSION * self.settings.timeout_s
-        has_advanced = progress.newest_ready_pod != "" and newest > progress.newest_ready_pod
-        if has_advanced and is_patient and self.settings.on_timeout == "stop":
-            self.coordinator.timers.reset("drain", self.name)
-        progress.newest_ready_pod = max(newest, progress.newest_ready_pod)
+        total_s = self.coordinator.timers.elapsed("long-drain", self.name)
+        if newest is None:
+            return
+        if progress.newest_ready_pod is None:
+            progress.newest_ready_pod = newest
+        elif newest > progress.newest_ready_pod:
+            progress.newest_ready_pod = newest
+            may_extend = total_s < MAX_EXTENSION * self.settings.timeout_s
+            if may_extend and self.settings.on_timeout == "stop":
+                self.coordinator.timers.reset("drain", self.name)
 
-    async def _missing_node(self, view: View, held: list[PodView]) -> str | None:
+    async def _missing_node_reason(self, view: View, held: list[PodView]) -> str | None:
         """Return why the held pods wait for a node that does not exist, or None if they may not.
 
         A node that another drain holds will return. An autoscaler may add one too, so the scheduler's verdict neither
@@ -256,14 +308,15 @@ class Eviction:
             return None
         if await cordon.is_only_node(self.coordinator):
             return "the cluster has no other node"
-        others = (host for host in self.coordinator.records.hosts() if host.name != self.name)
-        if any(host.cordon and not host.cordon.keep for host in others):
+        other_hosts = (host for host in self.coordinator.records.hosts() if host.name != self.name)
+        will_node_return = any(host.cordon and not host.cordon.keep for host in other_hosts)
+        if will_node_return:
             return None
         return drain.missing_node(view, held)
 
     # Stops
 
-    def _timed_out(self, wait: str) -> str:
+    def _timeout_message(self, wait: str) -> str:
         return f"timed out after {self.settings.timeout_s:.0f} s waiting for {wait}"
 
     def _timeout_hint(self, advice: str, decision: DrainDecision, refused: list[PodView]) -> str:
@@ -278,15 +331,17 @@ class Eviction:
         return f"{hint}\nto go on regardless, re-run the command with --on-drain-timeout=delete or =ignore"
 
     async def _stop_for_last_pods(self, holds: list[Hold], message: str) -> NoReturn:
-        if self.in_rollout and await self._can_postpone() and await self._uncordon():
+        """Stop a drain that only last ready pods hold. Raises Postponed instead if a rollout can take another host."""
+        if self.in_rollout and await self._can_postpone() and await self._try_uncordon():
             self.coordinator.events.record(self.name, "DrainPostponed", f"other hosts go before {self.name}: {message}")
             raise Postponed(self.name)
         workloads = list(dict.fromkeys(hold.pod.workload.full_name for hold in holds))
-        flag = f"--ignore-workloads {shlex.quote(','.join(workloads[:20]))}"  # a pod's owner can have any name
+        named_workloads = ",".join(workloads[:MAX_NAMED_WORKLOADS])
+        flag = f"--ignore-workloads {shlex.quote(named_workloads)}"  # a pod's owner can have any name
         hint = "repair the other pods, or add or uncordon a node; then resume"
         self._stop(message, f"{hint}\nto evict the last ready pod, resume with {flag}")
 
-    async def _uncordon(self) -> bool:
+    async def _try_uncordon(self) -> bool:
         """Return the host to service, and return whether the API server has accepted that."""
         try:
             await cordon.release(self.coordinator, self.name)
@@ -296,50 +351,58 @@ class Eviction:
 
     async def _can_postpone(self) -> bool:
         """Return whether a later host of the same role and group is free to go. Each host is postponed only once."""
-        later = _later_hosts(self.coordinator, self.name)
-        if not later:
+        later_hosts = _later_hosts(self.coordinator, self.name)
+        if not later_hosts:
             return False
         api = self.coordinator.kubernetes()
         view = await reader.with_placement(api, await reader.read_pods(api))
-        return await asyncio.to_thread(lambda: any(batches.unblocked(Placement(view), later, self.settings)))
+        return await asyncio.to_thread(lambda: any(batches.unblocked(Placement(view), later_hosts, self.settings)))
 
     def _stop(self, message: str, hint: str) -> NoReturn:
         cordon.forget_drain(self.coordinator, self.name)  # a resume gets the full timeout again
-        error = Paused if self.in_rollout else KubefortError
-        raise error(f"cannot drain node {self.name}: {message}", hint)
+        error_type = Paused if self.in_rollout else KubefortError
+        raise error_type(f"cannot drain node {self.name}: {message}", hint)
 
 
 def _later_hosts(coordinator: Coordinator, name: str) -> list[str]:
     """Return the hosts that the running rollout could take instead of a host, unless that has been postponed before."""
-    running = pods_gate.running_rollout(coordinator)
-    if running is None:
+    rollout = pods_gate.running_rollout(coordinator)
+    if rollout is None:
         return []
-    splits = msgspec.convert(running.arguments.get("splits", ()), tuple[Split, ...])
-    if any(name in split.last for split in splits):
+    splits = msgspec.convert(rollout.arguments.get("splits", ()), tuple[Split, ...])
+    was_postponed = any(name in split.last for split in splits)
+    if was_postponed:
         return []
-    groups = msgspec.convert(running.arguments.get("groups", ()), tuple[tuple[str, ...], ...])
+    groups = msgspec.convert(rollout.arguments.get("groups", ()), tuple[tuple[str, ...], ...])
     group_of = {host: index for index, group in enumerate(groups) for host in group}
     role = coordinator.records.require_host(name).role
-    if role == CONTROL_PLANE and running.tolerated_problems is not None:  # a repair needs these in its own order
-        return []
-    current, *later_phases = running.state.phases[current_position(running.state) :]
-    later = [host for phase in later_phases if phase.name == current.name for host in phase.batch or (phase.host,)]
-    same_group = [host for host in later if group_of.get(host) == group_of.get(name)]
+    is_repair = rollout.tolerated_problems is not None
+    if role == CONTROL_PLANE and is_repair:
+        return []  # a repair needs the control-plane hosts in its own order
+
+    current_phase, *later_phases = rollout.state.phases[current_position(rollout.state) :]
+    later_hosts: list[str] = []
+    for phase in later_phases:
+        if phase.name == current_phase.name:
+            later_hosts.extend(phase.batch or (phase.host,))
+    same_group = [host for host in later_hosts if group_of.get(host) == group_of.get(name)]
     return [host for host in same_group if coordinator.records.require_host(host).role == role]
 
 
 def require_evictable(name: str, refusals: list[str], settings: DrainSettings) -> None:
-    """Raise KubefortError if there are `drain.refusals_of` a node's pods."""
+    """Raise KubefortError if there are `refusals`: reasons why the settings forbid evicting pods of the node."""
     if not refusals:
         return
-    instead = "re-run the command with the flag that allows evicting them"
     if settings.scheduled:
-        instead = "change rebootSchedule with `kfctl apply`; then resume"
-    raise KubefortError(
-        f"cannot drain node {name}: {'; '.join(refusals[:5])}", f"move or delete these pods, or {instead}"
-    )
+        alternative = "change rebootSchedule with `kfctl apply`; then resume"
+    else:
+        alternative = "re-run the command with the flag that allows evicting them"
+    reasons = "; ".join(refusals[:MAX_NAMED_REFUSALS])
+    raise KubefortError(f"cannot drain node {name}: {reasons}", f"move or delete these pods, or {alternative}")
 
 
-def _first(waits: list[str]) -> str:
-    more = f" (and {len(waits) - 1} more)" if len(waits) > 1 else ""
-    return waits[0] + more
+def _summarize(waits: list[str]) -> str:
+    """Return the first of `waits`, with a count of the rest."""
+    if len(waits) > 1:
+        return f"{waits[0]} (and {len(waits) - 1} more)"
+    return waits[0]

@@ -26,7 +26,8 @@ class WaitForHosts(Phase):
 
     @property
     def title(self) -> str:
-        return f"Wait for {len(self.hosts)} host{'' if len(self.hosts) == 1 else 's'} to join"
+        noun = "host" if len(self.hosts) == 1 else "hosts"
+        return f"Wait for {len(self.hosts)} {noun} to join"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         missing = [name for name in self.hosts if coordinator.records.host(name) is None]
@@ -43,23 +44,32 @@ class Preflight(Phase):
 
     @property
     def title(self) -> str:
-        return f"Run preflight checks on {_names(self.hosts)}"
+        return f"Run preflight checks on {_names_or_count(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         unchanged = [name for name in self.hosts if not reaches(coordinator.records.require_host(name), "prepared")]
-        checks = {name: preflight.checks(coordinator, name) for name in unchanged}
-        waits = [f"{name} to report its preflight checks" for name, results in checks.items() if results is None]
+        waits: list[str] = []
+        host_checks: list[preflight.HostCheck] = []
+        for name in unchanged:
+            checks = preflight.checks(coordinator, name)
+            if checks is None:
+                waits.append(f"{name} to report its preflight checks")
+            else:
+                host_checks += [preflight.HostCheck(name, check) for check in checks]
         if waits:
             return wait_for_all(waits)
-        found = [(name, check) for name, results in checks.items() for check in results or ()]
+
         if unchanged:
+            # These checks are about the whole cluster. The report lists them for the last host.
             cluster = coordinator.records.require_cluster().cluster
-            enrolled = len(coordinator.records.hosts())
-            found += ((unchanged[-1], check) for check in pod_subnets.checks(cluster, enrolled))
-        done = _require_no_errors(found)
-        for name, check in found:
+            host_count = len(coordinator.records.hosts())
+            host_checks += [
+                preflight.HostCheck(unchanged[-1], check) for check in pod_subnets.checks(cluster, host_count)
+            ]
+        _require_no_errors(host_checks)
+        for name, check in host_checks:
             coordinator.events.record(name, "PreflightWarning", findings.describe(check, name), warning=True)
-        return done
+        return Done(warnings=preflight.report(host_checks))
 
 
 @dataclass(frozen=True)
@@ -78,29 +88,31 @@ class PreflightMembers(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = health_gates.participants(coordinator)  # a skipped host that reconnects cannot fail the upgrade
         offline = unchecked.offline_workers(coordinator, hosts)
-        waits = [
-            host_health.health_blocker(coordinator, host.name)
-            for host in hosts
-            if host.role == CONTROL_PLANE
-            or not (coordinator.sessions.session(host.name).connections or host.name in offline)
-        ]
-        if any(waits):  # right after a coordinator restart, no agent is connected to run the checks
+
+        # Right after a coordinator restart, no agent is connected to run the checks.
+        waits: list[str | None] = []
+        for host in hosts:
+            may_reconnect = not coordinator.sessions.session(host.name).connections and host.name not in offline
+            if host.role == CONTROL_PLANE or may_reconnect:
+                waits.append(host_health.health_blocker(coordinator, host.name))
+        if any(waits):
             return wait_for_all(waits)
-        found = await preflight.of_members(coordinator, self.version, self.ignored, hosts)
-        found += ((name, preflight.UNANSWERED) for name in sorted(offline))
-        done = _require_no_errors(found)
-        unchecked.defer(coordinator, (name for name, check in found if check == preflight.UNANSWERED))
-        return done
+
+        host_checks = await preflight.of_members(coordinator, self.version, self.ignored, hosts)
+        host_checks += [preflight.HostCheck(name, preflight.UNANSWERED) for name in sorted(offline)]
+        _require_no_errors(host_checks)
+        unanswered = [name for name, check in host_checks if check == preflight.UNANSWERED]
+        unchecked.defer(coordinator, unanswered)
+        return Done(warnings=preflight.report(host_checks))
 
 
-def _require_no_errors(found: list[preflight.Found]) -> Done:
-    """Return Done with the warnings. Raises KubefortError if any check found an error."""
-    if any(check.severity == "error" for _, check in found):
+def _require_no_errors(host_checks: list[preflight.HostCheck]) -> None:
+    """Raise KubefortError if any check found an error."""
+    if any(check.severity == "error" for _, check in host_checks):
         raise KubefortError(
-            f"preflight found {preflight.report(found)}",
+            f"preflight found {preflight.report(host_checks)}",
             "fix the errors or skip them with --ignore-preflight-errors=NAME,..., then re-run the command",
         )
-    return Done(warnings=preflight.report(found))
 
 
 @dataclass(frozen=True)
@@ -117,17 +129,20 @@ class PrepareHosts(Phase):
 
     @property
     def title(self) -> str:
-        first = f", starting with {_names(self.needed)}" if self.needed and self.needed != self.hosts else ""
-        return f"Prepare {_names(self.hosts)}{first}"
+        title = f"Prepare {_names_or_count(self.hosts)}"
+        if self.needed and self.needed != self.hosts:
+            title += f", starting with {_names_or_count(self.needed)}"
+        return title
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         version = coordinator.records.require_cluster().cluster.kubernetes_version
-        coordinator.bundles.get(version)
+        coordinator.bundles.get(version)  # raises if the bundle is missing
         with coordinator.publisher.transaction():
             for name in self.hosts:
                 coordinator.publisher.advance_stage(name, "prepared")
-        return wait_for_all([host_health.not_converged(coordinator, name) for name in self.needed or self.hosts])
+        awaited_hosts = self.needed or self.hosts
+        return wait_for_all([host_health.not_converged(coordinator, name) for name in awaited_hosts])
 
 
-def _names(hosts: tuple[str, ...]) -> str:
+def _names_or_count(hosts: tuple[str, ...]) -> str:
     return ", ".join(hosts) if len(hosts) <= 3 else f"{len(hosts)} hosts"

@@ -27,6 +27,7 @@ from kubefort_coordinator.core.util.fan_out import fan_out
 STALLED_S = 120.0
 """How long an operation that can continue without kube-proxy's rollout waits for its next pod."""
 ANSWER_S = 15.0
+"""How long an agent has to say whether its kube-proxy has synced."""
 POLL_INTERVAL_S = 0.5
 
 
@@ -60,41 +61,65 @@ class DaemonSetPace:
 
     async def adjust(self, coordinator: Coordinator, daemon_set: Object, max_unavailable: str) -> None:
         """Set maxUnavailable for the DaemonSet's current status. Raises the API client's errors."""
-        if (left := pods_left(daemon_set)) is None:
+        unfinished = pods_left(daemon_set)
+        if unfinished is None:
             return
-        self.down = await _down(coordinator) if left else set()
+        self.down = await _hosts_that_are_off(coordinator) if unfinished else set()
         status = daemon_set.get("status") or {}
-        count = 1
         wanted = status.get("desiredNumberScheduled", 0)
         updated = status.get("updatedNumberScheduled", 0)
-        if updated < wanted - len(self.down):
-            possible = min(_limit(coordinator, max_unavailable), wanted + len(self.down) - left)
-            if possible > max(1, len(self.synced)):
-                await self.unsynced(coordinator, min(updated, AT_ONCE))
-            count = max(1, min(possible, len(self.synced))) + len(self.down)
+
+        count = 1
+        has_pods_to_replace = updated < wanted - len(self.down)
+        if has_pods_to_replace:
+            # The pod of a host that is off is both outdated and unavailable, so `unfinished` counts it twice.
+            updated_and_available = wanted - unfinished + len(self.down)
+            ceiling = min(_rollout_limit(coordinator, max_unavailable), updated_and_available)
+            if ceiling > max(1, len(self.synced)):
+                await self.confirm_syncs(coordinator, min(updated, AT_ONCE))
+            pace = max(1, min(ceiling, len(self.synced)))
+            count = pace + len(self.down)
+
         if count != self.applied:
-            objects = [each for each in _objects(coordinator) if each["kind"] == "DaemonSet"]
-            for each in objects if count > 1 else ():
-                each["spec"]["updateStrategy"]["rollingUpdate"] = {"maxUnavailable": count}
-            with contextlib.suppress(ApiError, WebhookFailed):  # the pods are then replaced at the present pace
-                await install(coordinator.kubernetes(), objects)
+            await _apply_max_unavailable(coordinator, count)
             self.applied = count
 
-    async def unsynced(self, coordinator: Coordinator, newest: int) -> list[str]:
-        """Ask the hosts of the `newest` pods, and return those that have not confirmed a sync. Skips absent agents."""
-        listed = await coordinator.kubernetes().list("Pod", "kube-system", labels="k8s-app=kube-proxy")
-        pods = sorted(listed, key=lambda pod: pod["metadata"].get("creationTimestamp", ""))[-newest:]
-        nodes = {pod["spec"].get("nodeName") for pod in pods} - self.synced - _skipped(coordinator)
-        known = (name for name in nodes if name and coordinator.records.host(name))
-        names = sorted(name for name in known if not coordinator.sessions.is_overdue(name))
-        ending = {pod["spec"].get("nodeName") for pod in pods if pod["metadata"].get("deletionTimestamp")}
-        asked = [name for name in names if name not in ending]
-        answers = await fan_out(asked, coordinator.questions.ask_health, timeout=ANSWER_S, at_once=AT_ONCE)
-        self.synced.update(name for name, found in answers.results.items() if not found.proxy_stale)
-        return [name for name in names if name not in self.synced]
+    async def confirm_syncs(self, coordinator: Coordinator, pod_count: int) -> list[str]:
+        """Ask the hosts of the `pod_count` newest pods whether kube-proxy has synced, and add those to `synced`.
+
+        Returns the hosts that have yet to confirm it, except for those that are skipped or whose agent is absent.
+        """
+        pods = await coordinator.kubernetes().list("Pod", "kube-system", labels="k8s-app=kube-proxy")
+        oldest_first = sorted(pods, key=lambda pod: pod["metadata"].get("creationTimestamp", ""))
+        newest_pods = oldest_first[-pod_count:]
+        nodes = {pod["spec"].get("nodeName") for pod in newest_pods}
+        unconfirmed: list[str] = []
+        for name in nodes - self.synced - _skipped_hosts(coordinator):
+            if name and coordinator.records.host(name) and not coordinator.sessions.is_overdue(name):
+                unconfirmed.append(name)
+        unconfirmed.sort()
+
+        # The answer of a host with a terminating pod may be about that old pod.
+        terminating = {pod["spec"].get("nodeName") for pod in newest_pods if pod["metadata"].get("deletionTimestamp")}
+        hosts_to_ask = [name for name in unconfirmed if name not in terminating]
+        answers = await fan_out(hosts_to_ask, coordinator.questions.ask_health, timeout=ANSWER_S, at_once=AT_ONCE)
+        self.synced.update(name for name, health in answers.results.items() if not health.proxy_stale)
+        return [name for name in unconfirmed if name not in self.synced]
 
 
-def _objects(coordinator: Coordinator) -> list[Object]:
+async def _apply_max_unavailable(coordinator: Coordinator, count: int) -> None:
+    """Apply kube-proxy's DaemonSet with this maxUnavailable. For 1, which is the default, the field is left out."""
+    daemon_sets = [manifest for manifest in _kube_proxy_objects(coordinator) if manifest["kind"] == "DaemonSet"]
+    if count > 1:
+        for daemon_set in daemon_sets:
+            daemon_set["spec"]["updateStrategy"]["rollingUpdate"] = {"maxUnavailable": count}
+    # If the write is refused, the pods are replaced at the present pace.
+    with contextlib.suppress(ApiError, WebhookFailed):
+        await install(coordinator.kubernetes(), daemon_sets)
+
+
+def _kube_proxy_objects(coordinator: Coordinator) -> list[Object]:
+    """Return the objects of kube-proxy without those of CoreDNS. There are none if kube-proxy is turned off."""
     cluster = msgspec.structs.replace(coordinator.records.require_cluster().in_effect, dns="none")
     return addon_objects(cluster, coordinator.publisher.artifacts())
 
@@ -103,21 +128,29 @@ def _was_refused(coordinator: Coordinator) -> bool:
     return writes.was_refused(coordinator, "DaemonSet", PROXY, "kube-system")
 
 
-def _limit(coordinator: Coordinator, max_unavailable: str) -> int:
+def _rollout_limit(coordinator: Coordinator, max_unavailable: str) -> int:
+    """Return how many workers the rollout may change at once."""
     workers = sum(host.role != CONTROL_PLANE for host in coordinator.hosts.members())
     return max_unavailable_count(max_unavailable, workers)
 
 
-def _skipped(coordinator: Coordinator) -> set[str]:
+def _skipped_hosts(coordinator: Coordinator) -> set[str]:
     included = {host.name for host in health_gates.participants(coordinator)}
     return {host.name for host in coordinator.hosts.members()} - included
 
 
-async def _down(coordinator: Coordinator) -> set[str]:
+async def _hosts_that_are_off(coordinator: Coordinator) -> set[str]:
     """Return the hosts, up to AT_ONCE, that have neither a connected agent nor a Ready node."""
-    names = [host.name for host in coordinator.hosts.members() if coordinator.sessions.is_overdue(host.name)][:AT_ONCE]
+    absent = [host.name for host in coordinator.hosts.members() if coordinator.sessions.is_overdue(host.name)]
+    names = absent[:AT_ONCE]
     nodes = await asyncio.gather(*(coordinator.kubernetes().get("Node", name) for name in names))
-    return {name for name, node in zip(names, nodes, strict=True) if node and not readiness(node)[0]}
+    off: set[str] = set()
+    for name, node in zip(names, nodes, strict=True):
+        if node:
+            is_ready, _ = readiness(node)
+            if not is_ready:
+                off.add(name)
+    return off
 
 
 @dataclass(frozen=True)
@@ -146,7 +179,11 @@ class UpdateKubeProxy(Phase):
     """Roll out kube-proxy on the hosts that are up. Continues with a warning after STALLED_S without progress.
 
     It comes before CoreDNS is replaced and workers are drained, because a node whose kube-proxy is being replaced keeps
-    sending traffic to the pods that have ended in the meantime. For `is_repair`, see `writes.send`.
+    sending traffic to the pods that have ended in the meantime.
+
+    Attributes:
+        is_repair: Continue with a warning if the API server refuses a write.
+        _installed: The result of writing the objects, once that has been done. It is a list because a phase is frozen.
     """
 
     max_unavailable: str = ""
@@ -158,9 +195,10 @@ class UpdateKubeProxy(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not self._installed:
-            if not (wanted := _objects(coordinator)):
+            objects = _kube_proxy_objects(coordinator)
+            if not objects:
                 return DONE
-            self._installed.append(await writes.send(coordinator, writes.of_objects(wanted), is_repair=self.is_repair))
+            self._installed.append(await writes.send(coordinator, writes.of_objects(objects), is_repair=self.is_repair))
             coordinator.timers.reset("kube-proxy", "")
         installed = self._installed[0]
         if _was_refused(coordinator):
@@ -171,25 +209,32 @@ class UpdateKubeProxy(Phase):
         return outcome
 
     async def _roll_out(self, coordinator: Coordinator) -> Outcome:
-        timers = coordinator.timers
-        proxy = await coordinator.kubernetes().get("DaemonSet", PROXY, "kube-system", "apps/v1")
-        if proxy is None:
+        """Wait until the pods have been replaced and have synced their rules, or until that has stalled."""
+        daemon_set = await coordinator.kubernetes().get("DaemonSet", PROXY, "kube-system", "apps/v1")
+        if daemon_set is None:
             return DONE
-        await self._pace.adjust(coordinator, proxy, self.max_unavailable)
-        if (left := pods_left(proxy)) is not None:
-            timers.note_progress("kube-proxy", "", left)
-        in_time = timers.elapsed("kube-proxy", "") < STALLED_S
-        if wait := rollout_status(proxy, len(_skipped(coordinator) | self._pace.down)):
-            note = f"{wait}, and none for {STALLED_S:.0f} s; the rest are replaced while the operation continues"
-            return Wait(wait, POLL_INTERVAL_S, left=left) if in_time else Done(note)
-        if stale := await self._pace.unsynced(coordinator, AT_ONCE):
-            note = f"no confirmation that kube-proxy on {format_names(stale)} has synced its rules"
-            return Wait(f"kube-proxy on {format_names(stale)} to sync its rules", 2.0) if in_time else Done(note)
+        await self._pace.adjust(coordinator, daemon_set, self.max_unavailable)
+        unfinished = pods_left(daemon_set)
+        if unfinished is not None:
+            coordinator.timers.note_progress("kube-proxy", "", unfinished)
+        has_stalled = coordinator.timers.elapsed("kube-proxy", "") >= STALLED_S
+
+        excused_hosts = _skipped_hosts(coordinator) | self._pace.down
+        if wait := rollout_status(daemon_set, len(excused_hosts)):
+            if has_stalled:
+                return Done(
+                    f"{wait}, and none for {STALLED_S:.0f} s; the rest are replaced while the operation continues"
+                )
+            return Wait(wait, POLL_INTERVAL_S, left=unfinished)
+        if unsynced := await self._pace.confirm_syncs(coordinator, AT_ONCE):
+            if has_stalled:
+                return Done(f"no confirmation that kube-proxy on {format_names(unsynced)} has synced its rules")
+            return Wait(f"kube-proxy on {format_names(unsynced)} to sync its rules", 2.0)
         return DONE
 
 
 def speed_up(coordinator: Coordinator, max_unavailable: str = "", *, is_repair: bool = False) -> tuple[Phase, ...]:
     """Return the phases for an operation that need not wait for kube-proxy: none, if it may replace only one pod."""
-    if _limit(coordinator, max_unavailable) <= 1:
+    if _rollout_limit(coordinator, max_unavailable) <= 1:
         return ()
     return (UpdateKubeProxy(max_unavailable=max_unavailable, is_repair=is_repair),)

@@ -7,8 +7,9 @@ from functools import partial
 from typing import ClassVar
 
 from kubefort.errors import Unavailable
+from kubefort.model.document import Object
 from kubefort.model.reports.health import COMPLETE_PHASE
-from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.text import first_lines
 from msgspec.structs import replace
 
@@ -69,15 +70,20 @@ class StartNodes(Phase):
             host = coordinator.records.require_host(name)
             if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
                 api = coordinator.kubernetes(name)
-                ready, why = await (_responds(api) if self.early else api.ready())
+                if self.early:
+                    ready, reason = await _responds(api)
+                else:
+                    ready, reason = await api.ready()
                 if not ready:
-                    waits.append(f"the API server on {name} to be ready ({why or not_converged(coordinator, name)})")
+                    reason = reason or not_converged(coordinator, name) or ""
+                    waits.append(f"the API server on {name} to be ready ({reason})")
                     continue
             coordinator.publisher.advance_stage(name, "node")
         return wait_for_all(waits, POLL_INTERVAL_S)
 
 
 async def _responds(api: KubernetesClient) -> tuple[bool, str]:
+    """Return whether the API server answers at all and, if not, why; in the form of `KubernetesClient.ready`."""
     try:
         await api.version()
     except Unavailable as error:
@@ -92,7 +98,12 @@ class RegisterNodes(Phase):
     With the routed pod network, the other hosts must also have their routes to it, unless they are offline or slow.
 
     With `podNetwork: external`, a node may lack its network plugin, which the operator can install only afterwards.
-    So may any node with `before_addons`, unless the pod network is the routed one. For `is_repair`, see `writes.send`.
+    So may any node with `before_addons`, unless the pod network is the routed one.
+
+    Attributes:
+        keep_taints: Do not add the taints that a node gets when it first registers.
+        is_repair: Continue with a warning if the API server refuses to update a node.
+        _warnings: Host → that warning. The update is then not tried again.
     """
 
     hosts: tuple[str, ...] = ()
@@ -121,29 +132,47 @@ class RegisterNodes(Phase):
             return Done("\n".join(first_lines(list(self._warnings.values()), writes.SHOWN)))
         return wait_for_all(waits, POLL_INTERVAL_S * min(2, len(self.hosts)))
 
-    async def _register(self, coordinator: Coordinator, kubernetes: KubernetesClient, host: HostRecord) -> str:
+    async def _register(self, coordinator: Coordinator, kubernetes: KubernetesClient, host: HostRecord) -> str | None:
+        """Update a host's Node object. Return what to wait for, or None if the host has joined."""
         cluster = coordinator.records.require_cluster().cluster
-        current = await kubernetes.get("Node", host.name)
-        if current is None:
-            wait = not_converged(coordinator, host.name) or unannounced(coordinator)
-            return wait or f"the kubelet on {host.name} to register"
-        status = coordinator.sessions.session(host.name).status
-        node = labelled_node_of(cluster, host)
-        own = coordinator.publisher.spec(host.name).cluster
-        patch_for = partial(node_patch, node=node, cluster=own, status=status, registering=not self.keep_taints)
-        if patch_for(current) and host.name not in self._warnings:
+        node_object = await kubernetes.get("Node", host.name)
+        if node_object is None:
+            if wait := not_converged(coordinator, host.name):
+                return wait
+            return unannounced(coordinator) or f"the kubelet on {host.name} to register"
+        await self._update_node(coordinator, cluster, host, node_object)
+
+        is_ready, reason = await kubernetes.node_ready(host.name)
+        if not is_ready:
+            awaits_later_plugin = self._is_plugin_installed_later(cluster) and lacks_plugin(node_object)
+            if not awaits_later_plugin:
+                return f"node {host.name} to be Ready ({reason})"
+        if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
+            is_serving, reason = await coordinator.kubernetes(host.name).ready()
+            if not is_serving:
+                return f"the API server on {host.name} to be ready ({reason})"
+        return not_converged(coordinator, host.name) or coordinator.routes.not_confirmed(host.name)
+
+    async def _update_node(
+        self, coordinator: Coordinator, cluster: Cluster, host: HostRecord, node_object: Object
+    ) -> None:
+        """Set the labels, taints and pod CIDRs of a node, unless it has them or a repair has been refused that."""
+        patch_for = partial(
+            node_patch,
+            status=coordinator.sessions.session(host.name).status,
+            node=labelled_node_of(cluster, host),
+            cluster=coordinator.publisher.spec(host.name).cluster,
+            registering=not self.keep_taints,
+        )
+        if patch_for(node_object) and host.name not in self._warnings:
             done = await writes.send(coordinator, [writes.of_node(host.name, patch_for)], is_repair=self.is_repair)
             if done.warnings:
                 self._warnings[host.name] = done.warnings
-        ready, why = await kubernetes.node_ready(host.name)
-        plugin_follows = cluster.pod_network == "external" or (cluster.pod_network == "manifest" and self.before_addons)
-        if not ready and not (plugin_follows and lacks_plugin(current)):
-            return f"node {host.name} to be Ready ({why})"
-        if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
-            serving, why = await coordinator.kubernetes(host.name).ready()
-            if not serving:
-                return f"the API server on {host.name} to be ready ({why})"
-        return not_converged(coordinator, host.name) or coordinator.routes.not_confirmed(host.name)
+
+    def _is_plugin_installed_later(self, cluster: Cluster) -> bool:
+        if cluster.pod_network == "external":
+            return True
+        return cluster.pod_network == "manifest" and self.before_addons
 
 
 @dataclass(frozen=True)
@@ -155,6 +184,6 @@ class CompleteBootstrap(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         # The hosts' records have the BMCs now. Another machine that joins under the same name must not inherit one.
-        expected = tuple(replace(each, bmc=None) for each in coordinator.records.require_cluster().expected)
+        expected = tuple(replace(entry, bmc=None) for entry in coordinator.records.require_cluster().expected)
         coordinator.publisher.update_cluster(bootstrapped=True, expected=expected)
         return DONE

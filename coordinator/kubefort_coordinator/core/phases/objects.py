@@ -27,7 +27,7 @@ def configuration(coordinator: Coordinator, settings: Cluster | None = None) -> 
     control_planes = coordinator.hosts.control_planes()
     if not control_planes:  # a forced reset of the last one can overlap with this operation
         raise Refused("the cluster has no control-plane host", "run `kfctl nodes` to see the hosts")
-    cgroup_version = control_planes[0].facts.cgroup_version or 2
+    cgroup_version = control_planes[0].facts.cgroup_version or 2  # 2 if the host has not reported it
     return cluster_objects(
         cluster,
         coordinator.publisher.artifacts(cluster.kubernetes_version),
@@ -63,6 +63,7 @@ def node_labels(coordinator: Coordinator, name: str, version: str) -> writes.Wri
 
 
 async def _install(coordinator: Coordinator, objects: list[Object], *, is_repair: bool) -> Done:
+    """Write the objects. If none was refused, tell the features."""
     done = await writes.send(coordinator, writes.of_objects(objects), is_repair=is_repair)
     if not done.warnings:
         feature.notice(coordinator, hooks.ObjectsInstalled(objects))
@@ -113,5 +114,5 @@ class FinishRefusedWrites(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         await writes.send(coordinator, refused_writes(coordinator), is_repair=False)
-        coordinator.publisher.update_cluster(refused_writes=())  # the others were turned off or removed
+        coordinator.publisher.update_cluster(refused_writes=())  # the objects that remain are no longer needed
         return DONE

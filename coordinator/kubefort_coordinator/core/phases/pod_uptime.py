@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
 
@@ -16,12 +17,14 @@ from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import pods_gate
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Paused
 from kubefort_coordinator.core.rules import batches, health, reader
 from kubefort_coordinator.core.rules.health import WorkloadBaseline
 from kubefort_coordinator.core.rules.placement import Placement
+from kubefort_coordinator.core.rules.view import View
 
 POLL_INTERVAL_S = 1.0
 POLL_REST_FACTOR = 2
@@ -37,8 +40,11 @@ class UptimeCheck:
         can_prove: False if an earlier rollout has changed the hosts, so that they say nothing about this one.
         kept: Host -> the UIDs of its pods that cannot move; None before the first poll. The moved pods may need them,
             and they would be down for the whole check, so they leave after it.
-        under_way, undrained: See `health.pods_under_way` and `health.undrained_hosts`.
-        last_terminating: When one of those workloads last had a terminating pod in the batch, in monotonic seconds.
+        under_way: The workloads with a pod that has yet to get from the batch to the scheduler.
+        undrained: The hosts of the batch that such a pod has yet to leave.
+        last_terminating: When one of those workloads last had a terminating pod in the batch, in monotonic seconds;
+            minus infinity if never.
+        next_poll: The earliest time for the next poll, in monotonic seconds; minus infinity for at once.
     """
 
     is_due: bool = False
@@ -59,14 +65,14 @@ def reset(coordinator: Coordinator) -> None:
 
 
 async def kept_pods(coordinator: Coordinator, name: str, settings: DrainSettings) -> set[str]:
-    """Return the UIDs of the pods that the drain of a host must leave, until `let_go`."""
+    """Return the UIDs of the pods that the drain of a host must leave, until `release_kept_pods`."""
     check = await _poll(coordinator, name, settings)
     if not check.is_due or check.kept is None:
         return set()
     return check.kept.get(name, set())
 
 
-def let_go(coordinator: Coordinator, name: str) -> None:
+def release_kept_pods(coordinator: Coordinator, name: str) -> None:
     """Let the drain of a host evict the pods that cannot move. If one moves after all, it is checked too."""
     check = coordinator.memory(UptimeCheck)
     if check.kept is not None:
@@ -75,104 +81,120 @@ def let_go(coordinator: Coordinator, name: str) -> None:
     coordinator.timers.reset("moved-pods", name)
 
 
-async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
-    """Return what a drained host waits for, or "". Raises Paused after the gate's timeout."""
+async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> str | None:
+    """Return what a drained host waits for before it is changed, or None. Raises Paused after the gate's timeout."""
     check = await _poll(coordinator, name, settings)
     if not check.is_due:
-        return ""
+        return None
     gate = pods_gate.settings(coordinator)
     elapsed_s = coordinator.timers.elapsed("moved-pods", name)
     if check.verdict.waits:
-        workload, what = next(iter(check.verdict.waits.items()))
+        workload, waiting_for = next(iter(check.verdict.waits.items()))
         if elapsed_s < gate.timeout_s + gate.min_pod_uptime_s:
-            return what
+            return waiting_for
         coordinator.timers.reset("moved-pods", name)
         raise Paused(
-            f"cannot change {name}: timed out after {gate.timeout_s:.0f} s waiting for {what}",
+            f"cannot change {name}: timed out after {gate.timeout_s:.0f} s waiting for {waiting_for}",
             "run `kubectl describe pod` to see whether the change to its host is the cause; if it is not, "
             f"resume with --ignore-workloads {shlex.quote(workload.full_name)}",
         )
-    if elapsed_s < gate.timeout_s and (what := _awaited_pods(coordinator, check, name, gate)):
-        return what
+    if elapsed_s < gate.timeout_s:
+        moving_pods = _pods_yet_to_move(coordinator, check, name, gate)
+        if moving_pods:
+            return moving_pods
     if check.verdict.has_evidence and check.can_prove:
         _note_passed(coordinator, coordinator.records.require_host(name).role)
         check.is_due = False
-    return ""
+    return None
 
 
-def _awaited_pods(coordinator: Coordinator, check: UptimeCheck, name: str, gate: GateSettings) -> str:
-    """Return which pods may still move to a changed host, or ""."""
+def _pods_yet_to_move(coordinator: Coordinator, check: UptimeCheck, name: str, gate: GateSettings) -> str | None:
+    """Return what to wait for while pods may still move to a changed host, or None."""
     drained_s = coordinator.timers.elapsed("moved-pods", name)
     since_terminating_s = coordinator.monotonic() - check.last_terminating
     # A controller may never replace a pod. The next gate reports that, so the wait here is short.
-    is_patient = min(drained_s, since_terminating_s) < gate.min_pod_uptime_s
-    if check.under_way and is_patient:
+    may_be_replaced_soon = min(drained_s, since_terminating_s) < gate.min_pod_uptime_s
+    if check.under_way and may_be_replaced_soon:
         return f"a pod of {check.under_way[0]} to be scheduled"
     other_hosts = sorted(check.undrained - {name})
     if other_hosts and not check.verdict.has_evidence:
         return f"the pods of {format_names(other_hosts)} to move, because none has run on a changed host yet"
-    return ""
+    return None
 
 
 def _note_passed(coordinator: Coordinator, role: Role) -> None:
+    """Record that a changed host of this role can run pods, so that the rollout does not check the role again."""
     baseline = pods_gate.baseline(coordinator)
     if baseline is not None:
         pods_gate.BASELINE_TABLE.put(coordinator.records, replace(baseline, proven=(*baseline.proven, role)))
 
 
 async def _poll(coordinator: Coordinator, name: str, settings: DrainSettings) -> UptimeCheck:
+    """Return the batch's shared check, after updating it if the next poll is due."""
     check = coordinator.memory(UptimeCheck)
     async with check.lock:
         began = coordinator.monotonic()
         if began < check.next_poll:
             return check
         gate = pods_gate.settings(coordinator)
-        baseline = pods_gate.baseline(coordinator) or WorkloadBaseline("")
-        hosts = _hosts_to_check(coordinator, baseline, coordinator.records.require_host(name).role, gate)
-        if hosts:
+        baseline = pods_gate.baseline(coordinator) or WorkloadBaseline(kind="")
+        changed_hosts = _hosts_to_check(coordinator, baseline, coordinator.records.require_host(name).role, gate)
+        if changed_hosts:
             visited = set(pods_gate.stakes(coordinator).visited)
-            own_hosts = [host for host in hosts if host in visited]
-            check.can_prove = bool(own_hosts)
-            await _judge(coordinator, check, baseline, own_hosts or hosts, settings)
-        check.is_due = bool(hosts)
+            changed_by_this_rollout = [host for host in changed_hosts if host in visited]
+            check.can_prove = bool(changed_by_this_rollout)
+            await _update_check(coordinator, check, baseline, changed_by_this_rollout or changed_hosts, settings)
+        check.is_due = bool(changed_hosts)
         now = coordinator.monotonic()
         check.next_poll = now + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (now - began))
     return check
 
 
 def _hosts_to_check(coordinator: Coordinator, baseline: WorkloadBaseline, role: Role, gate: GateSettings) -> list[str]:
+    """Return the changed hosts of a role, or none if the role needs no uptime check."""
     is_turned_off = gate.min_pod_uptime_s == 0 or "pods" in gate.ignored
     if is_turned_off or role in baseline.proven or not baseline.stable:
         return []
-    hosts = filter(None, map(coordinator.records.host, baseline.changed))
-    return [host.name for host in hosts if host.role == role]
+    hosts = [coordinator.records.host(name) for name in baseline.changed]
+    return [host.name for host in hosts if host is not None and host.role == role]
 
 
-async def _judge(
+async def _update_check(
     coordinator: Coordinator, check: UptimeCheck, baseline: WorkloadBaseline, hosts: list[str], settings: DrainSettings
 ) -> None:
+    """Read the cluster's pods, and store in `check` how those on the changed `hosts` are doing."""
     api = coordinator.kubernetes()
     gate = pods_gate.settings(coordinator)
-    stakes = pods_gate.stakes(coordinator)
+    batch_pods = pods_gate.stakes(coordinator)
     view = await reader.read_pods(api)
     if check.kept is None:
-        whole = await reader.with_placement(api, view)
-        unmovable = await asyncio.to_thread(lambda: batches.unmovable(Placement(whole), stakes.batch))
-        check.kept = {}
-        for pod in unmovable:
-            check.kept.setdefault(pod.node, set()).add(pod.uid)
+        check.kept = await _unmovable_pods_by_host(api, view, batch_pods.batch)
 
     baseline = health.without_failing(view, baseline, coordinator.clock())
     moved = health.moved_pods(health.without_ignored(view, gate), baseline, hosts)
     if settings.answered:  # the operator has seen the state of these workloads, and accepts that they are down
         moved = [pod for pod in moved if str(pod.workload) not in settings.downtime]
-    view = await reader.with_owners(api, view, [pod.owner for pod in moved if health.can_change(pod.owner)])
+    changeable_owners = [pod.owner for pod in moved if health.can_change(pod.owner)]
+    view = await reader.with_owners(api, view, changeable_owners)
     uptimes = check.uptimes.observe(moved, coordinator.monotonic())
     check.verdict = health.judge_uptimes(view, baseline, moved, uptimes, gate)
-    kept = {uid for uids in check.kept.values() for uid in uids}
-    check.under_way = health.pods_under_way(view, baseline, stakes, kept)
-    check.undrained = health.undrained_hosts(view, baseline, stakes, kept)
+    kept_uids = {uid for uids in check.kept.values() for uid in uids}
+    check.under_way = health.pods_under_way(view, baseline, batch_pods, kept_uids)
+    check.undrained = health.undrained_hosts(view, baseline, batch_pods, kept_uids)
     # A StatefulSet replaces a pod only when that has terminated, and the other hosts of the batch must wait for it.
-    terminating = {pod.workload for host in stakes.batch for pod in view.pods_on(host) if pod.is_terminating}
-    if not terminating.isdisjoint(check.under_way):
-        check.last_terminating = coordinator.monotonic()
+    for host in batch_pods.batch:
+        if any(pod.is_terminating and pod.workload in check.under_way for pod in view.pods_on(host)):
+            check.last_terminating = coordinator.monotonic()
+            break
+
+
+async def _unmovable_pods_by_host(
+    api: KubernetesClient, view: View, batch: Sequence[str]
+) -> dict[str | None, set[str]]:
+    """Return host -> the UIDs of its pods that no node outside the batch can run."""
+    full_view = await reader.with_placement(api, view)
+    unmovable = await asyncio.to_thread(lambda: batches.unmovable(Placement(full_view), batch))
+    uids_by_host: dict[str | None, set[str]] = {}
+    for pod in unmovable:
+        uids_by_host.setdefault(pod.node, set()).add(pod.uid)
+    return uids_by_host

@@ -39,8 +39,8 @@ class Restart(ChangeHosts):
         restarts = {**host.restarts, self.component: self.requested_at}
         return {} if restarts == host.restarts else {"restarts": restarts}
 
-    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         return await host_health.stop_blocker(coordinator, host.name, self.component)
 
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         return await host_health.started_blocker(coordinator, name, self.component)

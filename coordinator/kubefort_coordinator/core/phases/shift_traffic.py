@@ -18,26 +18,29 @@ def shift_traffic_phases(
 ) -> tuple[Phase, ...]:
     """Return the phases that shift traffic away from `host`. They do nothing if it is `done` by then."""
     record = coordinator.records.require_cluster()
-    moves = record.cluster.vip is not None and len(coordinator.hosts.control_planes()) > 1
-    return (
-        *((HandOverVirtualIP(host, done),) if moves else ()),
-        *((DrainApiServer(host, done),) if balanced(record) else ()),
-    )
+    phases: list[Phase] = []
+    if record.cluster.vip is not None and len(coordinator.hosts.control_planes()) > 1:
+        phases.append(HandOverVirtualIP(host, done))
+    if balanced(record):
+        phases.append(DrainApiServer(host, done))
+    return tuple(phases)
 
 
 def downtime_warning(coordinator: Coordinator) -> list[str]:
     """Return warnings about the downtime that a rolling restart of the control plane will cause."""
     record = coordinator.records.require_cluster()
-    planes = coordinator.hosts.control_planes()
-    if len(planes) == 1:
-        return [f"{planes[0].name} is the only control-plane host: the API will be unavailable for up to a minute"]
-    found = []
-    if len(planes) == 2 and not record.cluster.external_etcd:
-        found.append("etcd has only two members: writes will stall for a few seconds while each member restarts")
+    control_planes = coordinator.hosts.control_planes()
+    if len(control_planes) == 1:
+        return [
+            f"{control_planes[0].name} is the only control-plane host: the API will be unavailable for up to a minute"
+        ]
+    warnings = []
+    if len(control_planes) == 2 and not record.cluster.external_etcd:
+        warnings.append("etcd has only two members: writes will stall for a few seconds while each member restarts")
     if record.cluster.vip is None:
         endpoint = record.cluster.endpoint
-        found.append(f"the cluster has no virtual IP: {endpoint} will be unavailable while its host restarts")
-    return found
+        warnings.append(f"the cluster has no virtual IP: {endpoint} will be unavailable while its host restarts")
+    return warnings
 
 
 @dataclass(frozen=True)
@@ -45,6 +48,9 @@ class HandOverVirtualIP(Phase):
     """Move the virtual IP to another eligible host and keep it there. Does nothing if there is no other host.
 
     With BGP, make the host withdraw the address, once another one announces it.
+
+    Attributes:
+        done: Returns whether a host already has the operation's change, so that its API server will not stop.
     """
 
     done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
@@ -56,39 +62,55 @@ class HandOverVirtualIP(Phase):
         return f"Move the virtual IP off {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        others = [candidate.name for candidate in vip.candidates(coordinator) if candidate.name != self.host]
-        if not others or self.done(self.host):
+        other_hosts = [candidate.name for candidate in vip.candidates(coordinator) if candidate.name != self.host]
+        if not other_hosts or self.done(self.host):
             return DONE
         if coordinator.records.require_cluster().announces_vip:
-            return self._withdraw(coordinator, others)
-        held = vip.holders(coordinator)
-        chosen = coordinator.records.require_cluster().vip_holder
-        blockers = {name: vip.blocker(coordinator, name) for name in others}
-        eligible = [name for name in others if not blockers[name]]
-        target = next((name for name in (*held, chosen, *eligible) if name in eligible), "")
-        if not target and (own := vip.reported(coordinator, self.host)) and not (own.holder or own.health.healthy):
-            return DONE  # The host serves no client, and this may be the change that repairs the API.
-        if not target:
-            return Wait(f"another host to be eligible for the virtual IP ({next(iter(blockers.values()))})", 1.0)
-        coordinator.publisher.update_cluster(vip_holder=target)
-        return DONE if held == [target] else Wait(f"{target} to take over the virtual IP from {self.host}", 0.5)
+            return self._withdraw(coordinator, other_hosts)
+        return self._move(coordinator, other_hosts)
 
-    def _withdraw(self, coordinator: Coordinator, others: list[str]) -> Outcome:
+    def _move(self, coordinator: Coordinator, other_hosts: list[str]) -> Outcome:
+        """With VRRP, make one of the other hosts the preferred holder, and wait until it alone has the address."""
+        holders = vip.holders(coordinator)
+        preferred_holder = coordinator.records.require_cluster().vip_holder
+        blockers = {name: vip.blocker(coordinator, name) for name in other_hosts}
+        eligible = [name for name in other_hosts if not blockers[name]]
+        if not eligible:
+            status = vip.reported(coordinator, self.host)
+            if status and not status.holder and not status.health.healthy:
+                return DONE  # The host serves no client, and this may be the change that repairs the API.
+            return Wait(f"another host to be eligible for the virtual IP ({blockers[other_hosts[0]]})", 1.0)
+
+        # Prefer a host that has the address or is about to get it, so that it moves as seldom as possible.
+        by_preference = [*holders, preferred_holder, *eligible]
+        target = next(name for name in by_preference if name in eligible)
+        coordinator.publisher.update_cluster(vip_holder=target)
+        if holders == [target]:
+            return DONE
+        return Wait(f"{target} to take over the virtual IP from {self.host}", 0.5)
+
+    def _withdraw(self, coordinator: Coordinator, other_hosts: list[str]) -> Outcome:
+        """With BGP, wait until another host announces the address, and then until this one has withdrawn it."""
         if self.host not in (candidate.name for candidate in vip.candidates(coordinator)):
             return DONE
-        if coordinator.records.require_cluster().drained_api_server != self.host:
-            coordinator.publisher.update_cluster(drained_api_server="")  # the previous host may be the only other one
-            blockers = [vip.not_announcing(coordinator, name) for name in others]
-            if all(blockers) and not vip.exports(coordinator, self.host):
-                return DONE  # Nothing is lost, and this may be the change that repairs BGP.
+        is_told_to_withdraw = coordinator.records.require_cluster().drained_api_server == self.host
+        if not is_told_to_withdraw:
+            # Let the previously drained host announce the address again. It may be the only other one.
+            coordinator.publisher.update_cluster(drained_api_server="")
+            blockers = [vip.not_announcing(coordinator, name) for name in other_hosts]
             if all(blockers):
+                if not vip.exports(coordinator, self.host):
+                    return DONE  # Nothing is lost, and this may be the change that repairs BGP.
                 return Wait(f"another host to announce the virtual IP ({blockers[0]})", 1.0)
             coordinator.publisher.update_cluster(drained_api_server=self.host)
+
         status = vip.reported(coordinator, self.host)
         if status is None or coordinator.hosts.is_paused(self.host):
             return DONE  # It cannot be asked. Its health check withdraws the address.
-        withdrawn = status.preference in ("", "leaving") and not status.draining
-        return DONE if withdrawn else Wait(f"{self.host} to withdraw the virtual IP", 0.5)
+        attracts_traffic = status.preference in ("normal", "reduced")
+        if attracts_traffic or status.draining:
+            return Wait(f"{self.host} to withdraw the virtual IP", 0.5)
+        return DONE
 
 
 @dataclass(frozen=True)
@@ -108,6 +130,6 @@ class DrainApiServer(Phase):
             return DONE
         coordinator.publisher.update_cluster(drained_api_server=self.host)
         specs = {host.name: coordinator.publisher.spec(host.name) for host in coordinator.records.hosts()}
-        used = [name for name, spec in specs.items() if spec.balancer and name != self.host]
-        connected = [name for name in used if coordinator.sessions.session(name).connections > 0]
+        balancer_hosts = [name for name, spec in specs.items() if spec.balancer and name != self.host]
+        connected = [name for name in balancer_hosts if coordinator.sessions.session(name).connections > 0]
         return wait_for_all([not_converged(coordinator, name) for name in connected], 1.0)

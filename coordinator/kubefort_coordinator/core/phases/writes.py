@@ -37,7 +37,10 @@ RETRY_S = 1.0
 SHOWN = 5
 """How many different refusals a message quotes."""
 FINISH = "kfctl config view >current.yaml && kfctl apply -f current.yaml"
-_NOT_OF_ADMISSION = ("NotFound", "Unauthorized")
+"""The command that retries the writes that a repair has left undone."""
+MAX_MESSAGE_LENGTH = 600
+_NON_ADMISSION_REASONS = ("NotFound", "Unauthorized")
+"""The reasons of API errors that are not the verdict of a policy or a webhook."""
 _FIX = "change or repair the policy or webhook, or edit the object so that it is admitted"
 
 
@@ -53,16 +56,17 @@ class Write:
 
 
 def target_of(kind: str, name: str, namespace: str = "") -> str:
+    """Return how messages and ClusterRecord.refused_writes name an object."""
     return f"{kind} {namespace}/{name}" if namespace else f"{kind} {name}"
 
 
 def of_objects(objects: Iterable[Object]) -> list[Write]:
     """Return the writes that install these objects."""
     writes = []
-    for wanted in objects:
-        metadata = wanted["metadata"]
-        target = target_of(wanted["kind"], metadata["name"], metadata.get("namespace", ""))
-        writes.append(Write(target, partial(install, objects=[wanted])))
+    for manifest in objects:
+        metadata = manifest["metadata"]
+        target = target_of(manifest["kind"], metadata["name"], metadata.get("namespace", ""))
+        writes.append(Write(target, partial(install, objects=[manifest])))
     return writes
 
 
@@ -84,15 +88,12 @@ def _cordon_patch(node: Object) -> Object:
     return {} if is_cordoned else {"spec": {"unschedulable": True}}
 
 
-async def _refusal(api: KubernetesClient, write: Write) -> str | None:
-    """Send a write, and return why it was refused. Raises the client's error if there is no verdict."""
+async def _try_write(api: KubernetesClient, write: Write) -> str | None:
+    """Send a write. Return why it was refused, or None if it was admitted. Raises the client's other errors."""
     try:
-        try:
-            await write.send(api)
-        except Unexplained:  # from etcd, or from a webhook that denies with the code 500
-            await asyncio.sleep(RETRY_S)
-            await write.send(api)
+        await _send_with_one_retry(api, write)
     except Unexplained as error:
+        # If the API server is ready, etcd works, so the error is from a webhook.
         is_ready, _ = await api.ready()
         if not is_ready:
             raise
@@ -100,19 +101,32 @@ async def _refusal(api: KubernetesClient, write: Write) -> str | None:
     except WebhookFailed as error:
         return error.message
     except ApiError as error:
-        if error.reason in _NOT_OF_ADMISSION:
+        if error.reason in _NON_ADMISSION_REASONS:
             raise
         return error.message
     return None
 
 
-def _describe(refusals: dict[str, str]) -> str:
+async def _send_with_one_retry(api: KubernetesClient, write: Write) -> None:
+    try:
+        await write.send(api)
+    except Unexplained:  # from etcd, or from a webhook that denies with the code 500
+        await asyncio.sleep(RETRY_S)
+        await write.send(api)
+
+
+def _describe_refusals(refusals: dict[str, str]) -> str:
     """Describe the refusals (target → message). Those that differ only in the object's name are quoted once."""
-    groups: dict[str, list[str]] = {}
+    targets_by_message: dict[str, list[str]] = {}
     for target, message in refusals.items():
-        name = target.split()[-1].rpartition("/")[2]
-        groups.setdefault(message.replace(f'"{name}"', ""), []).append(target)
-    lines = [f"{format_names(targets)}: {abridged(refusals[targets[0]], 600)}" for targets in groups.values()]
+        qualified_name = target.split()[-1]  # NAME or NAMESPACE/NAME
+        _, _, name = qualified_name.rpartition("/")
+        message_without_name = message.replace(f'"{name}"', "")
+        targets_by_message.setdefault(message_without_name, []).append(target)
+    lines = []
+    for targets in targets_by_message.values():
+        first_message = abridged(refusals[targets[0]], MAX_MESSAGE_LENGTH)
+        lines.append(f"{format_names(targets)}: {first_message}")
     return "; ".join(first_lines(lines, SHOWN))
 
 
@@ -131,28 +145,29 @@ async def send(coordinator: Coordinator, writes: Iterable[Write], *, is_repair: 
     refusals = {}
     for write in writes:
         if not is_repair:
-            await _require(api, write)
-        elif refusal := await _refusal(api, write):
+            await _write_or_raise(api, write)
+        elif refusal := await _try_write(api, write):
             refusals[write.target] = refusal
             continue
         written.append(write.target)
-    _record(coordinator, written, refusals)
+    _record_refused_writes(coordinator, written, refusals)
     if not refusals:
         return Done()
-    return Done(f"no update of {_describe(refusals)}; to finish, {_FIX}, then run `{FINISH}`")
+    return Done(f"no update of {_describe_refusals(refusals)}; to finish, {_FIX}, then run `{FINISH}`")
 
 
-async def _require(api: KubernetesClient, write: Write) -> None:
+async def _write_or_raise(api: KubernetesClient, write: Write) -> None:
     try:
         await write.send(api)
     except ApiError as error:
-        if error.reason in _NOT_OF_ADMISSION:
+        if error.reason in _NON_ADMISSION_REASONS:
             raise
         hint = f"{_FIX}, then run `kfctl operation resume`"
         raise Refused(f"cannot update {write.target}: {error.message}", hint) from error
 
 
-def _record(coordinator: Coordinator, written: Sequence[str], refusals: dict[str, str]) -> None:
+def _record_refused_writes(coordinator: Coordinator, written: Sequence[str], refusals: dict[str, str]) -> None:
+    """Update the cluster's list of the writes that are left undone, and record an event for new refusals."""
     before = set(coordinator.records.require_cluster().refused_writes)
     after = before.difference(written).union(refusals)
     if after == before:
@@ -160,7 +175,7 @@ def _record(coordinator: Coordinator, written: Sequence[str], refusals: dict[str
     with coordinator.publisher.transaction():
         coordinator.publisher.update_cluster(refused_writes=tuple(sorted(after)))
         if refusals:
-            message = f"did not update {_describe(refusals)}; to try again, run `{FINISH}`"
+            message = f"did not update {_describe_refusals(refusals)}; to try again, run `{FINISH}`"
             coordinator.events.record("", "WriteRefused", message, warning=True)
 
 
@@ -197,10 +212,10 @@ async def dry_run(coordinator: Coordinator, writes: Sequence[Write]) -> DryRun:
     api = coordinator.kubernetes().dry_running()
     by_number = {str(number): write for number, write in enumerate(writes)}  # two writes can have the same target
 
-    async def try_write(number: str) -> str | None:
-        return await _refusal(api, by_number[number])
+    async def try_numbered_write(number: str) -> str | None:
+        return await _try_write(api, by_number[number])
 
-    answers = await fan_out(by_number, try_write, timeout=None, at_once=AT_ONCE, total=DRY_RUN_S)
+    answers = await fan_out(by_number, try_numbered_write, timeout=None, at_once=AT_ONCE, total=DRY_RUN_S)
     refusals = {}
     unchecked = []
     for number, write in by_number.items():
@@ -216,9 +231,11 @@ async def plan_warnings(coordinator: Coordinator, writes: Sequence[Write], *, is
     result = await dry_run(coordinator, writes)
     warnings = result.unchecked_warnings()
     if result.refusals and is_repair:
-        warnings.append(f"the operation will continue without an update of {_describe(result.refusals)}")
+        warnings.append(f"the operation will continue without an update of {_describe_refusals(result.refusals)}")
     elif result.refusals:
-        warnings.append(f"the operation will stop, because it cannot write {_describe(result.refusals)}; {_FIX}")
+        warnings.append(
+            f"the operation will stop, because it cannot write {_describe_refusals(result.refusals)}; {_FIX}"
+        )
     return warnings
 
 
@@ -235,7 +252,7 @@ async def cordon_warnings(coordinator: Coordinator, drain: hooks.PlannedDrain) -
     warnings = result.unchecked_warnings()
     if not result.refusals:
         return warnings
-    refused = _describe(result.refusals)
+    refused = _describe_refusals(result.refusals)
     if drain.settings.on_timeout == "stop":
         warnings.append(f"the operation will stop, because it cannot cordon {refused}; {_cordon_hint(drain.settings)}")
     else:
@@ -271,18 +288,22 @@ class TryWrites(Phase):
             dry_run(coordinator, self.writes()), dry_run(coordinator, self._later_cordons())
         )
         if changes.refusals:
-            raise self._error(f"cannot write {_describe(changes.refusals)}", _FIX)
+            raise self._error(f"cannot write {_describe_refusals(changes.refusals)}", _FIX)
         if cordons.refusals and self.settings.scheduled:  # no operator is there to try again after a webhook's restart
-            return Wait(f"the API server to admit the cordon of {_describe(cordons.refusals)}", 30.0)
+            return Wait(f"the API server to admit the cordon of {_describe_refusals(cordons.refusals)}", 30.0)
         if cordons.refusals:
-            raise self._error(f"cannot cordon {_describe(cordons.refusals)}", _cordon_hint(self.settings))
+            raise self._error(f"cannot cordon {_describe_refusals(cordons.refusals)}", _cordon_hint(self.settings))
         return Done("\n".join(changes.unchecked_warnings() + cordons.unchecked_warnings()))
 
     def _later_cordons(self) -> list[Write]:
-        """Return the cordons whose refusal would stop the operation halfway. The first one's drain waits for it."""
+        """Return the cordons whose refusal would stop the operation halfway.
+
+        The first host's is not among them: its drain waits for the cordon, before anything has changed.
+        """
         if self.settings.on_timeout != "stop":
             return []
-        return [of_node(name, _cordon_patch) for name in self.drained()[1:]]
+        later_hosts = self.drained()[1:]
+        return [of_node(name, _cordon_patch) for name in later_hosts]
 
     def _error(self, message: str, fix: str) -> KubefortError:
         hint = f"this run has changed no host; {fix}, and re-run the command"

@@ -61,19 +61,30 @@ class NextBatch(NamedTuple):
     async def choose(self, coordinator: Coordinator, view: View | None) -> tuple[str, ...]:
         """Return the hosts that go next. `view` has the cluster's pods, if they have been read."""
         due = [name for name in self.hosts if not self.done(name)]
-        candidates = [*due, *(name for name in self.later() if not self.done(name))]
-        if self.drain_title is None or not due or len(candidates) < 2 or _has_begun(coordinator, due):
+        candidates = due + [name for name in self.later() if not self.done(name)]
+        has_choice = self.drain_title is not None and bool(due) and len(candidates) > 1
+        if not has_choice or _has_begun(coordinator, due):
             return self.hosts
+
         api = coordinator.kubernetes()
-        whole = await reader.with_placement(api, view or await reader.read_pods(api))
+        if view is None:
+            view = await reader.read_pods(api)
+        full_view = await reader.with_placement(api, view)
         settings = pods_gate.drain_settings(coordinator)
         chosen = await asyncio.to_thread(
-            lambda: batches.choose(Placement(whole), candidates, len(due), settings, is_size_fixed=self.is_size_fixed)
+            lambda: batches.choose(
+                Placement(full_view), candidates, len(due), settings, is_size_fixed=self.is_size_fixed
+            )
         )
-        return (*(name for name in self.hosts if name not in due), *chosen)
+        already_done = [name for name in self.hosts if name not in due]
+        return tuple(already_done + chosen)
 
     async def begin(self, coordinator: Coordinator, hosts: tuple[str, ...], view: View | None) -> Done:
-        """Record what is at stake on the chosen hosts, unless the gate `pods` is off and there is no `view`."""
+        """Record the pods that the chosen `hosts` can affect, unless the gate `pods` is off and there is no `view`.
+
+        If they are not the planned hosts, the result has a split, so that the rollout plans its remaining phases
+        again.
+        """
         pod_uptime.reset(coordinator)
         if view is not None:
             await pods_gate.record(coordinator, view, hosts, everywhere=self.everywhere, is_rollback=self.is_rollback)
@@ -107,18 +118,22 @@ class CheckCluster(Phase):
     )
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        hosts = [] if "nodes" in self.ignored else health_gates.participants(coordinator)
-        checks = [check for name, check in health_gates.CONDITIONS.items() if name not in self.ignored]
-        waits = [host_health.health_blocker(coordinator, host.name) for host in hosts]
+        waits: list[str | None] = []
+        if "nodes" not in self.ignored:
+            waits = [
+                host_health.health_blocker(coordinator, host.name) for host in health_gates.participants(coordinator)
+            ]
         if not any(waits):
             coordinator.node_sample.reset()
+            checks = [check for name, check in health_gates.CONDITIONS.items() if name not in self.ignored]
             waits = [await check(coordinator, HealthBaseline()) for check in checks]
         if any(waits):
             return wait_for_all(waits, 2.0)
+
         if coordinator.records.require_cluster().health_baseline is None:
-            baseline = (
-                HealthBaseline() if "errors" in self.ignored else await health_gates.measure_baseline(coordinator)
-            )
+            baseline = HealthBaseline()
+            if "errors" not in self.ignored:
+                baseline = await health_gates.measure_baseline(coordinator)
             pods_gate.start_again(coordinator)
             coordinator.publisher.update_cluster(health_baseline=baseline)
         return DONE
@@ -138,16 +153,20 @@ class RecordProblems(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         pods_gate.forget(coordinator)
-        found, (done, unmeasured) = await asyncio.gather(
-            health_gates.measure_problems(coordinator, self.ignored), self._record_pods(coordinator)
+        problems, first_batch = await asyncio.gather(
+            health_gates.measure_problems(coordinator, self.ignored), self._try_to_begin_first_batch(coordinator)
         )
-        found = replace(found, unmeasured=tuple(sorted((*found.unmeasured, *unmeasured))))
-        _update(coordinator, tolerated_problems=found)
-        skipped = ", ".join(found.unmeasured)
-        return Done(skipped and f"these health checks got no answer, so the gates skip them: {skipped}", done.split)
+        if first_batch is None and "pods" not in self.ignored:
+            problems = replace(problems, unmeasured=tuple(sorted((*problems.unmeasured, "pods"))))
+        _update_rollout_record(coordinator, tolerated_problems=problems)
 
-    async def _record_pods(self, coordinator: Coordinator) -> tuple[Done, tuple[str, ...]]:
-        """Return the outcome, and the name of the gate if the pods cannot be read."""
+        warnings = ""
+        if problems.unmeasured:
+            warnings = f"these health checks got no answer, so the gates skip them: {', '.join(problems.unmeasured)}"
+        return Done(warnings, split=first_batch.split if first_batch else None)
+
+    async def _try_to_begin_first_batch(self, coordinator: Coordinator) -> Done | None:
+        """Choose the first batch and record its pods. Return None if the API server does not answer."""
 
         async def begin_first_batch(coordinator: Coordinator) -> Done:
             view = None if "pods" in self.ignored else await reader.read_pods(coordinator.kubernetes())
@@ -155,12 +174,12 @@ class RecordProblems(Phase):
             return await self.next_batch.begin(coordinator, hosts, view)
 
         try:
-            return await health_gates.measured(begin_first_batch, coordinator), ()
+            return await health_gates.measured(begin_first_batch, coordinator)
         except (KubefortError, TimeoutError):
-            return DONE, () if "pods" in self.ignored else ("pods",)
+            return None
 
 
-def _update(coordinator: Coordinator, **changes: object) -> None:
+def _update_rollout_record(coordinator: Coordinator, **changes: object) -> None:
     """Change the record of the running rollout."""
     if running := pods_gate.running_rollout(coordinator):
         coordinator.records.put_operation(replace(running, **changes))
@@ -170,24 +189,26 @@ def _update(coordinator: Coordinator, **changes: object) -> None:
 class GateState:
     """A gate's progress, in monotonic seconds. Only the length of a long soak survives a restart.
 
+    The soak is the time for which the cluster must stay healthy before the gate opens.
+
     Attributes:
-        begun: When the gate first polled, or fewer workloads held it than ever before.
-        fewest: That number of workloads.
-        view: The pods at the last poll, if the gate `pods` is on.
+        timeout_began: When the gate first polled, or fewer workloads held it than ever before; None until then.
+        fewest_workloads: That number of workloads; None if none has held it.
+        view: The pods during a poll, if the gate `pods` is on.
         chosen: The hosts that go next, if the last poll has chosen them for the operator's command.
-        next: When to poll again.
-        waits: What the last poll found to wait for.
-        healthy_since: When the cluster became healthy; None while it is unhealthy.
-        last_healthy: When a poll last found the cluster healthy.
+        next_poll: When to poll again.
+        waiting_for: What the last poll that did not open the gate found to wait for.
+        healthy_since: When the soak began; None while the cluster is unhealthy.
+        last_healthy: When a poll last found the cluster healthy; minus infinity if never.
         requests: The API servers' request counters at `healthy_since`.
     """
 
-    begun: float | None = None
-    fewest: float = math.inf
+    timeout_began: float | None = None
+    fewest_workloads: int | None = None
     view: View | None = None
     chosen: tuple[str, ...] | None = None
-    next: float = 0.0
-    waits: str = ""
+    next_poll: float = 0.0
+    waiting_for: str = ""
     healthy_since: float | None = None
     last_healthy: float = -math.inf
     requests: dict[str, Requests] = field(default_factory=dict)
@@ -226,32 +247,46 @@ class HealthGate(Phase):
         return "Check cluster health" + (f" before changing {format_names(self.hosts)}" if self.hosts else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if self.watch.begun is None:
-            self._note_previous_batch(coordinator)
-        if self.hosts and all(map(self.next_batch.done, self.hosts)):
-            return DONE
-        if opening := self._opening(coordinator):
-            return Wait(f"the maintenance window that opens on {opening:%A, %Y-%m-%d, at %H:%M}", 30.0, planned=True)
         watch = self.watch
+        if watch.timeout_began is None:
+            self._note_previous_batch(coordinator)
+        if self.hosts and all(self.next_batch.done(name) for name in self.hosts):
+            return DONE
+        if opening := self._next_window_opening(coordinator):
+            return Wait(f"the maintenance window that opens on {opening:%A, %Y-%m-%d, at %H:%M}", 30.0, planned=True)
+
         now = coordinator.monotonic()
-        if watch.begun is None:
-            watch.begun = now
-        if now >= watch.next:  # not on every state change, because listing all objects is expensive
-            try:
-                watch.waits = await self._poll(coordinator)
-                if not watch.waits:
-                    return await self._open(coordinator)
-            except Unavailable as error:
-                watch.healthy_since = None  # the journalled soak stands: unknown is not unhealthy
-                watch.waits = error.message
-            finally:
-                watch.view = None  # it is large, and the phase lives as long as the operation
-            watch.next = self._next_poll(polled_at=now, now=coordinator.monotonic())
-        if not self._is_overdue(now):
-            is_soaking = watch.healthy_since is not None
-            return Wait(watch.waits, max(0.0, watch.next - coordinator.monotonic()), planned=is_soaking)
+        if watch.timeout_began is None:
+            watch.timeout_began = now
+        if now >= watch.next_poll:  # not on every state change, because listing all objects is expensive
+            if done := await self._try_to_open(coordinator):
+                return done
+            watch.next_poll = self._next_poll(polled_at=now, now=coordinator.monotonic())
+
+        if self._is_overdue(now):
+            return self._pause_after_timeout(coordinator)
+        is_soaking = watch.healthy_since is not None
+        return Wait(watch.waiting_for, max(0.0, watch.next_poll - coordinator.monotonic()), planned=is_soaking)
+
+    async def _try_to_open(self, coordinator: Coordinator) -> Done | None:
+        """Poll the cluster, and open the gate if it passes. Otherwise note what to wait for, and return None."""
+        watch = self.watch
+        try:
+            wait = await self._poll(coordinator)
+            if not wait:
+                return await self._open(coordinator)
+            watch.waiting_for = wait
+        except Unavailable as error:
+            watch.healthy_since = None  # the journalled soak stands: unknown is not unhealthy
+            watch.waiting_for = error.message
+        finally:
+            watch.view = None  # it is large, and the phase lives as long as the operation
+        return None
+
+    def _pause_after_timeout(self, coordinator: Coordinator) -> Pause:
         return Pause(
-            f"the cluster is not healthy after {self.settings.timeout_s:.0f} s: still waiting for {watch.waits}",
+            f"the cluster is not healthy after {self.settings.timeout_s:.0f} s: "
+            f"still waiting for {self.watch.waiting_for}",
             "run `kfctl doctor` and `kubectl get pods -A`, fix the problem, then run "
             f"`kfctl operation resume {self.operation_id(coordinator)}`; "
             "to skip a workload or a namespace, add --ignore-workloads NAMESPACE[/NAME]\n"
@@ -264,20 +299,25 @@ class HealthGate(Phase):
         pods_gate.note_changed(coordinator, self.previous)
 
     def _next_poll(self, polled_at: float, now: float) -> float:
+        """Return when to poll again, after a poll that lasted from `polled_at` until `now`."""
         watch = self.watch
-        rested = now + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (now - polled_at))
+        regular_poll = now + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (now - polled_at))
         if watch.healthy_since is not None:
-            return min(rested, watch.healthy_since + self.settings.settle_s)
-        waited_s = polled_at - (watch.begun or polled_at)
-        return min(rested, now + INITIAL_POLL_INTERVAL_S + waited_s / 10)
+            end_of_soak = watch.healthy_since + self.settings.settle_s
+            return min(regular_poll, end_of_soak)
+        # Poll often at first, and back off by a tenth of the time that the gate has waited.
+        waited_s = polled_at - (watch.timeout_began or polled_at)
+        early_poll = now + INITIAL_POLL_INTERVAL_S + waited_s / 10
+        return min(regular_poll, early_poll)
 
     def _is_overdue(self, now: float) -> bool:
         """Return whether the gate gives up. It never does during a soak, which only has to finish."""
         watch = self.watch
-        if watch.begun is None or watch.healthy_since is not None:
+        if watch.timeout_began is None or watch.healthy_since is not None:
             return False
-        unhealthy_s = now - max(watch.begun, watch.last_healthy)
-        keeps_failing = now - watch.begun >= self.settings.timeout_s + self.settings.settle_s
+        unhealthy_s = now - max(watch.timeout_began, watch.last_healthy)
+        # A cluster that is healthy now and then, but never for a whole soak, times out too.
+        keeps_failing = now - watch.timeout_began >= self.settings.timeout_s + self.settings.settle_s
         return unhealthy_s >= self.settings.timeout_s or keeps_failing
 
     async def _open(self, coordinator: Coordinator) -> Done:
@@ -292,7 +332,7 @@ class HealthGate(Phase):
         else:
             hosts = self.watch.chosen or await self.next_batch.choose(coordinator, view)
             done = await self.next_batch.begin(coordinator, hosts, view)
-        _update(coordinator, soaked_s=0.0)
+        _update_rollout_record(coordinator, soaked_s=0.0)
         return done
 
     async def _open_without_pods(self, coordinator: Coordinator) -> Done:
@@ -301,11 +341,15 @@ class HealthGate(Phase):
         with contextlib.suppress(KubefortError):
             # A first gate waits only for the operator's own conditions, and the pods may have changed meanwhile.
             view = None if "pods" in skipped else await reader.read_pods(coordinator.kubernetes())
-            hosts = self.hosts if self.settings.command else await self.next_batch.choose(coordinator, view)
+            if self.settings.command:  # it has approved the planned hosts
+                hosts = self.hosts
+            else:
+                hosts = await self.next_batch.choose(coordinator, view)
             return await self.next_batch.begin(coordinator, hosts, view)
         return DONE
 
     async def _concentrated_workloads(self, coordinator: Coordinator, view: View | None) -> list[str]:
+        """Return a warning for each workload that the drains have left on one node."""
         baseline = pods_gate.baseline(coordinator)
         if view is None or baseline is None or not self.reports_spread:
             return []
@@ -313,44 +357,60 @@ class HealthGate(Phase):
         return first_lines(health.concentrated(view, baseline))
 
     def _baseline(self, coordinator: Coordinator) -> HealthBaseline:
+        """Return the problems that the cluster had when the rollout began, and that therefore do not hold the gate."""
         if not self.tolerant:
             return coordinator.records.require_cluster().health_baseline or HealthBaseline()
         running = pods_gate.running_rollout(coordinator)
-        return (running.tolerated_problems if running else None) or HealthBaseline()
+        if running is None or running.tolerated_problems is None:
+            return HealthBaseline()
+        return running.tolerated_problems
 
-    def _opening(self, coordinator: Coordinator) -> datetime | None:
-        if not self.hosts or self.watch.begun is not None:
+    def _next_window_opening(self, coordinator: Coordinator) -> datetime | None:
+        """Return when the next maintenance window opens, or None if the gate need not wait for one."""
+        has_polled = self.watch.timeout_began is not None
+        if not self.hosts or has_polled:
             return None
         allowed = [windows.parse(text) for text in self.settings.windows]
         return windows.next_opening(allowed, datetime.fromtimestamp(coordinator.clock()))
 
-    async def _poll(self, coordinator: Coordinator) -> str:
-        """Return what to wait for, or "" if the cluster has been healthy for long enough."""
-        wait = await self._unhealthy(coordinator)
+    async def _poll(self, coordinator: Coordinator) -> str | None:
+        """Return what to wait for, or None if the cluster has been healthy for long enough."""
+        watch = self.watch
+        wait = await self._first_blocker(coordinator)
         if wait:
-            self.watch.healthy_since = None
+            watch.healthy_since = None
         else:
             wait = await self._soak(coordinator)
-        since = self.watch.healthy_since
-        _update(coordinator, soaked_s=0.0 if since is None else (coordinator.monotonic() - since) // 60 * 60)
+
+        soaked_s = 0.0
+        if watch.healthy_since is not None:
+            # In whole minutes, so that the record does not change with every poll.
+            soaked_s = (coordinator.monotonic() - watch.healthy_since) // 60 * 60
+        _update_rollout_record(coordinator, soaked_s=soaked_s)
         return wait
 
     def _skipped_checks(self, coordinator: Coordinator) -> set[str]:
         return {*self.settings.ignored, *self._baseline(coordinator).unmeasured}
 
-    async def _unhealthy(self, coordinator: Coordinator) -> str:
-        """Return the first thing that is not healthy now, or ""."""
+    async def _first_blocker(self, coordinator: Coordinator) -> str | None:
+        """Return what the first failing check waits for, or None if the cluster is healthy now."""
         if self.uncordon:
             await self._release_hosts(coordinator)
-        before = self._baseline(coordinator)
+        baseline = self._baseline(coordinator)
         skipped = self._skipped_checks(coordinator)
-        checks = [check(coordinator, before) for name, check in health_gates.CONDITIONS.items() if name not in skipped]
-        wait = next(filter(None, await asyncio.gather(*checks)), "")
-        if not wait and "pods" not in skipped:
+        checks = [
+            check(coordinator, baseline) for name, check in health_gates.CONDITIONS.items() if name not in skipped
+        ]
+        for wait in await asyncio.gather(*checks):
+            if wait:
+                return wait
+        if "pods" not in skipped:
             wait = await self._pods_blocker(coordinator)
-        if not wait and self.settings.command:
-            wait = await self._command_blocker(coordinator)
-        return wait
+            if wait:
+                return wait
+        if self.settings.command:
+            return await self._command_blocker(coordinator)
+        return None
 
     async def _release_hosts(self, coordinator: Coordinator) -> None:
         for host in map(coordinator.records.require_host, self.hosts):
@@ -358,42 +418,49 @@ class HealthGate(Phase):
                 with contextlib.suppress(KubefortError):  # it is drained next, so it may as well stay cordoned
                     await cordon.release(coordinator, host.name)
 
-    async def _pods_blocker(self, coordinator: Coordinator) -> str:
+    async def _pods_blocker(self, coordinator: Coordinator) -> str | None:
+        """Return which workloads hold the gate, or None. The timeout starts again whenever they become fewer."""
         watch = self.watch
         watch.view = await reader.read_pods(coordinator.kubernetes())
-        waits = list((await pods_gate.waits(coordinator, watch.view, self.hosts)).values())
+        waits_by_workload = await pods_gate.waits(coordinator, watch.view, self.hosts)
+        waits = list(waits_by_workload.values())
         if not waits:
             if watch.healthy_since is None:
                 pods_gate.note_recovered(coordinator, watch.view)
-            return ""
-        if len(waits) < watch.fewest:
-            if watch.fewest != math.inf:
-                watch.begun = coordinator.monotonic()
-            watch.fewest = len(waits)
+            return None
+        if watch.fewest_workloads is None:
+            watch.fewest_workloads = len(waits)
+        elif len(waits) < watch.fewest_workloads:
+            watch.fewest_workloads = len(waits)
+            watch.timeout_began = coordinator.monotonic()
         return "; ".join(first_lines(waits, NAMED_WORKLOADS))
 
-    async def _command_blocker(self, coordinator: Coordinator) -> str:
+    async def _command_blocker(self, coordinator: Coordinator) -> str | None:
         """Run the operator's command. It approves particular hosts, so those are chosen first."""
         hosts = self.hosts
+        # Choosing needs the API, which may be down during a repair that has not read the pods.
         if self.watch.view is not None or not self.tolerant:
-            hosts = self.watch.chosen = await self.next_batch.choose(coordinator, self.watch.view)
+            hosts = await self.next_batch.choose(coordinator, self.watch.view)
+            self.watch.chosen = hosts
         return await health_gates.command_blocker(coordinator, self.settings, hosts)
 
-    async def _soak(self, coordinator: Coordinator) -> str:
-        """Return what a healthy cluster has yet to wait for, or "". The API's errors are counted over that time."""
+    async def _soak(self, coordinator: Coordinator) -> str | None:
+        """Return what a healthy cluster has yet to wait for, or None. The API's errors are counted over that time."""
         watch = self.watch
         counts_errors = "errors" not in self._skipped_checks(coordinator)
+        # Taken before the requests for metrics, so that their latency does not count as time soaked.
         watch.last_healthy = coordinator.monotonic()
         if watch.healthy_since is None:
             running = pods_gate.running_rollout(coordinator)
-            # Measured between metrics requests, regardless of their latency.
-            watch.healthy_since = watch.last_healthy - (running.soaked_s if running else 0.0)
+            journalled_soak_s = running.soaked_s if running else 0.0
+            watch.healthy_since = watch.last_healthy - journalled_soak_s
             if counts_errors:
                 watch.requests = await health_gates.requests(coordinator)
         if watch.last_healthy - watch.healthy_since < self.settings.settle_s:
             return "the cluster to stay healthy"
         if not counts_errors:
-            return ""
+            return None
+
         requests = await health_gates.requests(coordinator)
         wait = health_gates.errors_blocker(requests, watch.requests, self._baseline(coordinator))
         if wait:

@@ -18,12 +18,13 @@ def rollout_order(coordinator: Coordinator, hosts: Iterable[str], first: Collect
     others of their role, even if they hold the VIP. The VIP moves during a rollout, so an operation must journal the
     result instead of calling this again. Raises Refused if a host is unknown.
     """
-    held = holders(coordinator)
+    vip_holders = holders(coordinator)
 
     def rank(name: str) -> tuple[bool, ...]:
         is_worker = coordinator.records.require_host(name).role != CONTROL_PLANE
         # No other etcd member may stop while one is down, so the change that repairs it must reach it first.
-        return is_worker, not has_exited(coordinator, name), name not in first, name in held
+        can_wait = not has_exited(coordinator, name)
+        return is_worker, can_wait, name not in first, name in vip_holders  # False sorts first
 
     return tuple(sorted(dict.fromkeys(hosts), key=rank))
 

@@ -7,7 +7,8 @@ import functools
 import shutil
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import groupby, pairwise, takewhile
+from dataclasses import dataclass
+from itertools import chain, groupby, takewhile
 from typing import TypeVar, get_args
 
 import msgspec
@@ -41,6 +42,7 @@ SERVING = frozenset({"etcd", "kube-apiserver", *BALANCERS, VIP, bgp.COMPONENT})
 _UNDER_PODS = frozenset({"kubelet", "containerd", PROXY})
 """Components on which the pods of a host depend."""
 _CONTROL_PLANE_GROUP = -1
+"""The group number of all control-plane hosts. The groups of workers count from 0."""
 
 
 def phases(
@@ -71,86 +73,165 @@ def phases(
         require_healthy: Start only on a healthy cluster, and check it again before the first batch and on a resume.
         is_rollback: The hosts that have yet to change may be breaking pods, so that does not hold a gate.
         done: Returns whether a host has the change by now, so that it needs no gate and no traffic shift.
-        uncordon: See HealthGate.
+        uncordon: A gate first uncordons the hosts of its batch, if they are still cordoned since a pause.
         before, before_workers, after: Phases for after the baseline, the control plane, and the last batch.
     """
-    planes = {host.name for host in coordinator.hosts.control_planes()}
-    step_of = functools.cache(lambda batch: tuple(step(batch)))
-    group_of = _groups(options, planes)
+
+    @functools.cache
+    def step_of(batch: Batch) -> tuple[Phase, ...]:
+        return tuple(step(batch))
+
+    control_planes = {host.name for host in coordinator.hosts.control_planes()}
+    group_of = _group_numbering(options, control_planes)
     planned = batches(options, coordinator) if order is None else order
-    changed = _after_splits(options, list(filter(step_of, planned)), step_of, group_of)
-    if not changed and not require_healthy:
+    changing = _after_splits(options, [batch for batch in planned if step_of(batch)], step_of, group_of)
+    if not changing and not require_healthy:
         return (*before, *before_workers, *after)
 
-    def next_batch(position: int) -> NextBatch:
-        batch = changed[position]
-        is_control_plane = batch[0] in planes
-        has_canaries = bool(options.groups) and batch[0] in options.groups[0]
+    gates = _GatePlanner(
+        options=options,
+        order=changing,
+        control_planes=control_planes,
+        step_of=step_of,
+        drains=drains,
+        require_healthy=require_healthy,
+        is_rollback=is_rollback,
+        done=done,
+        uncordon=uncordon,
+    )
+    can_break_pods = affects_pods or drains or not _UNDER_PODS.isdisjoint(restarts)
+    checks_connectivity = can_break_pods and "connectivity" not in options.gate.ignored
+    interrupts_api = not SERVING.isdisjoint(restarts)
 
-        def later() -> list[str]:
-            if is_control_plane and not require_healthy:  # a repair needs these in its own order
-                return []
-            hosts = (name for later_batch in changed[position + 1 :] for name in later_batch)
-            return [name for name in hosts if group_of(name) == group_of(batch[0])]
-
-        return NextBatch(
-            batch,
-            everywhere=is_control_plane or has_canaries,
-            drain_title=step_of(batch)[0].title if drains else None,
-            later=later,
-            is_size_fixed=is_control_plane or bool(options.max_unavailable),
-            is_rollback=is_rollback,
-            done=done,
-        )
-
-    ignored = options.gate.ignored
-    checks_pods = (affects_pods or drains or _UNDER_PODS.intersection(restarts)) and "connectivity" not in ignored
-    *gates, last_gate = _gate_settings(options, changed)
-    sequence: list[Phase] = []
-    if require_healthy:
-        sequence.append(CheckCluster(ignored=ignored))
-    else:
-        sequence.append(RecordProblems(ignored=ignored, next_batch=next_batch(0)))
-    sequence += before
-    previous: Batch = ()
-    for position, (batch, gate) in enumerate(zip(changed, gates, strict=True)):
-        if batch[0] not in planes:
+    sequence = [gates.baseline_phase(), *before]
+    for position, batch in enumerate(changing):
+        is_control_plane = batch[0] in control_planes
+        if not is_control_plane:
             sequence += before_workers
-            before_workers = ()
-        if require_healthy:  # a resume repeats the phases that have the `host` at which the operation stopped
-            host = batch[0] if len(batch) == 1 else ""
-            sequence.append(HealthGate(host, batch, gate, previous, uncordon=uncordon, next_batch=next_batch(position)))
-        elif previous:
-            sequence.append(HealthGate("", batch, gate, previous, tolerant=True, next_batch=next_batch(position)))
-        elif gate.windows or gate.command:  # nothing has changed yet, so only the operator's own conditions apply
-            own = msgspec.structs.replace(gate, settle_s=0.0, ignored=get_args(GateName))
-            sequence.append(HealthGate("", batch, own, tolerant=True, next_batch=next_batch(position)))
-        if checks_pods:
+            before_workers = ()  # they run only once
+        if gate := gates.gate_before(position):
+            sequence.append(gate)
+        if checks_connectivity:
             sequence += feature.phases(coordinator, hooks.BeforeBatch(batch, done))
-        if batch[0] in planes and SERVING.intersection(restarts):
+        if is_control_plane and interrupts_api:
             sequence += shift_traffic_phases(coordinator, batch[0], done)
         sequence += step_of(batch)
-        if checks_pods:
+        if checks_connectivity:
             sequence += feature.phases(coordinator, hooks.AfterBatch(batch, options.gate))
-        previous = batch
-    final_gate = HealthGate(settings=last_gate, previous=previous, tolerant=not require_healthy, reports_spread=drains)
-    return (*sequence, *before_workers, *after, final_gate)
+    return (*sequence, *before_workers, *after, gates.final_gate())
 
 
-def _groups(options: RolloutOptions, planes: Collection[str]) -> Callable[[str], int]:
+@dataclass(frozen=True)
+class _GatePlanner:
+    """Builds the phases that guard the batches in `order`. `phases` describes the other attributes."""
+
+    options: RolloutOptions
+    order: Sequence[Batch]
+    control_planes: Collection[str]
+    step_of: Callable[[Batch], Sequence[Phase]]
+    drains: bool
+    require_healthy: bool
+    is_rollback: bool
+    done: Callable[[str], bool]
+    uncordon: bool
+
+    def baseline_phase(self) -> Phase:
+        """Return the first phase, which records the health of the cluster."""
+        ignored = self.options.gate.ignored
+        if self.require_healthy:
+            return CheckCluster(ignored=ignored)
+        return RecordProblems(ignored=ignored, next_batch=self._next_batch(0))
+
+    def gate_before(self, position: int) -> HealthGate | None:
+        """Return the gate before the batch at a position, or None if it needs none."""
+        batch = self.order[position]
+        previous = self._previous_batch(position)
+        settings = self._settings_before(position)
+        if self.require_healthy:
+            # A resume repeats the phases that have the `host` at which the operation stopped.
+            return HealthGate(
+                host=batch[0] if len(batch) == 1 else "",
+                hosts=batch,
+                settings=settings,
+                previous=previous,
+                uncordon=self.uncordon,
+                next_batch=self._next_batch(position),
+            )
+        if not previous:
+            # Nothing has changed yet, so only the operator's own conditions apply.
+            if not settings.windows and not settings.command:
+                return None
+            settings = msgspec.structs.replace(settings, settle_s=0.0, ignored=get_args(GateName))
+        return HealthGate(
+            hosts=batch, settings=settings, previous=previous, tolerant=True, next_batch=self._next_batch(position)
+        )
+
+    def final_gate(self) -> HealthGate:
+        end = len(self.order)
+        return HealthGate(
+            settings=self._settings_before(end),
+            previous=self._previous_batch(end),
+            tolerant=not self.require_healthy,
+            reports_spread=self.drains,
+        )
+
+    def _previous_batch(self, position: int) -> Batch:
+        return self.order[position - 1] if position > 0 else ()
+
+    def _settings_before(self, position: int) -> GateSettings:
+        """Return the settings of the gate before a position. The gate after the last canaries waits for the soak."""
+        gate = self.options.gate
+        if self._has_only_canaries(position - 1) and not self._has_only_canaries(position):
+            return msgspec.structs.replace(gate, settle_s=max(gate.settle_s, gate.soak_s))
+        return gate
+
+    def _has_only_canaries(self, position: int) -> bool:
+        """Return whether there is a batch at this position, and all its hosts are canaries."""
+        return 0 <= position < len(self.order) and self._canaries.issuperset(self.order[position])
+
+    @functools.cached_property
+    def _canaries(self) -> set[str]:
+        """The workers of the first group."""
+        return set(self.options.groups[0]) if self.options.groups else set()
+
+    def _next_batch(self, position: int) -> NextBatch:
+        batch = self.order[position]
+        is_control_plane = batch[0] in self.control_planes
+        return NextBatch(
+            batch,
+            everywhere=is_control_plane or batch[0] in self._canaries,
+            drain_title=self.step_of(batch)[0].title if self.drains else None,
+            later=functools.partial(self._substitutes, position),
+            is_size_fixed=is_control_plane or bool(self.options.max_unavailable),
+            is_rollback=self.is_rollback,
+            done=self.done,
+        )
+
+    def _substitutes(self, position: int) -> list[str]:
+        """Return the later hosts that may go instead of the batch at a position."""
+        first_host = self.order[position][0]
+        if first_host in self.control_planes and not self.require_healthy:
+            return []  # a repair needs the control-plane hosts in its own order
+        group_of = _group_numbering(self.options, self.control_planes)
+        later_hosts = chain.from_iterable(self.order[position + 1 :])
+        return [name for name in later_hosts if group_of(name) == group_of(first_host)]
+
+
+def _group_numbering(options: RolloutOptions, planes: Collection[str]) -> Callable[[str], int]:
     """Return a function that gives the hosts that can take each other's place the same number."""
     numbers = {name: number for number, group in enumerate(options.groups) for name in group}
     numbers |= dict.fromkeys(planes, _CONTROL_PLANE_GROUP)
-    return lambda name: numbers.get(name, len(options.groups))
+    number_of_ungrouped_workers = len(options.groups)
+    return lambda name: numbers.get(name, number_of_ungrouped_workers)
 
 
 def host_groups(options: RolloutOptions, coordinator: Coordinator, hosts: Sequence[str]) -> list[InterchangeableHosts]:
     """Return hosts that are in rollout order as the groups from which the gates choose each batch."""
-    planes = {host.name for host in coordinator.hosts.control_planes()}
-    workers = sum(name not in planes for name in hosts)
-    largest_batch = upgrades.max_unavailable_count(options.max_unavailable, workers)
+    control_planes = {host.name for host in coordinator.hosts.control_planes()}
+    worker_count = sum(name not in control_planes for name in hosts)
+    largest_batch = upgrades.max_unavailable_count(options.max_unavailable, worker_count)
     groups = []
-    for number, names in groupby(hosts, _groups(options, planes)):
+    for number, names in groupby(hosts, _group_numbering(options, control_planes)):
         if number == _CONTROL_PLANE_GROUP:
             groups.append(InterchangeableHosts(list(names)))
         else:
@@ -164,37 +245,56 @@ def batches(options: RolloutOptions, coordinator: Coordinator, hosts: Iterable[s
     `hosts` replaces `options.hosts`, which then only gives the order.
     """
     skipped = set(options.skipped)
-    planes = {host.name for host in coordinator.hosts.control_planes()}
+    control_planes = {host.name for host in coordinator.hosts.control_planes()}
     ordered = options.hosts if hosts is None else in_journalled_order(hosts, options.hosts)
-    workers = dict.fromkeys(name for name in ordered if name not in planes and name not in skipped)
-    most = upgrades.max_unavailable_count(options.max_unavailable, len(workers))
-    named = {name for group in options.groups for name in group}
-    groups = [[name for name in group if name in workers] for group in options.groups]
-    groups.append([name for name in workers if name not in named])
-    return [
-        *((name,) for name in ordered if name in planes),
-        *upgrades.batches(groups, most if options.max_unavailable else 1, most),
-    ]
+    control_plane_batches: list[Batch] = [(name,) for name in ordered if name in control_planes]
+
+    # A dict keeps the order, and finds a name quickly.
+    workers = dict.fromkeys(name for name in ordered if name not in control_planes and name not in skipped)
+    grouped = set(chain.from_iterable(options.groups))
+    groups = []
+    for group in options.groups:
+        groups.append([name for name in group if name in workers])
+    groups.append([name for name in workers if name not in grouped])
+
+    # Unless the operator has fixed their size, batches grow from one host.
+    largest_size = upgrades.max_unavailable_count(options.max_unavailable, len(workers))
+    first_size = largest_size if options.max_unavailable else 1
+    return [*control_plane_batches, *upgrades.batches(groups, first_size, largest_size)]
 
 
 def _after_splits(
     options: RolloutOptions, order: list[Batch], step: Step, group_of: Callable[[str], int]
 ) -> list[Batch]:
-    """Apply the splits to the batches. A split that matches no batch has no effect."""
-    largest = max(map(len, order), default=1)
+    """Return the batches as the rollout's splits have rearranged them.
+
+    A split records that, at one batch, the running rollout took some hosts first or put some last. It affects
+    that
+    batch and the later ones. A split that matches no batch has no effect.
+    """
+    largest = max((len(batch) for batch in order), default=1)
     start = 0
     for split in options.splits:
-        positions = range(start, len(order))
-        position = next((at for at in positions if any(phase.title == split.step for phase in step(order[at]))), None)
+        position = _find_batch(order, step, split.step, start)
         if position is None:
             continue
-        if group_of(order[position][0]) == _CONTROL_PLANE_GROUP:
-            order = order[:position] + _reorder_control_plane(order[position:], split, group_of)
+        remaining = order[position:]
+        if group_of(remaining[0][0]) == _CONTROL_PLANE_GROUP:
+            remaining = _reorder_control_plane(remaining, split, group_of)
         else:
             size = largest if options.max_unavailable else _size_after(split, largest)
-            order = order[:position] + _regroup(order[position:], split, group_of, size, largest)
+            remaining = _regroup(remaining, split, group_of, size, largest)
+        order = order[:position] + remaining
         start = position
-    return list(filter(step, order))
+    return [batch for batch in order if step(batch)]
+
+
+def _find_batch(order: Sequence[Batch], step: Step, title: str, start: int) -> int | None:
+    """Return the first position from `start` whose batch has a phase with this title, or None."""
+    for position in range(start, len(order)):
+        if any(phase.title == title for phase in step(order[position])):
+            return position
+    return None
 
 
 def _size_after(split: Split, largest: int) -> int:
@@ -207,6 +307,7 @@ def _size_after(split: Split, largest: int) -> int:
 def _reorder_control_plane(order: list[Batch], split: Split, group_of: Callable[[str], int]) -> list[Batch]:
     """Reorder the control-plane hosts with which `order` begins. They stay alone, and the workers stay as they are."""
     planes = list(takewhile(lambda batch: group_of(batch[0]) == _CONTROL_PLANE_GROUP, order))
+    # The hosts of `split.first` move to the front, and those of `split.last` to the back.
     planes.sort(key=lambda batch: (batch[0] not in split.first, batch[0] in split.last))
     return planes + order[len(planes) :]
 
@@ -215,23 +316,16 @@ def _regroup(order: list[Batch], split: Split, group_of: Callable[[str], int], s
     """Return the split's own batch, and then the other hosts of `order` in new batches that begin with `size` hosts."""
     hosts = [name for batch in order for name in batch]
     chosen = set(split.first)
-    first = tuple(name for name in hosts if name in chosen)
+    split_batch = tuple(name for name in hosts if name in chosen)
+    other_hosts = [name for name in hosts if name not in chosen]
     groups = []
-    for number, names in groupby((name for name in hosts if name not in chosen), group_of):
+    for number, names in groupby(other_hosts, group_of):
         if number == _CONTROL_PLANE_GROUP:  # in a rollback, they follow the workers
             groups += [[name] for name in names]
-        else:
+        else:  # postponed hosts go to the end of their group
             groups.append(sorted(names, key=lambda name: name in split.last))
-    later = upgrades.batches(groups, size, largest)
-    return [first, *later] if first else later
-
-
-def _gate_settings(options: RolloutOptions, order: Sequence[Batch]) -> list[GateSettings]:
-    """Return the settings of the gate before each batch, and of the final gate. The one after the canaries soaks."""
-    first = set(options.groups[0]) if options.groups else set()
-    soaked = msgspec.structs.replace(options.gate, settle_s=max(options.gate.settle_s, options.gate.soak_s))
-    in_first = [False, *(set(batch) <= first for batch in order), False]
-    return [soaked if before and not after else options.gate for before, after in pairwise(in_first)]
+    later_batches = upgrades.batches(groups, size, largest)
+    return [split_batch, *later_batches] if split_batch else later_batches
 
 
 def resolve(options: A, coordinator: Coordinator, hosts: Iterable[str] | None = None, first: Collection[str] = ()) -> A:
@@ -242,20 +336,22 @@ def resolve(options: A, coordinator: Coordinator, hosts: Iterable[str] | None = 
     """
     members = coordinator.hosts.members()
     workers = [host.name for host in members if host.role != CONTROL_PLANE]
-    unreachable = [name for name in workers if options.skip_unreachable and coordinator.sessions.is_overdue(name)]
+    unreachable = []
+    if options.skip_unreachable:
+        unreachable = [name for name in workers if coordinator.sessions.is_overdue(name)]
     if hosts is None:
         hosts = options.hosts or [host.name for host in members]
     return msgspec.structs.replace(
         options,
         hosts=rollout_order(coordinator, hosts, first),
-        groups=_expand(options.groups, workers),
+        groups=_expand_patterns(options.groups, workers),
         skipped=tuple(dict.fromkeys((*options.skipped, *unreachable))),
         skip_unreachable=False,
     )
 
 
 def replan(options: A, coordinator: Coordinator) -> A:
-    """Follow joins and removals, for a change of all hosts. One that is left out would change without a gate."""
+    """Update the hosts of a change to all hosts after joins and removals. One left out would change without a gate."""
     members = dict.fromkeys(host.name for host in coordinator.hosts.members())
     if not options.hosts or members.keys() == set(options.hosts):
         return options
@@ -265,17 +361,23 @@ def replan(options: A, coordinator: Coordinator) -> A:
 def without_removed(options: A, coordinator: Coordinator) -> A:
     """Leave out the hosts that are no longer members. Before `resolve`, the groups still hold patterns."""
     members = {host.name for host in coordinator.hosts.members()}
-    hosts, skipped, *groups = (
-        tuple(name for name in each if name in members or fnmatch.filter(members, name))
-        for each in (options.hosts, options.skipped, *options.groups)
+
+    def only_members(patterns: Iterable[str]) -> tuple[str, ...]:
+        return tuple(pattern for pattern in patterns if pattern in members or fnmatch.filter(members, pattern))
+
+    groups = [only_members(group) for group in options.groups]
+    return msgspec.structs.replace(
+        options,
+        hosts=only_members(options.hosts),
+        skipped=only_members(options.skipped),
+        groups=tuple(group for group in groups if group),
     )
-    return msgspec.structs.replace(options, hosts=hosts, skipped=skipped, groups=tuple(filter(None, groups)))
 
 
-def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tuple[str, ...], ...]:
+def _expand_patterns(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tuple[str, ...], ...]:
     """Put each worker into the first group that has a matching pattern."""
     remaining = list(workers)
-    found = []
+    expanded = []
     for patterns in groups:
         for pattern in patterns:
             if not fnmatch.filter(workers, pattern):
@@ -283,10 +385,10 @@ def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tu
                     f"no worker matches {pattern}", f"choose from the workers: {format_names(workers, 20) or 'none'}"
                 )
         group = [name for pattern in patterns for name in fnmatch.filter(remaining, pattern)]
-        found.append(tuple(dict.fromkeys(group)))
+        expanded.append(tuple(dict.fromkeys(group)))
         taken = set(group)
         remaining = [name for name in remaining if name not in taken]
-    return tuple(group for group in found if group)
+    return tuple(group for group in expanded if group)
 
 
 def check(options: RolloutOptions, coordinator: Coordinator) -> None:
@@ -294,37 +396,41 @@ def check(options: RolloutOptions, coordinator: Coordinator) -> None:
     members = coordinator.hosts.members()
     if outside := sorted(set(options.hosts) - {host.name for host in members}):
         raise Refused(f"{format_names(outside)} has not joined the cluster yet", "run `kfctl nodes` to check its state")
-    upgrades.max_unavailable_count(options.max_unavailable, len(members))
+    upgrades.max_unavailable_count(options.max_unavailable, len(members))  # raises if the value is invalid
     workers = {host.name for host in members if host.role != CONTROL_PLANE}
-    named = Counter((*options.skipped, *(name for group in options.groups for name in group)))
-    wrong = [name for name in named if name not in workers or named[name] > 1]
-    if wrong:
+    mentions = Counter(chain(options.skipped, *options.groups))
+    invalid = [name for name, count in mentions.items() if name not in workers or count > 1]
+    if invalid:
         raise InvalidInput(
-            f"{', '.join(dict.fromkeys(wrong))}: not a worker, or listed twice", "run `kfctl nodes` to list the hosts"
+            f"{', '.join(invalid)}: not a worker, or listed twice", "run `kfctl nodes` to list the hosts"
         )
-    upgrades.require_workload_patterns(options.gate.ignored_workloads)
-    for text in options.gate.windows:
-        windows.parse(text)
-    if len(options.gate.script) > MAX_GATE_SCRIPT:
+    _check_gate_settings(options.gate, coordinator)
+    coordinator.hosts.require_unpaused(*sorted(set(options.hosts) - set(options.skipped)))
+
+
+def _check_gate_settings(gate: GateSettings, coordinator: Coordinator) -> None:
+    upgrades.require_workload_patterns(gate.ignored_workloads)
+    for text in gate.windows:
+        windows.parse(text)  # raises if the window is invalid
+    if len(gate.script) > MAX_GATE_SCRIPT:
+        raise InvalidInput(f"the gate's script has {len(gate.script)} characters, expected at most {MAX_GATE_SCRIPT}")
+    if gate.command and not gate.script and shutil.which(gate.command[0]) is None:
         raise InvalidInput(
-            f"the gate's script has {len(options.gate.script)} characters, expected at most {MAX_GATE_SCRIPT}"
-        )
-    if options.gate.command and not options.gate.script and shutil.which(options.gate.command[0]) is None:
-        raise InvalidInput(
-            f"executable {options.gate.command[0]} not found on {coordinator.records.settings().address}",
+            f"executable {gate.command[0]} not found on {coordinator.records.settings().address}",
             "pass an executable script to --gate-command, or install the binary on every control-plane host",
         )
-    coordinator.hosts.require_unpaused(*sorted(set(options.hosts) - set(options.skipped)))
 
 
 def warnings(options: RolloutOptions, coordinator: Coordinator) -> tuple[str, ...]:
     """Name the workers that the rollout skips, and the unreachable hosts that it will wait for."""
     skipped = set(options.skipped)
     session = coordinator.sessions.session
-    found = [f"unreachable and skipped: {format_names(options.skipped)}"] if skipped else []
+    lines = [f"unreachable and skipped: {format_names(options.skipped)}"] if skipped else []
     absent = [name for name in options.hosts if name not in skipped and not session(name).connections]
-    if off := [name for name in absent if coordinator.records.require_host(name).power.off_at]:
-        found.append(f"powered off: {format_names(off)}; the rollout waits until you run `kfctl node power on HOST`")
+    if powered_off := [name for name in absent if coordinator.records.require_host(name).power.off_at]:
+        lines.append(
+            f"powered off: {format_names(powered_off)}; the rollout waits until you run `kfctl node power on HOST`"
+        )
     if absent:
-        found.append(f"unreachable: {format_names(absent)}; to skip unreachable workers, pass --on-unreachable=skip")
-    return tuple(found)
+        lines.append(f"unreachable: {format_names(absent)}; to skip unreachable workers, pass --on-unreachable=skip")
+    return tuple(lines)
