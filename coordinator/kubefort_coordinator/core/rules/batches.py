@@ -26,6 +26,13 @@ class _Moves(NamedTuple):
     unplaced: list[PodView]
 
 
+class _Downtime(NamedTuple):
+    """By workload and by budget: how many pods may be down until a host returns, and how many are allowed to be."""
+
+    pods_down: Counter[PodOwner | BudgetName]
+    limits: dict[PodOwner | BudgetName, int]
+
+
 def choose(
     placement: Placement, hosts: Sequence[str], size: int, settings: DrainSettings, *, is_size_fixed: bool
 ) -> list[str]:
@@ -38,10 +45,10 @@ def choose(
     if is_size_fixed:
         candidates = list(islice(unblocked(placement, hosts, settings), size))
     else:
-        candidates = _quickest(placement, list(unblocked(placement, hosts, settings)), size)
+        candidates = _quickest_to_drain(placement, list(unblocked(placement, hosts, settings)), size)
     if len(candidates) < 2:
         return candidates or [hosts[0]]
-    return _compatible(placement, candidates, is_size_fixed=is_size_fixed)
+    return _drainable_together(placement, candidates, is_size_fixed=is_size_fixed)
 
 
 def unblocked(placement: Placement, hosts: Iterable[str], settings: DrainSettings) -> Iterator[str]:
@@ -53,47 +60,59 @@ def unblocked(placement: Placement, hosts: Iterable[str], settings: DrainSetting
 
 def unmovable(placement: Placement, batch: Sequence[str]) -> list[PodView]:
     """Return the pods of a batch that are down from their eviction until a host of the batch returns."""
-    cordoned = set(placement.cordoned)
+    originally_cordoned = set(placement.cordoned)
     placement.cordoned.update(batch)
-    moves = [_reserve(placement, host) for host in batch]
-    for move in moves:
-        _undo(placement, move)
-    placement.cordoned = cordoned
-    return [pod for move in moves for pod in move.unplaced]
+    moves_by_host = [_place_replacements(placement, host) for host in batch]
+    unplaced: list[PodView] = []
+    for moves in moves_by_host:
+        unplaced += moves.unplaced
+        _remove_replacements(placement, moves)
+    placement.cordoned = originally_cordoned
+    return unplaced
 
 
-def _compatible(placement: Placement, candidates: Sequence[str], *, is_size_fixed: bool) -> list[str]:
+def _drainable_together(placement: Placement, candidates: Sequence[str], *, is_size_fixed: bool) -> list[str]:
     """Return the first candidate, and the others that can be drained with it.
 
     A pod that cannot move is down until its host returns. If a budget or the last ready pod of a workload made two
     hosts wait for each other's return, neither would finish. A batch that grows also ends when the cluster is full.
     """
-    cordoned = set(placement.cordoned)
+    originally_cordoned = set(placement.cordoned)
     placement.cordoned.update(candidates)
     chosen: dict[str, _Moves] = {}
-    down = Counter[PodOwner | BudgetName]()
+    chosen_pods_down: Counter[PodOwner | BudgetName] = Counter()
     for host in candidates:
-        moves = _reserve(placement, host)
-        is_full = not is_size_fixed and any(map(placement.lacks_only_capacity, moves.unplaced))
-        doubtful = [pod for pod in moves.placed if _depends_on_more_than_its_node(pod)]
-        limits: dict[PodOwner | BudgetName, int] = {}
-        also_down = Counter[PodOwner | BudgetName]()
-        for pod in (*moves.unplaced, *doubtful):
-            pod_limits = _limits(placement, pod)
-            limits.update(pod_limits)
-            also_down.update(pod_limits.keys())
-        exceeds_limit = any(down[key] > 0 and down[key] + also_down[key] > most for key, most in limits.items())
-        if chosen and (is_full or exceeds_limit):
-            _undo(placement, moves)
+        moves = _place_replacements(placement, host)
+        fills_cluster = not is_size_fixed and any(placement.lacks_only_capacity(pod) for pod in moves.unplaced)
+        downtime = _downtime_of(placement, moves)
+        # Only a limit that this host shares with a chosen one can make the two wait for each other.
+        exceeds_shared_limit = any(
+            chosen_pods_down[key] > 0 and chosen_pods_down[key] + downtime.pods_down[key] > limit
+            for key, limit in downtime.limits.items()
+        )
+        if chosen and (fills_cluster or exceeds_shared_limit):
+            _remove_replacements(placement, moves)
             continue
         chosen[host] = moves
-        down += also_down
-        if is_full:
+        chosen_pods_down += downtime.pods_down
+        if fills_cluster:
             break
+
     for moves in chosen.values():
-        _undo(placement, moves)
-    placement.cordoned = cordoned
+        _remove_replacements(placement, moves)
+    placement.cordoned = originally_cordoned
     return list(chosen)
+
+
+def _downtime_of(placement: Placement, moves: _Moves) -> _Downtime:
+    """Count the pods of one host that have no other node, or whose replacement may not start there."""
+    doubtful = [pod for pod in moves.placed if _depends_on_more_than_its_node(pod)]
+    downtime = _Downtime(Counter(), {})
+    for pod in moves.unplaced + doubtful:
+        limits = _downtime_limits(placement, pod)
+        downtime.limits.update(limits)
+        downtime.pods_down.update(limits.keys())
+    return downtime
 
 
 def _depends_on_more_than_its_node(pod: PodView) -> bool:
@@ -103,7 +122,7 @@ def _depends_on_more_than_its_node(pod: PodView) -> bool:
     return bool(pod.claims or depends_on_pods or not constraints.is_complete)
 
 
-def _limits(placement: Placement, pod: PodView) -> dict[PodOwner | BudgetName, int]:
+def _downtime_limits(placement: Placement, pod: PodView) -> dict[PodOwner | BudgetName, int]:
     """Return the workload and the budgets of a pod, each with how many of its pods may be down at once."""
     ready = sum(sibling.is_ready and sibling.keeps_running for sibling in placement.pods_of(pod.workload))
     limits: dict[PodOwner | BudgetName, int] = {pod.workload: (ready - 1) // 2}  # a majority stays, for a quorum
@@ -112,11 +131,11 @@ def _limits(placement: Placement, pod: PodView) -> dict[PodOwner | BudgetName, i
     return limits
 
 
-def _reserve(placement: Placement, host: str) -> _Moves:
-    """Add a replacement for each pod of a host that has a node to go to."""
+def _place_replacements(placement: Placement, host: str) -> _Moves:
+    """Add to the placement a replacement for each pod of a host that has a node to go to."""
     moves = _Moves([], [])
     for pod in placement.pods_on(host):
-        if pod.workload.kind == "Pod":
+        if pod.workload.kind == "Pod":  # it has no controller, so nothing replaces it
             continue
         node = placement.find_node(pod)
         if node is None:
@@ -128,40 +147,49 @@ def _reserve(placement: Placement, host: str) -> _Moves:
     return moves
 
 
-def _undo(placement: Placement, moves: _Moves) -> None:
+def _remove_replacements(placement: Placement, moves: _Moves) -> None:
     for replacement in moves.placed:
         placement.remove(replacement)
 
 
-def _quickest(placement: Placement, hosts: Sequence[str], size: int) -> list[str]:
+def _quickest_to_drain(placement: Placement, hosts: Sequence[str], size: int) -> list[str]:
     """Return at most `size` hosts, in order, that have few pods under the same budget.
 
     A batch lasts as long as its slowest budget. A host with a budget that allows no eviction goes last.
     """
     if not hosts:
         return []
-    rounds = {host: _eviction_rounds(placement, host) for host in hosts}
-    candidates = [host for host in hosts if all(placement.spare(budget) > 0 for budget in rounds[host])]
+    rounds_by_host = {host: _eviction_rounds(placement, host) for host in hosts}
+    candidates = []
+    for host in hosts:
+        if all(placement.spare(budget) > 0 for budget in rounds_by_host[host]):
+            candidates.append(host)
     if not candidates:
         candidates = list(hosts)
+
+    # Add the hosts that fit into a batch of `allowed_rounds`, and allow more rounds until the batch is full.
     chosen = {candidates[0]}
-    total = rounds[candidates[0]].copy()
-    most_rounds = 1
+    batch_rounds = rounds_by_host[candidates[0]].copy()
+    allowed_rounds = 1
     while len(chosen) < min(size, len(candidates)):
         for host in candidates:
             if len(chosen) == size or host in chosen:
                 continue
-            needs = rounds[host].items()
-            if all(total[budget] + more <= most_rounds * max(1, placement.spare(budget)) for budget, more in needs):
+            # A budget serves as many pods at once as it can spare.
+            fits = all(
+                batch_rounds[budget] + rounds <= allowed_rounds * max(1, placement.spare(budget))
+                for budget, rounds in rounds_by_host[host].items()
+            )
+            if fits:
                 chosen.add(host)
-                total += rounds[host]
-        most_rounds += 1 + most_rounds // 8
+                batch_rounds += rounds_by_host[host]
+        allowed_rounds += 1 + allowed_rounds // 8  # growing steps keep the number of passes small
     return [host for host in candidates if host in chosen]
 
 
 def _eviction_rounds(placement: Placement, host: str) -> Counter[BudgetName]:
     """Return how long the pods of a host occupy each budget, in multiples of the time that a pod takes to start."""
-    rounds = Counter[BudgetName]()
+    rounds: Counter[BudgetName] = Counter()
     for pod in placement.pods_on(host):
         if not pod.is_ready:
             continue

@@ -72,6 +72,8 @@ class NodeDrain:
 
 
 class HoldReason(Enum):
+    """Why a drain waits for a pod. A drain reports its holds in this order."""
+
     LAST_READY_POD = auto()
     UNREAD_WORKLOAD = auto()
     REPLACEMENT = auto()
@@ -105,11 +107,13 @@ class DrainDecision:
 def begin(view: View, node: str) -> DrainStart:
     """Return what a drain has to remember about its node."""
     pods = [pod for pod in view.pods_on(node) if not pod.stays]
-    replicated = [workload for workload in _served_by(pods) if wanted_pods(view, workload) > 1]
+    replicated = [workload for workload in _workloads_with_ready_pods(pods) if wanted_pods(view, workload) > 1]
     fully_ready = [workload for workload in replicated if is_fully_ready(view, workload)]
     listed = pods
     if len(pods) > MAX_LISTED:
-        listed = sorted(in_turns(pods, lambda pod: pod.namespace), key=lambda pod: not pod.is_ready)[:MAX_LISTED]
+        # List the ready pods first, and give each namespace its share.
+        listed = in_turns(pods, lambda pod: pod.namespace)
+        listed = sorted(listed, key=lambda pod: not pod.is_ready)[:MAX_LISTED]
     return DrainStart(
         pods=tuple(pod.uid for pod in listed),
         replicated=tuple(map(str, replicated[:MAX_LISTED])),
@@ -120,34 +124,43 @@ def begin(view: View, node: str) -> DrainStart:
 def decide(view: View, drain: NodeDrain) -> DrainDecision:
     """Return the next step of a drain. The view needs the pods on the node, and all pods of their workloads."""
     pods = listed_pods(view, drain)
-    on_timeout = drain.settings.on_timeout if drain.is_timed_out else None
-    if on_timeout == "ignore":
+    if drain.is_timed_out and drain.settings.on_timeout == "ignore":
         return DrainDecision(holds=_last_pods_among(view, drain, _pods_left_behind(view, drain)))
-    refusals = refusals_of(pods, drain.settings)
-    if on_timeout == "delete" and not drain.settings.delete_unmanaged_pods:  # that ends unfinished pods too
-        refusals.extend(filter(None, (_empty_dir_refusal(pod, drain.settings) for pod in pods if finishes_alone(pod))))
-    if refusals:
+    if refusals := _refusals_now(pods, drain):
         return DrainDecision(refusals=refusals)
 
     decision = DrainDecision()
-    crowded = _crowded_workloads(view, drain, pods)
-    leaving = Counter[PodOwner]()
+    head_start = _workloads_with_head_start(view, drain, pods)
+    ready_pods_leaving: Counter[PodOwner] = Counter()
     # A pod that was refused goes last, because it may have a budget of its own that waits for the others.
     for pod in sorted(pods, key=lambda pod: pod.uid in drain.refused):
-        if hold := _hold_of(view, drain, pod, crowded, leaving[pod.workload]):
+        if hold := _hold_of(view, drain, pod, head_start, ready_pods_leaving[pod.workload]):
             decision.holds.append(hold)
             continue
         decision.remove.append(pod)
         if pod.is_replica and pod.is_ready:
-            leaving[pod.workload] += 1
+            ready_pods_leaving[pod.workload] += 1
 
     newcomers = _newcomers(view, drain)
     if not drain.is_timed_out:
-        decision.holds.extend(_finishing(pod) for pod in newcomers if finishes_alone(pod))
+        decision.holds.extend(_hold_until_finished(pod) for pod in newcomers if finishes_alone(pod))
     if drain.ends_pods and not pods:
         decision.holds.extend(_last_pods_among(view, drain, newcomers))
     decision.holds.sort(key=lambda hold: hold.reason.value)
     return decision
+
+
+def _refusals_now(pods: Collection[PodView], drain: NodeDrain) -> list[str]:
+    """Return why the settings forbid what the drain would do to these pods at this time."""
+    settings = drain.settings
+    refusals = refusals_of(pods, settings)
+    # Deleting at the timeout also ends the unfinished pods, which `refusals_of` has left out.
+    if drain.is_timed_out and settings.on_timeout == "delete" and not settings.delete_unmanaged_pods:
+        for pod in pods:
+            refusal = _empty_dir_refusal(pod, settings) if finishes_alone(pod) else None
+            if refusal:
+                refusals.append(refusal)
+    return refusals
 
 
 def listed_pods(view: View, drain: NodeDrain) -> list[PodView]:
@@ -157,46 +170,54 @@ def listed_pods(view: View, drain: NodeDrain) -> list[PodView]:
 
 
 def _newcomers(view: View, drain: NodeDrain) -> list[PodView]:
+    """Return the evictable pods that came to the node after the drain had begun."""
     return [pod for pod in view.pods_on(drain.node) if not pod.stays and not drain.start.lists(pod.uid)]
 
 
 def _pods_left_behind(view: View, drain: NodeDrain) -> list[PodView]:
+    """Return the pods that a drain leaves to the next step, if it gives up now."""
     pods = listed_pods(view, drain)
     if drain.ends_pods:
         pods += _newcomers(view, drain)
     return pods
 
 
-def _hold_of(view: View, drain: NodeDrain, pod: PodView, crowded: Collection[PodOwner], leaving: int) -> Hold | None:
-    """Return what holds a pod. `leaving` is the number of ready pods of its workload that go in the same step."""
+def _hold_of(view: View, drain: NodeDrain, pod: PodView, head_start: Collection[PodOwner], leaving: int) -> Hold | None:
+    """Return what holds a pod, or None if it may go now.
+
+    `head_start` has the workloads whose pods go before all others. `leaving` is the number of ready pods of this
+    pod's
+    workload that go in the same step.
+    """
     if pod.is_terminating:
         return Hold(pod, HoldReason.TERMINATING, f"pod {pod.full_name} to terminate")
     if finishes_alone(pod) and not _may_remove_unfinished(drain):
-        return _finishing(pod)
-    if crowded and pod.workload not in crowded:
-        what = f"a pod of {min(crowded)} to get another node, before pod {pod.full_name} is evicted"
-        return Hold(pod, HoldReason.HEAD_START, what)
+        return _hold_until_finished(pod)
+    if head_start and pod.workload not in head_start:
+        waiting_for = f"a pod of {min(head_start)} to get another node, before pod {pod.full_name} is evicted"
+        return Hold(pod, HoldReason.HEAD_START, waiting_for)
     if not _is_protected(view, drain, pod):
         return None
-    if len(view.ready_pods_of(pod.workload)) - leaving > 1:
+    is_last_ready_pod = len(view.ready_pods_of(pod.workload)) - leaving <= 1
+    if not is_last_ready_pod:
         return None
     if not _has_consent(drain, pod.workload):
-        return _unread(view, pod) if pod.workload in view.unread else _last_ready(pod)
+        return _hold_for_unread_workload(view, pod) if pod.workload in view.unread else _hold_last_ready_pod(pod)
     if _expects_replacement(view, drain, pod.workload):
         return Hold(pod, HoldReason.REPLACEMENT, f"a replacement for a pod of {pod.workload} to be ready")
     return None
 
 
-def _finishing(pod: PodView) -> Hold:
+def _hold_until_finished(pod: PodView) -> Hold:
     return Hold(pod, HoldReason.FINISHING, f"pod {pod.full_name}, which has no controller, to finish")
 
 
-def _last_ready(pod: PodView) -> Hold:
-    what = f"another pod of {pod.workload} to be ready, because {pod.name} on {pod.node} is the last one"
-    return Hold(pod, HoldReason.LAST_READY_POD, what)
+def _hold_last_ready_pod(pod: PodView) -> Hold:
+    waiting_for = f"another pod of {pod.workload} to be ready, because {pod.name} on {pod.node} is the last one"
+    return Hold(pod, HoldReason.LAST_READY_POD, waiting_for)
 
 
-def _unread(view: View, pod: PodView) -> Hold:
+def _hold_for_unread_workload(view: View, pod: PodView) -> Hold:
     return Hold(pod, HoldReason.UNREAD_WORKLOAD, f"{pod.workload} to be readable ({view.unread[pod.workload]})")
 
 
@@ -217,7 +238,8 @@ def refusals_of(pods: Iterable[PodView], settings: DrainSettings) -> list[str]:
     """Return why the settings forbid evicting these pods. A pod that may finish by itself is not refused yet."""
     refusals = []
     for pod in pods:
-        if pod.is_terminating or (finishes_alone(pod) and not settings.delete_unmanaged_pods):
+        is_left_to_finish = finishes_alone(pod) and not settings.delete_unmanaged_pods
+        if pod.is_terminating or is_left_to_finish:
             continue
         if not pod.has_controller and not settings.delete_unmanaged_pods:
             refusals.append(_unmanaged_refusal(pod, settings))
@@ -270,7 +292,7 @@ def is_fully_ready(view: View, workload: PodOwner) -> bool:
     return workload not in view.unread and len(view.ready_pods_of(workload)) >= wanted_pods(view, workload)
 
 
-def _served_by(pods: Iterable[PodView]) -> list[PodOwner]:
+def _workloads_with_ready_pods(pods: Iterable[PodView]) -> list[PodOwner]:
     """Return the workloads that have a ready pod among `pods`."""
     return list(dict.fromkeys(pod.workload for pod in pods if pod.is_replica and pod.is_ready))
 
@@ -281,6 +303,7 @@ def _is_protected(view: View, drain: NodeDrain, pod: PodView) -> bool:
         return False
     if pod.workload in view.unread or wanted_pods(view, pod.workload) > 1:
         return True
+    # A custom kind that does not state its size seems to want fewer pods once the drain has evicted some.
     state = view.owners.get(pod.workload)
     states_its_size = state is not None and state.replicas is not None
     return not states_its_size and str(pod.workload) in drain.start.replicated
@@ -306,13 +329,13 @@ def _expects_replacement(view: View, drain: NodeDrain, workload: PodOwner) -> bo
 def _last_pods_among(view: View, drain: NodeDrain, pods: Collection[PodView]) -> list[Hold]:
     """Return a hold for each workload that has no ready pod but some of `pods`, unless it may do without."""
     uids = {pod.uid for pod in pods}
-    one_of_each = {pod.workload: pod for pod in pods if _is_protected(view, drain, pod)}
+    pod_by_workload = {pod.workload: pod for pod in pods if _is_protected(view, drain, pod)}
     holds = []
-    for workload, pod in one_of_each.items():
+    for workload, pod in pod_by_workload.items():
         has_other_pod = any(ready.uid not in uids for ready in view.ready_pods_of(workload))
         if has_other_pod or _has_consent(drain, workload):
             continue
-        holds.append(_unread(view, pod) if workload in view.unread else _last_ready(pod))
+        holds.append(_hold_for_unread_workload(view, pod) if workload in view.unread else _hold_last_ready_pod(pod))
     return holds
 
 
@@ -329,20 +352,20 @@ def holds_before_cordon(view: View, node: str, settings: DrainSettings) -> list[
     return holds
 
 
-def _crowded_workloads(view: View, drain: NodeDrain, pods: Iterable[PodView]) -> set[PodOwner]:
+def _workloads_with_head_start(view: View, drain: NodeDrain, pods: Iterable[PodView]) -> set[PodOwner]:
     """Return the workloads that go first, because they have no pod on another node and may still get one."""
     if drain.elapsed_s >= min(HEAD_START_S, drain.settings.timeout_s / 2):
         return set()
     protected = {pod.workload for pod in pods if _is_protected(view, drain, pod)}
-    crowded = set()
+    head_start = set()
     for workload in protected - view.unread.keys():
-        is_on_the_way = (_has_yet_to_move(pod, drain) for pod in view.pods_of(workload))
-        if all(is_on_the_way):
-            crowded.add(workload)
-    return crowded
+        if all(_has_yet_to_move(pod, drain) for pod in view.pods_of(workload)):
+            head_start.add(workload)
+    return head_start
 
 
 def _has_yet_to_move(pod: PodView, drain: NodeDrain) -> bool:
+    """Return whether a pod is still to be evicted from the drained node, or the scheduler has yet to look at it."""
     if pod.node is None:
         return pod.unschedulable is None
     return pod.node == drain.node and drain.start.lists(pod.uid)
@@ -362,10 +385,12 @@ def missing_node(view: View, held: Collection[PodView]) -> str | None:
     return None
 
 
-def newest_ready_pod(view: View, held: Iterable[PodView]) -> str:
-    """Return when the newest ready pod of the held pods' workloads was created. A later time means progress."""
-    workloads = {pod.workload for pod in held}
-    return max((pod.created for workload in workloads for pod in view.ready_pods_of(workload)), default="")
+def newest_ready_pod(view: View, held: Iterable[PodView]) -> str | None:
+    """Return when the newest ready pod of the held pods' workloads was created, or None. A later time is progress."""
+    creation_times: list[str] = []
+    for workload in {pod.workload for pod in held}:
+        creation_times += [pod.created for pod in view.ready_pods_of(workload) if pod.created]
+    return max(creation_times, default=None)
 
 
 def without_readiness(view: View, uids: Collection[str]) -> View:

@@ -82,21 +82,21 @@ def predict(view: View, plan: PlannedDrains, now: float) -> Iterator[list[Predic
     The view needs everything that `reader.with_placement` adds. The consent in the settings has no effect.
     """
     rollout = _Rollout(view, plan, now)
-    known: set[tuple[str, PodOwner]] = set()
-    size = 1
+    reported: set[tuple[str, PodOwner]] = set()
+    growing_size = 1  # where the size is not fixed, it doubles with each batch
     for group in plan.groups:
         remaining = list(group.hosts)
         while remaining:
-            size = group.largest_batch if group.is_size_fixed else min(size, group.largest_batch)
+            size = group.largest_batch if group.is_size_fixed else min(growing_size, group.largest_batch)
             batch = rollout.choose(remaining, size, is_size_fixed=group.is_size_fixed)
-            new = []
+            new_predictions = []
             for prediction in rollout.change(batch):
-                if (prediction.kind, prediction.workload) not in known:
-                    known.add((prediction.kind, prediction.workload))
-                    new.append(prediction)
-            yield new
+                if (prediction.kind, prediction.workload) not in reported:
+                    reported.add((prediction.kind, prediction.workload))
+                    new_predictions.append(prediction)
+            yield new_predictions
             remaining = [host for host in remaining if host not in batch]
-            size = 1 if group.is_size_fixed else 2 * len(batch)
+            growing_size = 1 if group.is_size_fixed else 2 * len(batch)
 
 
 class _Rollout:
@@ -108,9 +108,10 @@ class _Rollout:
         self._now = now
         self._placement = Placement(view)
         self._settings = _without_stops(plan.settings)
-        self._failing = _failing_controllers(view, now - (plan.gate or GateSettings()).timeout_s / 2)
-        self._unchanged = {host for group in plan.groups for host in group.hosts}
-        self._exhausted = {(budget.namespace, budget.name) for budget in view.budgets if budget.spare <= 0}
+        gate = plan.gate or GateSettings()
+        self._failing_owners = _failing_controllers(view, started_before=now - gate.timeout_s / 2)
+        self._unchanged_hosts = {host for group in plan.groups for host in group.hosts}
+        self._exhausted_budgets = {(budget.namespace, budget.name) for budget in view.budgets if budget.spare <= 0}
         self._unscheduled: list[PodView] = []
         """The evicted pods whose replacements have no node yet."""
         self._pending = _pods_without_capacity(self._placement)
@@ -124,41 +125,47 @@ class _Rollout:
         """Drain the hosts of a batch, return them to service and pass the gate. Return what that predicts."""
         self._predictions = []
         before = self._placement.view_around(batch)
-        cordoned = set(self._placement.cordoned)
+        originally_cordoned = set(self._placement.cordoned)
         self._placement.cordoned.update(host for host in batch if host not in self._plan.refused_cordons)
         for host in batch:
             self._drain(host)
-        self._note_unavailable(before, batch)
+        self._predict_reduced_capacity(before, batch)
         if self._plan.gate is not None:
-            self._placement.cordoned = cordoned
-            self._unchanged.difference_update(batch)
+            self._placement.cordoned = originally_cordoned
+            self._unchanged_hosts.difference_update(batch)
             competitors = self._schedule_pending_pods()
-            self._schedule_waiting_pods()
-            self._check_gate(before, batch, self._plan.gate, competitors)
+            self._schedule_replacements()
+            self._predict_gate(before, batch, self._plan.gate, competitors)
         return self._predictions
 
     def _drain(self, host: str) -> None:
         """Take the steps of a drain. Time passes only when nothing else can happen: first half of it, then all."""
         timeout_s = self._settings.timeout_s
         start = drain.begin(self._placement.view_around([host]), host)
-        refused: dict[str, BudgetName | None] = {}
+        refused: dict[str, BudgetName | None] = {}  # pod UID -> its budget, or None if the dry run was refused
+        # A drain whose cordon is refused begins to evict only at its timeout.
         elapsed_s = timeout_s if host in self._plan.refused_cordons else 0.0
         while True:
-            current = NodeDrain(host, self._settings, start, self._plan.ends_pods, elapsed_s, refused=set(refused))
-            decision = drain.decide(self._placement.view_around([host]), current)
-            if self._remove(decision.remove, refused, delete=current.is_timed_out):
+            node_drain = NodeDrain(
+                host, self._settings, start, ends_pods=self._plan.ends_pods, elapsed_s=elapsed_s, refused=set(refused)
+            )
+            decision = drain.decide(self._placement.view_around([host]), node_drain)
+            has_progressed = self._remove(decision.remove, refused, delete=node_drain.is_timed_out)
+            if has_progressed:
                 continue
-            still_refused = {pod.workload for pod in decision.remove}
+
+            # The drain is stuck or has finished. Every pod in `decision.remove` has been refused again.
+            refused_workloads = {pod.workload for pod in decision.remove}
             last_pods = [hold.pod for hold in decision.holds if hold.reason is HoldReason.LAST_READY_POD]
-            last_pods = [pod for pod in last_pods if pod.workload not in still_refused]
+            last_pods = [pod for pod in last_pods if pod.workload not in refused_workloads]
             if elapsed_s < timeout_s / 2:
                 elapsed_s = timeout_s / 2  # the waits that only spare downtime have ended
             elif last_pods:
                 for pod in last_pods:
-                    self._ask(pod)
-            elif not current.is_timed_out:
+                    self._predict_downtime(pod)
+            elif not node_drain.is_timed_out:
                 for pod in decision.remove:
-                    self._note_budget(pod, refused[pod.uid])
+                    self._predict_budget_refusal(pod, refused[pod.uid])
                 elapsed_s = timeout_s
             else:
                 return
@@ -171,15 +178,16 @@ class _Rollout:
             budget = self._refusing_budget(pod)
             is_refused = budget is not None or pod.uid in self._plan.refused_evictions
             if is_refused and not delete:
-                has_changed = has_changed or pod.uid not in refused
+                if pod.uid not in refused:
+                    has_changed = True
                 refused[pod.uid] = budget
                 continue
             self._placement.remove(pod)
-            if pod.workload.kind != "Pod":
+            if pod.workload.kind != "Pod":  # it has a controller, which replaces it
                 self._unscheduled.append(pod)
                 self._placement.add(self._pending_copy(pod))
             has_changed = True
-        self._schedule_waiting_pods()
+        self._schedule_replacements()
         return has_changed
 
     def _returns_its_budget(self, pod: PodView) -> bool:
@@ -194,7 +202,7 @@ class _Rollout:
     def _pending_copy(self, evicted: PodView) -> PodView:
         return replace(self._placement.copy_of(evicted, None), uid=f"pending-{evicted.uid}")
 
-    def _schedule_waiting_pods(self) -> None:
+    def _schedule_replacements(self) -> None:
         """Give each replacement a node if there is one. One pod's node can satisfy the affinity of another."""
         while True:
             still_waiting = [evicted for evicted in self._unscheduled if not self._schedule(evicted)]
@@ -220,6 +228,7 @@ class _Rollout:
         return scheduled
 
     def _schedule(self, evicted: PodView) -> bool:
+        """Put the replacement of an evicted pod on a node. Return False if it must stay pending."""
         node = self._placement.find_node(evicted)
         if node is None or self._waits_for_earlier_pod(evicted):
             return False
@@ -230,18 +239,21 @@ class _Rollout:
         return True
 
     def _becomes_ready(self, evicted: PodView, node: str) -> bool:
-        if self._plan.is_rollback and node not in self._unchanged:
+        if self._plan.is_rollback and node not in self._unchanged_hosts:
             return True
-        return evicted.is_ready and evicted.owner not in self._failing
+        return evicted.is_ready and evicted.owner not in self._failing_owners
 
     def _waits_for_earlier_pod(self, evicted: PodView) -> bool:
+        """Return whether a StatefulSet does not recreate this pod yet, because one with a lower ordinal is not
+        ready.
+        """
         owner = self._before.owners.get(evicted.workload)
         if owner is None or not owner.is_ordered:
             return False
         siblings = self._placement.pods_of(evicted.workload)
         return any(not pod.is_ready and _ordinal(pod) < _ordinal(evicted) for pod in siblings)
 
-    def _ask(self, pod: PodView) -> None:
+    def _predict_downtime(self, pod: PodView) -> None:
         """Predict the downtime of a workload, and go on as if the operator had agreed."""
         workload = pod.workload
         is_degraded = not drain.is_fully_ready(self._before, workload)
@@ -252,23 +264,23 @@ class _Rollout:
         self._predictions.append(Prediction("downtime", workload, message, is_degraded))
         self._settings = structs.replace(self._settings, downtime=(*self._settings.downtime, str(workload)))
 
-    def _note_budget(self, pod: PodView, budget: BudgetName | None) -> None:
-        if budget is None or budget in self._exhausted:  # the dry run reports that, in the API server's words
+    def _predict_budget_refusal(self, pod: PodView, budget: BudgetName | None) -> None:
+        """Predict that a budget holds a pod until the drain's timeout. `budget` is None if something else refuses."""
+        if budget is None or budget in self._exhausted_budgets:  # the dry run reports that, in the API server's words
             return
         settings = self._plan.settings
         outcome = AT_TIMEOUT[settings.on_timeout]
-        why = f"because {self._why_not_replaced(pod)}"
+        cause = f"because {self._why_not_replaced(pod)}"
         if competitor := self._competitor_for_budget(pod, budget):
             outcome = outcome.replace("will", "may")
-            why = f"if a pod of {competitor} is evicted first, which shares the budget and has no other node"
+            cause = f"if a pod of {competitor} is evicted first, which shares the budget and has no other node"
         message = (
             f"the drain of {pod.node} {outcome} after at most {settings.timeout_s:.0f} s: "
             f"PodDisruptionBudget {'/'.join(budget)} will refuse the eviction of pod {pod.full_name} "
-            f"of {pod.workload}, {why}"
+            f"of {pod.workload}, {cause}"
         )
-        self._predictions.append(
-            Prediction("stop" if settings.on_timeout == "stop" else "notice", pod.workload, message)
-        )
+        kind: Literal["stop", "notice"] = "stop" if settings.on_timeout == "stop" else "notice"
+        self._predictions.append(Prediction(kind, pod.workload, message))
 
     def _competitor_for_budget(self, pod: PodView, budget: BudgetName) -> PodOwner | None:
         """Return another workload that has used up the budget of a pod that could have moved."""
@@ -279,49 +291,58 @@ class _Rollout:
         return None
 
     def _why_not_replaced(self, pod: PodView) -> str:
-        if pod.owner in self._failing:
+        if pod.owner in self._failing_owners:
             return "its newest pod is not ready, so a replacement may not become ready either"
         return "no other node can run the pods that are evicted before it"
 
-    def _note_unavailable(self, before: View, batch: Sequence[str]) -> None:
+    def _predict_reduced_capacity(self, before: View, batch: Sequence[str]) -> None:
         """Name the workloads that lose several pods at once, but not their last one."""
         down = Counter(pod.workload for pod in self._unscheduled if pod.is_replica and pod.node in batch)
-        named = {prediction.workload for prediction in self._predictions}
+        already_reported = {prediction.workload for prediction in self._predictions}
         for workload, count in down.items():
             ready = sum(pod.is_ready for pod in self._placement.pods_of(workload))
-            if count > 1 and ready > 0 and workload not in named:
+            if count > 1 and ready > 0 and workload not in already_reported:
                 message = (
                     f"only {ready} of {drain.wanted_pods(before, workload)} pods of {workload} will be ready after the "
                     f"drain of {format_names(batch)}, because no other node can run the others"
                 )
                 self._predictions.append(Prediction("notice", workload, message))
 
-    def _check_gate(
+    def _predict_gate(
         self, before: View, batch: Sequence[str], gate: GateSettings, competitors: Sequence[PodView]
     ) -> None:
+        """Predict a stop for each workload that the gate after a batch would wait for in vain.
+
+        `competitors` are the pods that were pending before the rollout, and have taken the capacity that the
+        batch freed.
+        """
         if "pods" in gate.ignored:
             return
-        record = health.BatchStakes("", batch=tuple(batch), visited=tuple(batch), is_rollback=self._plan.is_rollback)
+        record = health.BatchStakes(
+            kind="", batch=tuple(batch), visited=tuple(batch), is_rollback=self._plan.is_rollback
+        )
         record = health.take_stakes(before, record, self._now)
         after = self._placement.view_of(stake.workload for stake in record.stakes)
-        for workload, what in health.missing(after, record, health.short_stakes(after, record, gate)).items():
+        waits = health.missing(after, record, health.short_stakes(after, record, gate))
+        for workload, waiting_for in waits.items():
             pods = after.pods_of(workload)
             outcome = "will stop"
-            if any(pod.owner in self._failing for pod in pods):
-                why = "its newest pod is not ready now, so a replacement may not become ready either"
+            if any(pod.owner in self._failing_owners for pod in pods):
+                cause = "its newest pod is not ready now, so a replacement may not become ready either"
             elif competitors:
                 outcome = "may stop"
-                why = f"the pending pod {competitors[0].full_name} can take the capacity that a replacement needs"
+                cause = f"the pending pod {competitors[0].full_name} can take the capacity that a replacement needs"
             else:
-                why = self._why_no_node(batch)
-            message = f"the health gate after {format_names(batch)} {outcome} the rollout, waiting for {what}: {why}"
+                cause = self._why_no_node(batch)
+            effect = f"the health gate after {format_names(batch)} {outcome} the rollout"
+            message = f"{effect}, waiting for {waiting_for}: {cause}"
             self._predictions.append(Prediction("stop", workload, message))
 
     def _why_no_node(self, batch: Sequence[str]) -> str:
-        why = "a replacement cannot start on any node"
+        cause = "a replacement cannot start on any node"
         if cordoned := [host for host in batch if host in self._placement.cordoned]:
-            why += f", and the rollout leaves {format_names(cordoned)} cordoned, as before"
-        return why
+            cause += f", and the rollout leaves {format_names(cordoned)} cordoned, as before"
+        return cause
 
 
 def _without_stops(settings: DrainSettings) -> DrainSettings:
@@ -360,5 +381,6 @@ def _failing_controllers(view: View, started_before: float) -> set[PodOwner]:
 
 
 def _ordinal(pod: PodView) -> int:
+    """Return the number at the end of the name of a StatefulSet's pod."""
     number = pod.name.rpartition("-")[2]
     return int(number) if number.isdecimal() else 0

@@ -4,6 +4,8 @@
     restarting   No pod of a stable workload keeps restarting on a changed host.
     uptime       The pods that moved to the first changed host have run for a while.
 
+A pod is "at stake" if the rollout can affect it. A Stake counts such pods of one controller before a batch.
+
 Each check has a function that names the owners whose state it needs, because reading all of them takes too long.
 Each returns texts that complete "waiting for ...".
 """
@@ -30,12 +32,15 @@ from kubefort_coordinator.core.util.fan_out import in_turns
 MAX_STAKES_BYTES = 768 * 1024
 """A record must be smaller than the largest request to etcd. This holds about 5,000 controllers."""
 MAX_WORKLOADS = 10_000
+"""The most controllers that a baseline lists as stable, and the most workloads that it lists as spread."""
 MAX_BOOT_ENTRIES = 10_000
+"""The most hosts and pods in WorkloadBaseline.changed."""
 REPEATED = 2
 """The number of restarts from which a pod keeps restarting. A single one is often a race at its start."""
 LONG_RUN_S = 600.0
 """A container that has run this long was not in a crash loop. The kubelet resets its back-off after the same time."""
 MAX_QUIET_S = 300.0
+"""The most that the length of its last run can make a restarted pod run, to show that its restarts have stopped."""
 
 Uptimes = Mapping[str, float]
 """Pod UID -> the seconds for which the pod has been seen ready without a restart."""
@@ -125,6 +130,7 @@ def can_change(owner: PodOwner) -> bool:
 
 
 def _spec_hash(view: View, owner: PodOwner) -> str:
+    """Return the hash of a controller's spec for a record, or "" if it is unknown or cannot change."""
     state = view.owners.get(owner)
     if state is None or not can_change(owner):
         return ""
@@ -133,10 +139,13 @@ def _spec_hash(view: View, owner: PodOwner) -> str:
 
 def _has_new_spec(view: View, owner: PodOwner, old_hash: str) -> bool:
     state = view.owners.get(owner)
-    return state is not None and old_hash not in ("", state.spec_hash)
+    if state is None or not old_hash:
+        return False
+    return state.spec_hash != old_hash
 
 
 def _is_changed_by_owner(view: View, baseline: WorkloadBaseline, owner: PodOwner) -> bool:
+    """Return whether a user has updated a stable controller, so that its pods say nothing about the rollout."""
     state = view.owners.get(owner)
     if state is None or not can_change(owner):
         return False
@@ -160,10 +169,11 @@ def is_crash_looping(pod: PodView, now: float) -> bool:
 
 
 def _is_stable(pods: Sequence[PodView], now: float) -> bool:
-    running = [pod for pod in pods if pod.node is not None]
-    return bool(running) and all(
-        pod.keeps_running and pod.is_ready and not is_crash_looping(pod, now) for pod in running
-    )
+    """Return whether a controller has scheduled pods, and all of them are ready servers that do not crash."""
+    scheduled = [pod for pod in pods if pod.node is not None]
+    if not scheduled:
+        return False
+    return all(pod.keeps_running and pod.is_ready and not is_crash_looping(pod, now) for pod in scheduled)
 
 
 def take_baseline(view: View, kind: str, now: float, *, is_repair: bool = False) -> WorkloadBaseline:
@@ -176,12 +186,10 @@ def take_baseline(view: View, kind: str, now: float, *, is_repair: bool = False)
         stable = [owner for owner, pods in view.by_owner.items() if _is_stable(pods, now)]
     workloads = dict.fromkeys(pod.workload for pod in view.pods if pod.is_replica)
     spread = [workload for workload in workloads if len(_nodes_of(view, workload)) > 1]
-    return WorkloadBaseline(
-        kind,
-        stable={digest(owner): _spec_hash(view, owner) for owner in _fair_share(stable)},
-        spread=tuple(map(digest, _fair_share(spread))),
-        newest=max((pod.created for pod in view.pods), default=""),
-    )
+    spec_hashes = {digest(owner): _spec_hash(view, owner) for owner in _fair_share(stable)}
+    spread_digests = tuple(digest(workload) for workload in _fair_share(spread))
+    newest = max((pod.created for pod in view.pods), default="")
+    return WorkloadBaseline(kind, stable=spec_hashes, spread=spread_digests, newest=newest)
 
 
 def with_stable_workloads(view: View, baseline: WorkloadBaseline, now: float) -> WorkloadBaseline:
@@ -191,6 +199,7 @@ def with_stable_workloads(view: View, baseline: WorkloadBaseline, now: float) ->
 
 
 def _fair_share(owners: Iterable[PodOwner]) -> list[PodOwner]:
+    """Return at most MAX_WORKLOADS owners, taken from each namespace in turn, so that one tenant cannot take all."""
     return in_turns(owners, lambda owner: owner.namespace)[:MAX_WORKLOADS]
 
 
@@ -236,26 +245,37 @@ def take_stakes(view: View, record: BatchStakes, now: float) -> BatchStakes:
         at_stake = sum(_is_at_stake(pod, record, visited, newest) for pod in ready)
         displaced = sum(pod.node in record.batch for pod in ready)
         keeps_running = pods[0].keeps_running
+        # A pod that runs to completion may end by itself, so it matters only if the batch displaces it.
         if displaced > 0 or (at_stake > 0 and keeps_running):
-            spec_hash = _spec_hash(view, owner)
-            stake = Stake(owner, pods[0].workload, len(ready), at_stake, displaced, newest, keeps_running, spec_hash)
-            stakes.append(replace(stake, unready=len(pods) - len(ready)))
-    return replace(record, stakes=tuple(_that_fit(stakes)))
+            stake = Stake(
+                owner=owner,
+                workload=pods[0].workload,
+                ready=len(ready),
+                at_stake=at_stake,
+                displaced=displaced,
+                newest=newest,
+                keeps_running=keeps_running,
+                spec_hash=_spec_hash(view, owner),
+                unready=len(pods) - len(ready),
+            )
+            stakes.append(stake)
+    return replace(record, stakes=tuple(_stakes_that_fit(stakes)))
 
 
-def _that_fit(stakes: Iterable[Stake]) -> Iterator[Stake]:
+def _stakes_that_fit(stakes: Iterable[Stake]) -> Iterator[Stake]:
     """Yield as many stakes as a record holds: those with displaced pods first, and from each namespace in turn."""
     ordered = in_turns(stakes, lambda stake: stake.owner.namespace)
     ordered.sort(key=lambda stake: stake.displaced == 0)
     size = 0
     for stake in ordered:
-        size += len(encode(stake)) + 1
+        size += len(encode(stake)) + len(",")
         if size > MAX_STAKES_BYTES:
             return
         yield stake
 
 
 def _is_at_stake(pod: PodView, record: BatchStakes, visited: Collection[str], newest: str) -> bool:
+    """Return whether the rollout can affect a pod. One that was created after `newest` is a replacement, so it can."""
     if record.everywhere or pod.namespace == "kube-system":
         return True
     return pod.node in visited or pod.created > newest
@@ -265,10 +285,11 @@ def after_recovery(view: View, record: BatchStakes) -> BatchStakes:
     """Return the record for the time after the displaced pods have been replaced, such as a soak."""
     stakes = []
     for stake in record.stakes:
-        if stake.displaced > 0:
-            ready = (pod.created for pod in view.by_owner.get(stake.owner, ()) if pod.is_ready)
-            stake = replace(stake, displaced=0, newest=max(ready, default=stake.newest))
-        stakes.append(stake)
+        if stake.displaced == 0:
+            stakes.append(stake)
+            continue
+        creation_times = [pod.created for pod in view.by_owner.get(stake.owner, ()) if pod.is_ready]
+        stakes.append(replace(stake, displaced=0, newest=max(creation_times, default=stake.newest)))
     return replace(record, stakes=tuple(stakes))
 
 
@@ -276,11 +297,12 @@ def _working_pods(view: View, record: BatchStakes, stake: Stake) -> list[PodView
     """Return the ready pods of a controller. In a rollback, also return those that only the rollback can repair."""
     working = []
     for pod in view.by_owner.get(stake.owner, ()):
-        is_excused = (
-            record.is_rollback and pod.node is not None and (pod.restarts > 0 or pod.node not in record.visited)
-        )
-        if pod.is_ready or is_excused:
+        if pod.is_ready:
             working.append(pod)
+        elif record.is_rollback and pod.node is not None:
+            awaits_rollback_of_its_host = pod.node not in record.visited
+            if pod.restarts > 0 or awaits_rollback_of_its_host:
+                working.append(pod)
     return working
 
 
@@ -292,12 +314,14 @@ def short_stakes(view: View, record: BatchStakes, gate: GateSettings) -> list[St
         working = _working_pods(view, record, stake)
         if len(working) >= stake.ready or stake.workload.matches(gate.ignored_workloads):
             continue
-        if sum(_is_at_stake(pod, record, visited, stake.newest) for pod in working) >= stake.at_stake:
-            continue
+        working_at_stake = sum(_is_at_stake(pod, record, visited, stake.newest) for pod in working)
+        if working_at_stake >= stake.at_stake:
+            continue  # it has lost pods only where the rollout cannot affect them
         # Unless the rollout has removed pods, only one that stops working counts. Its owner may delete and add others.
         old_pods = (pod for pod in view.by_owner.get(stake.owner, ()) if pod.created <= stake.newest)
         has_failed_pod = sum(not pod.is_ready for pod in old_pods) > stake.unready
-        if stake.displaced > 0 or has_failed_pod or stake.owner in OWN:
+        is_managed_by_kubefort = stake.owner in OWN
+        if stake.displaced > 0 or has_failed_pod or is_managed_by_kubefort:
             short.append(stake)
     return short
 
@@ -310,7 +334,7 @@ def missing(view: View, record: BatchStakes, short: Iterable[Stake]) -> dict[Pod
             waits[stake.workload] = f"{stake.owner} to be readable ({view.unread[stake.owner]})"
             continue
         if _has_new_spec(view, stake.owner, stake.spec_hash):
-            continue
+            continue  # a user's update replaces its pods
         expected = min(stake.ready, _wanted_pods(view, stake))
         ready = len(_working_pods(view, record, stake))
         if ready < expected:
@@ -329,8 +353,10 @@ def _wanted_pods(view: View, stake: Stake) -> int:
     if stake.owner in OWN:
         return state.wanted
     # A StatefulSet that is scaled down keeps its first pods, even if they are broken.
-    unready = sum(not pod.is_ready and pod.created <= stake.newest for pod in view.by_owner.get(stake.owner, ()))
-    return state.wanted - max(state.updated, min(unready, stake.unready))
+    old_pods = [pod for pod in view.by_owner.get(stake.owner, ()) if pod.created <= stake.newest]
+    unready_now = sum(not pod.is_ready for pod in old_pods)
+    still_broken = min(unready_now, stake.unready)
+    return state.wanted - max(state.updated, still_broken)
 
 
 # Repeated restarts
@@ -363,6 +389,7 @@ def restarting(
     """Return workload -> what to wait for, for the `restarted_pods` that have not stopped. It needs their owners."""
     waits = {}
     for pod in restarted:
+        # At most half the gate's timeout, so that a pod that has stopped restarting can pass in time.
         quiet_s = min(_quiet_time(pod, gate.min_pod_uptime_s), gate.timeout_s / 2)
         has_stopped = pod.is_ready and uptimes.get(pod.uid, 0.0) >= quiet_s
         if not has_stopped and not _is_changed_by_owner(view, baseline, pod.owner):
@@ -382,9 +409,15 @@ class UptimeVerdict(NamedTuple):
 
 def moved_pods(view: View, baseline: WorkloadBaseline, hosts: Iterable[str]) -> list[PodView]:
     """Return the pods of stable workloads that have started on these changed hosts during the rollout."""
-    pods = (pod for host in hosts for pod in view.pods_on(host) if pod.is_replica and not pod.is_terminating)
-    new_pods = (pod for pod in pods if pod.created >= baseline.newest)  # the timestamps have whole seconds
-    return [pod for pod in new_pods if pod.workload not in OWN and digest(pod.owner) in baseline.stable]
+    moved = []
+    for host in hosts:
+        for pod in view.pods_on(host):
+            is_new = pod.created >= baseline.newest  # the timestamps have whole seconds
+            if not is_new or not pod.is_replica or pod.is_terminating:
+                continue
+            if pod.workload not in OWN and digest(pod.owner) in baseline.stable:
+                moved.append(pod)
+    return moved
 
 
 def judge_uptimes(
@@ -395,16 +428,19 @@ def judge_uptimes(
     One pod of each controller is enough, so that a workload that keeps scaling up cannot prolong the uptime check.
     """
     evidence = [pod for pod in moved if not _is_changed_by_owner(view, baseline, pod.owner)]
-    passed = {pod.owner for pod in evidence if pod.is_ready and uptimes.get(pod.uid, 0.0) >= gate.min_pod_uptime_s}
+    passed_owners = {
+        pod.owner for pod in evidence if pod.is_ready and uptimes.get(pod.uid, 0.0) >= gate.min_pod_uptime_s
+    }
     waits = {}
     restarts = {pod.uid: _restarts_since_boot(baseline, pod) for pod in evidence}
-    for pod in sorted(evidence, key=lambda pod: (pod.is_ready, -restarts[pod.uid])):  # the likeliest culprit first
-        if pod.owner in passed or pod.workload in waits:
+    # The likeliest culprit comes first: an unready pod, and then the one with the most restarts.
+    for pod in sorted(evidence, key=lambda pod: (pod.is_ready, -restarts[pod.uid])):
+        if pod.owner in passed_owners or pod.workload in waits:
             continue
-        what = f"pod {pod.name} of {pod.workload} to stay ready on {pod.node} for {gate.min_pod_uptime_s:.0f} s"
+        waiting_for = f"pod {pod.name} of {pod.workload} to stay ready on {pod.node} for {gate.min_pod_uptime_s:.0f} s"
         if restarts[pod.uid] > 0:
-            what += f" (restarts: {restarts[pod.uid]})"
-        waits[pod.workload] = what
+            waiting_for += f" (restarts: {restarts[pod.uid]})"
+        waits[pod.workload] = waiting_for
     return UptimeVerdict(waits, has_evidence=bool(evidence))
 
 
@@ -446,6 +482,7 @@ def _moving_stakes(baseline: WorkloadBaseline, record: BatchStakes) -> Iterator[
 
 
 def _must_leave(pod: PodView, record: BatchStakes, stake: Stake, kept: Collection[str]) -> bool:
+    """Return whether a pod has been on a host of the batch since before the batch, and the drain is to evict it."""
     return pod.node in record.batch and pod.created <= stake.newest and pod.uid not in kept
 
 

@@ -35,15 +35,18 @@ class Placement:
         self._view = view
         self._nodes = {node.name: node for node in view.nodes}
         self._search_order = deque(node for node in view.nodes if node.is_ready)
-        self._by_node = defaultdict[str | None, dict[str, PodView]](dict)
-        self._by_workload = defaultdict[PodOwner, dict[str, PodView]](dict)
-        self._by_namespace = defaultdict[str, dict[str, PodView]](dict)
-        self._repelling = defaultdict[str, dict[str, PodView]](dict)
-        self._requested = defaultdict[str | None, Counter[str]](Counter)
-        self._work = Counter[str]()
         self._copies = 0
 
-        self._budgets = defaultdict[str, list[DisruptionBudget]](list)
+        # Indexes of the pods; each inner dict is by UID. Pods that are not scheduled have the node None.
+        self._by_node: defaultdict[str | None, dict[str, PodView]] = defaultdict(dict)
+        self._by_workload: defaultdict[PodOwner, dict[str, PodView]] = defaultdict(dict)
+        self._by_namespace: defaultdict[str, dict[str, PodView]] = defaultdict(dict)
+        self._with_anti_affinity: defaultdict[str, dict[str, PodView]] = defaultdict(dict)  # by namespace
+
+        self._requested: defaultdict[str | None, Counter[str]] = defaultdict(Counter)  # node -> resource -> amount
+        self._comparisons: Counter[str] = Counter()  # namespace -> how much of MAX_WORK it has used
+
+        self._budgets: defaultdict[str, list[DisruptionBudget]] = defaultdict(list)  # by namespace
         for budget in view.budgets:
             self._budgets[budget.namespace].append(budget)
         self._cost_of_budgets = {
@@ -51,7 +54,7 @@ class Placement:
             for namespace, budgets in self._budgets.items()
         }
         self._budgets_by_labels: dict[tuple[str, frozenset[tuple[str, str]]], list[BudgetName]] = {}
-        self._spare = Counter[BudgetName]()
+        self._spare: Counter[BudgetName] = Counter()
         for pod in view.pods:
             if not pod.is_terminating:
                 self.add(pod)
@@ -79,7 +82,7 @@ class Placement:
         yield self._by_workload[pod.workload]
         yield self._by_namespace[pod.namespace]
         if pod.constraints.anti_affinity:
-            yield self._repelling[pod.namespace]
+            yield self._with_anti_affinity[pod.namespace]
 
     def copy_of(self, pod: PodView, node: str | None) -> PodView:
         """Return a replacement for a pod. It is not ready, is newer than every other pod, and has not been added."""
@@ -88,7 +91,7 @@ class Placement:
             pod,
             uid=f"copy-{self._copies}",
             node=node,
-            created=f"9999-{self._copies:09}",
+            created=f"9999-{self._copies:09}",  # as text, it sorts after every real timestamp
             is_ready=False,
             restarts=0,
             last_run=None,
@@ -121,7 +124,7 @@ class Placement:
         key = (pod.namespace, frozenset(pod.labels.items()))
         if key not in self._budgets_by_labels:
             matching = []
-            if self._may_spend(pod, self._cost_of_budgets[pod.namespace]):
+            if self._charge_comparisons(pod, self._cost_of_budgets[pod.namespace]):
                 matching = [budget for budget in budgets if scheduling.selects(budget.selector, pod.labels)]
             self._budgets_by_labels[key] = [(budget.namespace, budget.name) for budget in matching]
         return self._budgets_by_labels[key]
@@ -135,7 +138,7 @@ class Placement:
     def find_node(self, pod: PodView) -> str | None:
         """Return a node for a replacement of `pod`, or None if there is none."""
         owner = self._view.owners.get(pod.workload)
-        if owner is not None and owner.node is not None:
+        if owner is not None and owner.node is not None:  # its template names a node, which bypasses the scheduler
             return owner.node
         filters = self._filters(pod)
 
@@ -143,9 +146,15 @@ class Placement:
             return self._is_open(node, pod) and self._has_capacity(node, pod) and all(fits(node) for fits in filters)
 
         # A node that is being drained is the emptiest, so a pod that tolerates the cordon must be expected to return.
-        own_node = self._nodes.get(pod.node or "")
-        if own_node is not None and own_node.is_ready and own_node.name in self.cordoned and suits(own_node):
-            return own_node.name
+        current_node = self._nodes.get(pod.node or "")
+        if (
+            current_node is not None
+            and current_node.is_ready
+            and current_node.name in self.cordoned
+            and suits(current_node)
+        ):
+            return current_node.name
+        # Each search continues where the last one has ended, so that replacements spread over the nodes.
         candidates: list[str] = []
         for _ in range(len(self._search_order)):
             self._search_order.rotate(-1)
@@ -159,8 +168,8 @@ class Placement:
     def lacks_only_capacity(self, pod: PodView) -> bool:
         """Return whether a node other than its own would suit a pod, if that were uncordoned and had free resources."""
         filters = self._filters(pod)
-        others = (node for node in self._search_order if node.name != pod.node)
-        return any(all(fits(node) for fits in filters) for node in others)
+        other_nodes = (node for node in self._search_order if node.name != pod.node)
+        return any(all(fits(node) for fits in filters) for node in other_nodes)
 
     def _crowding(self, node: str, pod: PodView) -> tuple[bool, int, int]:
         """Rank a node for a pod; the lowest is chosen. The scheduler also prefers to spread a workload."""
@@ -170,6 +179,7 @@ class Placement:
         return is_uncordoned, siblings, len(neighbors)
 
     def _is_open(self, node: NodeView, pod: PodView) -> bool:
+        """Return whether a node is not cordoned, or the pod tolerates that."""
         return node.name not in self.cordoned or scheduling.tolerates(pod.constraints.node_rules, CORDON_TAINT)
 
     def _has_capacity(self, node: NodeView, pod: PodView) -> bool:
@@ -181,9 +191,13 @@ class Placement:
                 return False
         return True
 
-    def _may_spend(self, pod: PodView, comparisons: int) -> bool:
-        self._work[pod.namespace] += comparisons
-        return self._work[pod.namespace] <= MAX_WORK
+    def _charge_comparisons(self, pod: PodView, comparisons: int) -> bool:
+        """Count comparisons against the pod's namespace. Return False once that has used up MAX_WORK.
+
+        The caller then skips its rule, so that one tenant cannot make the estimate arbitrarily slow.
+        """
+        self._comparisons[pod.namespace] += comparisons
+        return self._comparisons[pod.namespace] <= MAX_WORK
 
     def _filters(self, pod: PodView) -> list[NodeFilter]:
         """Return the conditions that a node must meet for a pod, other than free resources and the cordon."""
@@ -191,7 +205,7 @@ class Placement:
         cost = _cost(constraints.node_rules)
 
         def is_admitted(node: NodeView) -> bool:
-            if not self._may_spend(pod, cost):
+            if not self._charge_comparisons(pod, cost):
                 return True
             return scheduling.admits(constraints.node_rules, node.labels, node.taints, node.name)
 
@@ -213,6 +227,9 @@ class Placement:
         return all(pod.constraints.host_ports.isdisjoint(neighbor.constraints.host_ports) for neighbor in neighbors)
 
     def _affinity_filter(self, pod: PodView, term: Object) -> NodeFilter:
+        """Return the filter for one required podAffinity term. It accepts every node if the term cannot be
+        evaluated.
+        """
         key = term.get("topologyKey", "")
         domains = self._count_by_domain(pod, term)
         if domains is None:
@@ -223,59 +240,69 @@ class Placement:
 
     def _anti_affinity_filter(self, pod: PodView) -> NodeFilter:
         """Return the filter for the pod's own terms, and for those of the other pods in its namespace."""
-        forbidden: set[tuple[str, str]] = set()
+        forbidden: set[tuple[str, str]] = set()  # node labels, as (key, value)
         for term in pod.constraints.anti_affinity:
             domains = self._count_by_domain(pod, term) or ()
             forbidden.update((term.get("topologyKey", ""), domain) for domain in domains)
-        for other in self._repelling[pod.namespace].values():
-            terms = other.constraints.anti_affinity
-            if not self._may_spend(pod, len(terms) + _cost(terms)):
+        for other_pod in self._with_anti_affinity[pod.namespace].values():
+            terms = other_pod.constraints.anti_affinity
+            if not self._charge_comparisons(pod, len(terms) + _cost(terms)):
                 break
             for term in terms:
-                domain = self._domain_of(other, term)
-                if other.uid != pod.uid and domain is not None and _term_selects(term, other, pod):
+                domain = self._domain_of(other_pod, term)
+                if other_pod.uid != pod.uid and domain is not None and _term_selects(term, other_pod, pod):
                     forbidden.add((term.get("topologyKey", ""), domain))
         return lambda node: forbidden.isdisjoint(node.labels.items())
 
     def _spread_filter(self, pod: PodView, rule: Object) -> NodeFilter:
+        """Return the filter for one TopologySpreadConstraint. It accepts every node if that cannot be evaluated."""
         key = rule.get("topologyKey", "")
         counts = self._count_by_domain(pod, rule)
-        if counts is None or not self._may_spend(pod, len(self._nodes) * _cost(pod.constraints.node_rules)):
+        if counts is None or not self._charge_comparisons(pod, len(self._nodes) * _cost(pod.constraints.node_rules)):
             return lambda node: True
+
+        domains = self._eligible_domains(pod, rule)
+        fewest_pods = 0  # as in the scheduler, while there are fewer domains than minDomains
+        if len(domains) >= (rule.get("minDomains") or 1):
+            fewest_pods = min(counts[domain] for domain in domains)
+        most_other_pods = fewest_pods + rule.get("maxSkew", 1)
+        if _term_selects(rule, pod, pod):  # the pod itself will count too
+            most_other_pods -= 1
+        return lambda node: key in node.labels and counts[node.labels[key]] <= most_other_pods
+
+    def _eligible_domains(self, pod: PodView, rule: Object) -> set[str]:
+        """Return the topology domains among which a TopologySpreadConstraint compares the numbers of pods."""
+        key = rule.get("topologyKey", "")
         # By default a tainted or cordoned node counts as a domain, so it can keep pods from all the others.
         honors_taints = rule.get("nodeTaintsPolicy") == "Honor"
         domains = set()
         for node in self._nodes.values():
+            if honors_taints and not self._is_open(node, pod):
+                continue
             taints = node.taints if honors_taints else ()
-            is_counted = self._is_open(node, pod) or not honors_taints
-            if is_counted and scheduling.admits(pod.constraints.node_rules, node.labels, taints, node.name):
-                domains.add(node.labels.get(key))
-        domains.discard(None)
-        fewest = 0
-        if len(domains) >= (rule.get("minDomains") or 1):
-            fewest = min(counts[domain] for domain in domains if domain is not None)
-        most = fewest + rule.get("maxSkew", 1)
-        if _term_selects(rule, pod, pod):
-            most -= 1
-        return lambda node: key in node.labels and counts[node.labels[key]] <= most
+            domain = node.labels.get(key)
+            if domain is not None and scheduling.admits(pod.constraints.node_rules, node.labels, taints, node.name):
+                domains.add(domain)
+        return domains
 
     def _count_by_domain(self, pod: PodView, term: Object) -> Counter[str] | None:
         """Count the other pods that a term of `pod` selects, by topology domain. Return None if that is unknown."""
         if term.get("namespaceSelector") is not None:
             return None
-        counts = Counter[str]()
+        counts: Counter[str] = Counter()
         cost = _cost(term)
         for namespace in term.get("namespaces") or (pod.namespace,):
-            others = self._by_namespace[namespace].values()
-            if not self._may_spend(pod, (1 + len(others)) * cost):
+            pods = self._by_namespace[namespace].values()
+            if not self._charge_comparisons(pod, (1 + len(pods)) * cost):
                 return None
-            for other in others:
-                domain = self._domain_of(other, term)
-                if other.uid != pod.uid and domain is not None and _term_selects(term, pod, other):
+            for other_pod in pods:
+                domain = self._domain_of(other_pod, term)
+                if other_pod.uid != pod.uid and domain is not None and _term_selects(term, pod, other_pod):
                     counts[domain] += 1
         return counts
 
     def _domain_of(self, pod: PodView, term: Object) -> str | None:
+        """Return the value of a term's topologyKey on a pod's node, or None if there is none."""
         if pod.node not in self._nodes:
             return None
         return self._nodes[pod.node].labels.get(term.get("topologyKey", ""))

@@ -60,7 +60,9 @@ async def with_placement(api: KubernetesClient, view: View) -> View:
     nodes = [parse_node(node) async for page in api.pages("Node") for node in page]
     budgets: list[DisruptionBudget] = []
     async for page in api.pages("PodDisruptionBudget", "", "policy/v1"):
-        budgets.extend(filter(None, map(parse_budget, page)))
+        for budget_object in page:
+            if budget := parse_budget(budget_object):
+                budgets.append(budget)
     volumes = {}
     if any(pod.claims for pod in view.pods):
         volumes = await _read_volumes(api)
@@ -69,6 +71,7 @@ async def with_placement(api: KubernetesClient, view: View) -> View:
 
 
 async def _read_volumes(api: KubernetesClient) -> dict[tuple[str, str], Sequence[Object]]:
+    """Return (namespace, claim) -> the nodeSelectorTerms of its PersistentVolume, for those with a node affinity."""
     volumes = {}
     async for page in api.pages("PersistentVolume"):
         for volume in page:
@@ -95,12 +98,18 @@ async def with_owners(api: KubernetesClient, view: View, needed: Iterable[PodOwn
         controller = await owners.read_owner(api, owner)
         states[owner] = None if controller is None else parse_owner(owner, controller)
 
+    # Each key begins with the namespace. Taking those in turn keeps one tenant from using up the time.
     answers = await fan_out(in_turns(by_key, str), read, timeout=None, at_once=drain.AT_ONCE, total=READ_OWNERS_S)
-    unread = {by_key[key]: _describe(answers.failures.get(key)) for key in (*answers.failures, *answers.not_asked)}
+    unanswered = [*answers.failures, *answers.not_asked]
+    unread = {by_key[key]: _describe_failure(answers.failures.get(key)) for key in unanswered}
     return replace(view, owners={**view.owners, **states}, unread={**view.unread, **unread})
 
 
 async def _list_owners(api: KubernetesClient, kind: str, needed: set[PodOwner]) -> Mapping[PodOwner, OwnerState | None]:
+    """Return the states of the `needed` owners from one list; None for one that is gone or is being deleted.
+
+    An owner that is too large to be listed in full is left out, so that the caller reads it alone.
+    """
     states: dict[PodOwner, OwnerState | None] = dict.fromkeys(needed)
     async for page in api.pages(kind, "", "apps/v1"):
         for controller in page:
@@ -113,7 +122,7 @@ async def _list_owners(api: KubernetesClient, kind: str, needed: set[PodOwner]) 
     return states
 
 
-def _describe(error: Exception | None) -> str:
+def _describe_failure(error: Exception | None) -> str:
     return error.message if isinstance(error, KubefortError) else "no answer in time"
 
 
@@ -140,11 +149,11 @@ async def with_replicas(api: KubernetesClient, view: View) -> View:
         try:
             controller = await within(READ_OWNERS_S / 2, owners.read_owner(api, workload))
         except (KubefortError, TimeoutError) as error:  # its other pods may show that this is not the last one
-            unread[workload] = _describe(error)
+            unread[workload] = _describe_failure(error)
         state = None if controller is None else parse_owner(workload, controller)
         states[workload] = state
         if state is not None and state.wanted is not None and state.wanted < 2:
-            return
+            return  # the rule of the last ready pod does not apply, so its other pods do not matter
         async for page in api.pages("Pod", workload.namespace, labels=_label_selector(workload, controller)):
             for pod_object in page:
                 if owners.workload_of(pod_object) == workload and not drain.is_finished(pod_object):
@@ -152,7 +161,7 @@ async def with_replicas(api: KubernetesClient, view: View) -> View:
                     pods[pod.uid] = pod
 
     answers = await fan_out(in_turns(by_key, str), read, timeout=READ_OWNERS_S, at_once=drain.AT_ONCE)
-    unread |= {by_key[key]: _describe(error) for key, error in answers.failures.items()}
+    unread |= {by_key[key]: _describe_failure(error) for key, error in answers.failures.items()}
     return View(list(pods.values()), states, unread)
 
 

@@ -176,7 +176,7 @@ class View:
     @cached_property
     def by_owner(self) -> Mapping[PodOwner, Sequence[PodView]]:
         """The pods of each controller that are not terminating."""
-        index = defaultdict[PodOwner, list[PodView]](list)
+        index: defaultdict[PodOwner, list[PodView]] = defaultdict(list)
         for pod in self.pods:
             if not pod.is_terminating:
                 index[pod.owner].append(pod)
@@ -184,14 +184,14 @@ class View:
 
     @cached_property
     def _by_node(self) -> Mapping[str | None, Sequence[PodView]]:
-        index = defaultdict[str | None, list[PodView]](list)
+        index: defaultdict[str | None, list[PodView]] = defaultdict(list)
         for pod in self.pods:
             index[pod.node].append(pod)
         return index
 
     @cached_property
     def _by_workload(self) -> Mapping[PodOwner, Sequence[PodView]]:
-        index = defaultdict[PodOwner, list[PodView]](list)
+        index: defaultdict[PodOwner, list[PodView]] = defaultdict(list)
         for pod in self.pods:
             if not pod.is_terminating:
                 index[pod.workload].append(pod)
@@ -306,7 +306,7 @@ def _pod_requests(spec: Object) -> Mapping[str, float]:
             total += _requests(container)
         else:
             total |= _requests(container)  # the larger amount, because it ends before the others start
-    return total | _requests(spec)
+    return total | _requests(spec)  # a pod can also have requests of its own
 
 
 def _requests(container: Object) -> Counter[str]:
