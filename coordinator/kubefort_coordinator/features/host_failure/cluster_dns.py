@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from math import inf
+from typing import NamedTuple
 
 from kubefort.model.document import Object
 
@@ -28,167 +29,242 @@ NAME = "coredns"
 PLACED = "kubefort.io/placement"
 """The annotation of a Deployment whose placement was completed once. What the owner removes later stays removed."""
 MOVING = "kubefort.io/moving"
-_HASH = "pod-template-hash"
-"""A pod that is being replaced has the first label instead of the second, with the same value."""
+"""The label that a pod has while it is being replaced, instead of _TEMPLATE_HASH and with the same value."""
+_TEMPLATE_HASH = "pod-template-hash"
+"""The label by which a ReplicaSet selects its pods."""
 
 POLL_S = 1.0
+"""The time between passes while a pod moves."""
 BUSY_S = 5.0
+"""The time between passes for IDLE_S after a host or an operation has changed."""
 IDLE_S = 60.0
-"""Between passes: while a pod moves, for IDLE_S after a host or an operation has changed, and otherwise."""
+"""The time between passes otherwise."""
 HOSTS_PER_S = 20
 """Makes passes rarer in a large cluster, because each lists all nodes."""
 MOVE_TIMEOUT_S = 120.0
 SHORT_S = 180.0
+"""How long CoreDNS may lack ready pods although every node is open, before its budget is deleted."""
 MAX_ATTEMPTS = 3
+"""After this many moves that have not helped, wait until the nodes change, or for RETRY_S."""
 RETRY_S = 3600.0
-"""After this many moves that have not helped, wait until the nodes change, or for this long."""
+
+
+class _MoveAttempts(NamedTuple):
+    """The moves that were tried in one situation.
+
+    Attributes:
+        situation: A hash of the nodes and of how widely the pods were spread; None before the first move.
+        last_at: When the last move began or failed, in monotonic seconds.
+    """
+
+    situation: int | None = None
+    moves: int = 0
+    last_at: float = 0.0
 
 
 class ClusterDns(Controller):
+    """Makes passes over CoreDNS's Deployment, pods and budget. Times are monotonic; minus infinity means never."""
+
     name = "cluster-dns"
-    delay_s = interval_s = POLL_S
+    delay_s = POLL_S
+    interval_s = POLL_S
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         super().__init__(coordinator, runner)
         self._is_moving = False
-        self._seen = -1
-        self._changed_at = -inf
-        self._passed_at = -inf
-        self._short_since = inf
-        self._attempts: tuple[object, int, float] = None, 0, 0.0  # for which nodes, how many, and when the last was
+        self._seen_change_count: int | None = None
+        self._state_changed_at = -inf
+        self._pause_began_at = -inf  # the pause between two passes
+        self._short_since: float | None = None  # since when ready pods are missing although every node is open
+        self._attempts = _MoveAttempts()
 
     async def check(self) -> None:
         coordinator = self._coordinator
-        now = self._coordinator.monotonic()
-        if coordinator.changed.count != self._seen:
-            self._seen = coordinator.changed.count
-            self._changed_at = now
-        if self._is_moving or now - self._passed_at >= (BUSY_S if now - self._changed_at < IDLE_S else IDLE_S):
-            self._is_moving = False
-            try:
-                self._is_moving = await self.step()
-            finally:
-                self._passed_at = coordinator.monotonic() + len(coordinator.records.hosts()) / HOSTS_PER_S
+        now = coordinator.monotonic()
+        if coordinator.changed.count != self._seen_change_count:
+            self._seen_change_count = coordinator.changed.count
+            self._state_changed_at = now
+        has_changed_recently = now - self._state_changed_at < IDLE_S
+        pause_s = BUSY_S if has_changed_recently else IDLE_S
+        if not self._is_moving and now - self._pause_began_at < pause_s:
+            return
+
+        self._is_moving = False  # also if the step raises
+        try:
+            self._is_moving = await self.step()
+        finally:
+            extra_pause_s = len(coordinator.records.hosts()) / HOSTS_PER_S
+            self._pause_began_at = coordinator.monotonic() + extra_pause_s
 
     def forget(self) -> None:
-        self._short_since = inf
-        self._passed_at = -inf
+        self._short_since = None
+        self._pause_began_at = -inf
 
     async def step(self) -> bool:
         """Take at most one step, and return whether a pod is moving. Raises the client's errors."""
         coordinator = self._coordinator
-        record = self._coordinator.records.cluster()
+        record = coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed or record.cluster.dns == "none":
             return False
         api = coordinator.kubernetes()
         deployment = await api.get("Deployment", NAME, SYSTEM, "apps/v1")
         if deployment is None or deployment["spec"].get("paused"):
             return False
-        selector = ",".join(f"{k}={v}" for k, v in (deployment["spec"]["selector"].get("matchLabels") or {}).items())
-        pods = await api.list("Pod", SYSTEM, labels=selector) if selector else []
-        pods = [pod for pod in pods if is_live(pod)]
+
+        pods = await _live_pods(api, deployment)
         if moving := [pod for pod in pods if MOVING in pod["metadata"]["labels"]]:
-            return await self._finish_move(api, deployment, moving[0], [pod for pod in pods if pod not in moving])
+            other_pods = [pod for pod in pods if pod not in moving]
+            await self._finish_move(api, deployment, moving[0], other_pods)
+            return True
         coordinator.timers.reset("dns-move", "")
+
         template = deployment["spec"]["template"]
-        nodes = dict[str, DnsCandidateNode]()
-        async for page in api.pages("Node"):
-            nodes |= {each["metadata"]["name"]: dns_placement.node_of(each, template["spec"]) for each in page}
-        is_steady = len(pods) == deployment["spec"].get("replicas") and all(map(pod_ready, pods))
-        # If pods stay unready although every node is open, the budget would block every drain.
-        all_open = all(each.is_open for each in nodes.values() if each.suits)
-        self._short_since = inf if is_steady else min(self._short_since, coordinator.monotonic() if all_open else inf)
-        is_wanted = dns_placement.needs_budget(nodes) and coordinator.monotonic() - self._short_since < SHORT_S
-        await _keep_budget(api, template, is_wanted=is_wanted)
+        nodes = await _read_nodes(api, template["spec"])
+        is_steady = len(pods) == deployment["spec"].get("replicas") and all(pod_ready(pod) for pod in pods)
+        self._track_shortage(nodes, is_steady=is_steady)
+        await _reconcile_budget(api, template, is_wanted=self._wants_budget(nodes))
+
         if coordinator.hosts.are_busy() or not is_steady or rollout_status(deployment):
             return False
-        if await self._update(api, deployment, len(nodes)):
+        changes_pods = await self._update_deployment(api, deployment, len(nodes))
+        if changes_pods:
             return False
-        return await self._begin_move(api, deployment, pods, {name: self._usable(name, nodes[name]) for name in nodes})
+        usable_nodes = {name: self._closed_if_doubtful(name, node) for name, node in nodes.items()}
+        return await self._begin_move(api, deployment, pods, usable_nodes)
 
-    def _usable(self, name: str, node: DnsCandidateNode) -> DnsCandidateNode:
+    def _track_shortage(self, nodes: dict[str, DnsCandidateNode], *, is_steady: bool) -> None:
+        """Note since when CoreDNS lacks ready pods for a reason other than a node that is down or cordoned."""
+        if is_steady:
+            self._short_since = None
+        elif self._short_since is None and all(node.is_open for node in nodes.values() if node.suits):
+            self._short_since = self._coordinator.monotonic()
+
+    def _wants_budget(self, nodes: dict[str, DnsCandidateNode]) -> bool:
+        if not dns_placement.needs_budget(nodes):
+            return False
+        # If pods stay unready although every node is open, the budget would block every drain.
+        return self._short_since is None or self._coordinator.monotonic() - self._short_since < SHORT_S
+
+    def _closed_if_doubtful(self, name: str, node: DnsCandidateNode) -> DnsCandidateNode:
         """Close a node that is Ready although its host is still joining, or has just died."""
         host = self._coordinator.records.host(name)
         is_doubtful = host is not None and not (host.joined and self._coordinator.sessions.answers(name))
         return replace(node, is_open=False) if is_doubtful else node
 
-    async def _update(self, api: KubernetesClient, deployment: Object, nodes: int) -> bool:
-        """Complete the placement, and follow the size of the cluster. Return whether that changes any pods."""
-        annotations = dict[str, str]()
-        spec = dict[str, object]()
+    async def _update_deployment(self, api: KubernetesClient, deployment: Object, node_count: int) -> bool:
+        """Add the missing rules for spreading pods, and scale with the cluster. Return whether that changes any
+        pods.
+        """
+        annotations: dict[str, str] = {}
+        spec: dict[str, object] = {}
         if PLACED not in (deployment["metadata"].get("annotations") or {}):
             annotations[PLACED] = "completed"
             if changes := missing_placement(deployment["spec"]["template"]["spec"]):
                 spec["template"] = {"spec": changes}
-        count = dns_placement.replicas(deployment, nodes)
-        if count != deployment["spec"]["replicas"] and not await _has_autoscaler(api):
-            annotations[REPLICAS] = str(count)
-            spec["replicas"] = count
+        replicas = dns_placement.replicas(deployment, node_count)
+        if replicas != deployment["spec"]["replicas"] and not await _has_autoscaler(api):
+            annotations[REPLICAS] = str(replicas)
+            spec["replicas"] = replicas
         if annotations:
             metadata = {"resourceVersion": deployment["metadata"]["resourceVersion"], "annotations": annotations}
             await api.patch("Deployment", NAME, {"metadata": metadata, "spec": spec}, SYSTEM, "apps/v1")
         if "replicas" in spec:
-            self._coordinator.events.record("", "DNSScaled", f"CoreDNS now has {count} replicas for {nodes} nodes")
+            message = f"CoreDNS now has {replicas} replicas for {node_count} nodes"
+            self._coordinator.events.record("", "DNSScaled", message)
         return bool(spec)
 
     async def _begin_move(
         self, api: KubernetesClient, deployment: Object, pods: list[Object], nodes: dict[str, DnsCandidateNode]
     ) -> bool:
-        by_name = {pod["metadata"]["name"]: pod for pod in pods if _HASH in pod["metadata"]["labels"]}
-        placed = {name: each["spec"]["nodeName"] for name, each in by_name.items()}
-        if not (name := dns_placement.to_move(deployment["spec"]["template"]["spec"], placed, nodes)):
-            self._attempts = None, 0, 0.0
+        """Take a badly placed pod out of its ReplicaSet, which then starts another. Return whether there was one."""
+        pods_by_name = {pod["metadata"]["name"]: pod for pod in pods if _TEMPLATE_HASH in pod["metadata"]["labels"]}
+        node_by_pod = {name: pod["spec"]["nodeName"] for name, pod in pods_by_name.items()}
+        pod_name = dns_placement.to_move(deployment["spec"]["template"]["spec"], node_by_pod, nodes)
+        if pod_name is None:
+            self._attempts = _MoveAttempts()
             return False
-        spread = len(set(placed.values())), len({nodes[each].zone for each in placed.values()})
-        situation = hash((frozenset(nodes.items()), spread))
+
+        used_nodes = set(node_by_pod.values())
+        used_zones = {nodes[name].zone for name in used_nodes}
+        situation = hash((frozenset(nodes.items()), len(used_nodes), len(used_zones)))
         now = self._coordinator.monotonic()
-        known, count, last = self._attempts
-        count = count if known == situation and now - last < RETRY_S else 0
-        if count >= MAX_ATTEMPTS:
+        is_retry = self._attempts.situation == situation and now - self._attempts.last_at < RETRY_S
+        earlier_moves = self._attempts.moves if is_retry else 0
+        if earlier_moves >= MAX_ATTEMPTS:
             return False
-        self._attempts = situation, count + 1, now
+        self._attempts = _MoveAttempts(situation, earlier_moves + 1, now)
+
         # With an owner, the pod does not stop a drain, counts for the budget, and goes with the Deployment.
-        owner = {"apiVersion": "apps/v1", "kind": "Deployment", "name": NAME, "uid": deployment["metadata"]["uid"]}
-        await _relabel(api, by_name[name], _HASH, MOVING, [owner | {"controller": True}])
+        owner = {
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "name": NAME,
+            "uid": deployment["metadata"]["uid"],
+            "controller": True,
+        }
+        await _rename_label(api, pods_by_name[pod_name], old=_TEMPLATE_HASH, new=MOVING, owners=[owner])
         return True
 
-    async def _finish_move(self, api: KubernetesClient, deployment: Object, old: Object, others: list[Object]) -> bool:
+    async def _finish_move(
+        self, api: KubernetesClient, deployment: Object, old_pod: Object, other_pods: list[Object]
+    ) -> None:
+        """Delete the moving pod once its replacement is ready, or give it back to its ReplicaSet after the timeout."""
         coordinator = self._coordinator
-        metadata = old["metadata"]
-        node = old["spec"].get("nodeName", "")
-        ready = sorted(each["spec"]["nodeName"] for each in others if pod_ready(each))
-        if len(ready) >= deployment["spec"].get("replicas", 1):
+        metadata = old_pod["metadata"]
+        node = old_pod["spec"].get("nodeName", "")
+        serving_nodes = sorted(pod["spec"]["nodeName"] for pod in other_pods if pod_ready(pod))
+        if len(serving_nodes) >= deployment["spec"].get("replicas", 1):
             await api.delete_exactly("Pod", metadata["name"], SYSTEM, "v1", metadata["uid"])
-            coordinator.events.record(node, "DNSMoved", f"moved a CoreDNS pod; DNS now runs on {', '.join(ready)}")
+            message = f"moved a CoreDNS pod; DNS now runs on {', '.join(serving_nodes)}"
+            coordinator.events.record(node, "DNSMoved", message)
         elif coordinator.timers.elapsed("dns-move", "") >= MOVE_TIMEOUT_S:
-            await _relabel(api, old, MOVING, _HASH, None)  # the ReplicaSet adopts it, and deletes the unready one
+            # The ReplicaSet adopts the pod again, and deletes the unready one.
+            await _rename_label(api, old_pod, old=MOVING, new=_TEMPLATE_HASH, owners=None)
             message = f"kept CoreDNS pod {metadata['name']}: its replacement was not ready after {MOVE_TIMEOUT_S:.0f} s"
             coordinator.events.record(node, "DNSNotMoved", message, warning=True)
-            self._attempts = self._attempts[0], MAX_ATTEMPTS, coordinator.monotonic()
-        return True
+            self._attempts = self._attempts._replace(moves=MAX_ATTEMPTS, last_at=coordinator.monotonic())
 
 
-async def _relabel(api: KubernetesClient, pod: Object, old: str, new: str, owners: list[Object] | None) -> None:
+async def _live_pods(api: KubernetesClient, deployment: Object) -> list[Object]:
+    labels = deployment["spec"]["selector"].get("matchLabels")
+    if not labels:
+        return []
+    selector = ",".join(f"{key}={value}" for key, value in labels.items())
+    return [pod for pod in await api.list("Pod", SYSTEM, labels=selector) if is_live(pod)]
+
+
+async def _read_nodes(api: KubernetesClient, pod_spec: Object) -> dict[str, DnsCandidateNode]:
+    nodes = {}
+    async for page in api.pages("Node"):
+        for node in page:
+            nodes[node["metadata"]["name"]] = dns_placement.node_of(node, pod_spec)
+    return nodes
+
+
+async def _rename_label(api: KubernetesClient, pod: Object, *, old: str, new: str, owners: list[Object] | None) -> None:
+    """Move the value of a pod's label to another key, and replace its owners. None removes them."""
     metadata = pod["metadata"]
-    changes = {"labels": {old: None, new: metadata["labels"][old]}, "ownerReferences": owners}
-    await api.patch("Pod", metadata["name"], {"metadata": changes | {"uid": metadata["uid"]}}, SYSTEM)
+    changes = {"labels": {old: None, new: metadata["labels"][old]}, "ownerReferences": owners, "uid": metadata["uid"]}
+    await api.patch("Pod", metadata["name"], {"metadata": changes}, SYSTEM)
 
 
-async def _keep_budget(api: KubernetesClient, template: Object, *, is_wanted: bool) -> None:
-    """Create or delete Kubefort's budget. The owner's own has priority: a pod with two budgets cannot be evicted."""
-    ours = disruption_budget()
-    budgets = await api.list(ours["kind"], SYSTEM, ours["apiVersion"])
-    selectors = {budget["metadata"]["name"]: budget["spec"].get("selector") for budget in budgets}
-    names = {
-        name
-        for name, each in selectors.items()
-        if each is not None and scheduling.selects(each, template["metadata"]["labels"])
-    }
-    is_wanted = is_wanted and names <= {BUDGET}
-    if is_wanted and BUDGET not in selectors:
-        await api.create_if_missing(ours)
-    elif not is_wanted and BUDGET in selectors:
-        await api.delete(ours["kind"], BUDGET, SYSTEM, ours["apiVersion"])
+async def _reconcile_budget(api: KubernetesClient, template: Object, *, is_wanted: bool) -> None:
+    """Create or delete Kubefort's budget. One of the operator's has priority: a pod with two cannot be evicted."""
+    manifest = disruption_budget()
+    exists = False
+    has_foreign_budget = False
+    for budget in await api.list(manifest["kind"], SYSTEM, manifest["apiVersion"]):
+        selector = budget["spec"].get("selector")
+        if budget["metadata"]["name"] == BUDGET:
+            exists = True
+        elif selector is not None and scheduling.selects(selector, template["metadata"]["labels"]):
+            has_foreign_budget = True
+
+    should_exist = is_wanted and not has_foreign_budget
+    if should_exist and not exists:
+        await api.create_if_missing(manifest)
+    elif exists and not should_exist:
+        await api.delete(manifest["kind"], BUDGET, SYSTEM, manifest["apiVersion"])
 
 
 async def _has_autoscaler(api: KubernetesClient) -> bool:
@@ -196,6 +272,11 @@ async def _has_autoscaler(api: KubernetesClient) -> bool:
     scalers = await api.list("HorizontalPodAutoscaler", SYSTEM, "autoscaling/v1")
     if any(scaler["spec"]["scaleTargetRef"]["name"] == NAME for scaler in scalers):
         return True
-    pods = (each["spec"]["template"]["spec"] for each in await api.list("Deployment", SYSTEM, "apps/v1"))
-    words = (word for pod in pods for c in pod["containers"] for word in (*c.get("command", ()), *c.get("args", ())))
-    return any(re.search(rf"(?:^|[=,])deployment/{NAME}(?:,|$)", word, re.IGNORECASE) for word in words)
+    # The cluster-proportional-autoscaler has an argument such as --target=deployment/coredns,deployment/other.
+    target = re.compile(rf"(?:^|[=,])deployment/{NAME}(?:,|$)", re.IGNORECASE)
+    for deployment in await api.list("Deployment", SYSTEM, "apps/v1"):
+        for container in deployment["spec"]["template"]["spec"]["containers"]:
+            command_line = [*container.get("command", ()), *container.get("args", ())]
+            if any(target.search(word) for word in command_line):
+                return True
+    return False

@@ -29,130 +29,167 @@ LOG = log.get("dead-hosts")
 POLL_S = 0.25
 POLL_S_PER_HOST = 0.0005
 IDLE_S = 5.0
+"""The poll interval while no host is watched."""
 RETRY_S = 0.5
+"""The time until a host is examined again, if there was no result."""
 AGAIN_S = 3.0
+"""Likewise, after a result."""
 NOT_READY_S = 30.0
-"""Until a host is examined again: without a result, after a result, and once Kubernetes has noticed its loss."""
+"""Likewise, once Kubernetes has noticed its loss."""
 REQUEST_TIMEOUT_S = 3.0
 AT_ONCE = 16
 MIN_WITNESSES = 2
 MAX_VANISHED = 10
 
 
-def blocker(hosts: int, answering: int, vanished: int) -> str:
-    """Return why the silence of hosts is more likely a fault of the network, or of the coordinator's host, or ""."""
+def blocker(hosts: int, answering: int, vanished: int) -> str | None:
+    """Return why the silence of hosts is more likely a fault of the network, or of the coordinator's host, or None."""
     if 2 * answering <= hosts:
         return f"only {answering} of {hosts} hosts answer the coordinator"
-    return f"{vanished} hosts have vanished at once" if vanished > min(max(1, hosts // 10), MAX_VANISHED) else ""
+    tenth_of_hosts = max(1, hosts // 10)
+    if vanished > min(tenth_of_hosts, MAX_VANISHED):
+        return f"{vanished} hosts have vanished at once"
+    return None
 
 
 def is_agreed(testimony: witnesses.Testimony) -> bool:
     """Return whether several witnesses find the host gone, and none finds it alive."""
-    return (
-        testimony.life != "alive"
-        and sum(statement.life == "gone" for statement in testimony.statements) >= MIN_WITNESSES
-    )
+    gone_count = sum(statement.life == "gone" for statement in testimony.statements)
+    return testimony.life != "alive" and gone_count >= MIN_WITNESSES
 
 
 class DeadHosts(Controller):
-    """While all hosts answer, this sends no request. Each examination collects new evidence."""
+    """Examines the hosts that have fallen silent, each time with new evidence. Sends no request while all answer."""
 
     name = "dead-hosts"
     interval_s = POLL_S
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         super().__init__(coordinator, runner)
-        self._due: dict[str, float] = {}  # silent host → when to examine it, in monotonic seconds
-        self._vanished: set[str] = set()  # silent hosts that show no sign of life, and that Services still use
-        self._dead: dict[str, object] = {}  # silent host that was found dead → the last renewal of its lease
+        # Silent host → when to examine it, in monotonic seconds; minus infinity for at once.
+        self._examine_at: dict[str, float] = {}
+        # The silent hosts that show no sign of life, and that Services still use.
+        self._vanished: set[str] = set()
+        # Silent host that was found dead → the renewTime that its lease had then.
+        self._dead: dict[str, str | None] = {}
 
     async def check(self) -> None:
-        hosts = self._watched()
+        hosts = self._watched_hosts()
         now = self._coordinator.monotonic()
-        for host in sorted(self._silent(hosts), key=lambda each: self._due[each.name]):
-            if self._due[host.name] <= now and len(self.tasks) < AT_ONCE:
-                self.start(host.name, partial(self._follow_up, host))
-        self.keep_only(self._due)
+        silent = self._update_silent_hosts(hosts)
+        for host in sorted(silent, key=lambda host: self._examine_at[host.name]):
+            if self._examine_at[host.name] <= now and len(self.tasks) < AT_ONCE:
+                self.start(host.name, partial(self._examine_and_reschedule, host))
+        self.keep_only(self._examine_at)
         self.interval_s = max(POLL_S, POLL_S_PER_HOST * len(hosts)) if hosts else IDLE_S
 
-    def _watched(self) -> list[HostRecord]:
+    def _watched_hosts(self) -> list[HostRecord]:
+        """Return all members, or none if the feature is off or a host could not have enough witnesses."""
         record = self._coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed or not record.cluster.dead_host_seconds:
             return []
         hosts = self._coordinator.hosts.members()
         return hosts if len(hosts) > MIN_WITNESSES else []
 
-    def _silent(self, hosts: list[HostRecord]) -> list[HostRecord]:
+    def _update_silent_hosts(self, hosts: list[HostRecord]) -> list[HostRecord]:
         """Return the hosts that do not answer, and forget all others."""
         sessions = self._coordinator.sessions
-        silent = [host for host in hosts if not sessions.answers(host.name)]
-        silent = [each for each in silent if sessions.session(each.name).connections or sessions.is_overdue(each.name)]
-        self._due = {each.name: self._due.get(each.name, -inf) for each in silent}
-        self._vanished &= self._due.keys()
-        self._dead = {name: each for name, each in self._dead.items() if name in self._due}
+        silent = []
+        for host in hosts:
+            if sessions.answers(host.name):
+                continue
+            # A host that is disconnected but not overdue may just be waiting to reconnect.
+            if sessions.session(host.name).connections or sessions.is_overdue(host.name):
+                silent.append(host)
+        self._examine_at = {host.name: self._examine_at.get(host.name, -inf) for host in silent}
+        self._vanished &= self._examine_at.keys()
+        self._dead = {name: renew_time for name, renew_time in self._dead.items() if name in self._examine_at}
         return silent
 
-    async def _follow_up(self, host: HostRecord) -> None:
-        pause = NOT_READY_S  # after a bug
+    async def _examine_and_reschedule(self, host: HostRecord) -> None:
+        pause_s = NOT_READY_S  # applies if `examine` raises an unexpected error
         try:
-            pause = await self.examine(host)
+            pause_s = await self.examine(host)
         except KubefortError as error:
             LOG.info("cannot examine a silent host", host=host.name, error=error.message)
-            pause = RETRY_S
+            pause_s = RETRY_S
         finally:
-            if pause > RETRY_S:
+            is_undecided = pause_s <= RETRY_S
+            if not is_undecided:
                 self._vanished.discard(host.name)
-            if host.name in self._due:
-                self._due[host.name] = self._coordinator.monotonic() + pause
+            if host.name in self._examine_at:
+                self._examine_at[host.name] = self._coordinator.monotonic() + pause_s
 
     async def examine(self, host: HostRecord) -> float:
         """Act if the host is dead. Return the seconds until it is examined again. Raises KubefortError."""
         coordinator = self._coordinator
         name = host.name
         if not coordinator.sessions.session(name).connections and await is_reachable(host.address):
-            self._dead.pop(name, None)
+            self._dead.pop(name, None)  # only its agent is down
             return AGAIN_S
-        self._vanished |= {name} - self._dead.keys()
+        if name not in self._dead:
+            self._vanished.add(name)
+
         api = self._api()
         cluster = coordinator.records.require_cluster().cluster
-        (is_ready, _), renewed = await asyncio.gather(api.node_ready(name), _renewal(api, name))
-        if not is_ready or self._dead.get(name, renewed) != renewed:  # then its kubelet has proved the witnesses wrong
+        (is_ready, _), renew_time = await asyncio.gather(api.node_ready(name), _lease_renew_time(api, name))
+        # A kubelet that has renewed its lease since the host was found dead has proved the witnesses wrong.
+        was_wrongly_found_dead = name in self._dead and self._dead[name] != renew_time
+        if not is_ready or was_wrongly_found_dead:
             return NOT_READY_S
-        if self._blocker():
+        if self._network_fault():
             return RETRY_S
+
         testimony = await witnesses.probe(coordinator, host, cluster.dead_host_seconds)
         if testimony.life == "alive":
             self._dead.pop(name, None)
             return AGAIN_S
         if not is_agreed(testimony):
             return RETRY_S
-        gone = {*self._vanished, *self._dead}
-        now, pods = await asyncio.gather(_renewal(api, name), endpoints.removable_on(api, name, gone))
-        if now != renewed or coordinator.sessions.answers(name):
+        return await self._remove_endpoints(api, name, testimony, renew_time)
+
+    async def _remove_endpoints(
+        self, api: KubernetesClient, name: str, testimony: witnesses.Testimony, renew_time: str | None
+    ) -> float:
+        """Mark a dead host's pods not ready, unless the evidence has changed during the probe. Returns like `examine`.
+
+        `renew_time` is that of the host's lease before the probe.
+        """
+        coordinator = self._coordinator
+        gone_hosts = self._vanished | self._dead.keys()
+        latest_renew_time, pods = await asyncio.gather(
+            _lease_renew_time(api, name), endpoints.removable_on(api, name, gone_hosts)
+        )
+        if latest_renew_time != renew_time or coordinator.sessions.answers(name):
             return AGAIN_S
-        if self._blocker() or not self._watched():
+        if self._network_fault() or not self._watched_hosts():
             return RETRY_S
-        self._dead[name] = renewed
+
+        self._dead[name] = renew_time
         if marked := await endpoints.remove(api, pods, f"the kernel of {name} does not answer other hosts"):
-            names = format_names(sorted(map(drain.full_name, marked)))
+            names = format_names(sorted(drain.full_name(pod) for pod in marked))
             message = f"{name} does not answer ({testimony}), so Services no longer use these pods: {names}"
             coordinator.events.record(name, "EndpointsRemoved", message, warning=True)
         return AGAIN_S  # a pod that had to stay may have a replacement then
 
-    def _blocker(self) -> str:
+    def _network_fault(self) -> str | None:
+        """Return why the silence is more likely a fault of the network than of single hosts, or None."""
         hosts = self._coordinator.hosts.members()
-        sessions = self._coordinator.sessions
-        return blocker(len(hosts), sum(sessions.answers(host.name) for host in hosts), len(self._vanished))
+        answering = sum(self._coordinator.sessions.answers(host.name) for host in hosts)
+        return blocker(hosts=len(hosts), answering=answering, vanished=len(self._vanished))
 
     def _api(self) -> KubernetesClient:
         """Return a client that does not wait for a dead API server."""
         coordinator = self._coordinator
-        planes = (plane.name for plane in coordinator.hosts.control_planes())
-        api = coordinator.kubernetes(*filter(coordinator.sessions.answers, planes))
+        control_planes = [plane.name for plane in coordinator.hosts.control_planes()]
+        answering = [name for name in control_planes if coordinator.sessions.answers(name)]
+        api = coordinator.kubernetes(*answering)
         api.timeout = REQUEST_TIMEOUT_S
         return api
 
 
-async def _renewal(api: KubernetesClient, name: str) -> object:
-    lease = await api.get("Lease", name, "kube-node-lease", "coordination.k8s.io/v1")
-    return (lease or {}).get("spec", {}).get("renewTime")
+async def _lease_renew_time(api: KubernetesClient, name: str) -> str | None:
+    """Return when a node's kubelet last renewed its Lease, or None if there is none."""
+    lease = await api.get("Lease", name, "kube-node-lease", "coordination.k8s.io/v1") or {}
+    renew_time: str | None = lease.get("spec", {}).get("renewTime")
+    return renew_time

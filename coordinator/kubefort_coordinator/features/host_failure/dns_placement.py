@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from kubefort.kubeadm.names import ZONE
@@ -25,52 +25,75 @@ MIN_NODES_FOR_BUDGET = 3
 
 @dataclass(frozen=True, slots=True)
 class DnsCandidateNode:
-    """`suits`: the pods' placement allows the node. `is_open`: it also accepts a pod now."""
+    """A node as a place for a CoreDNS pod.
+
+    Attributes:
+        zone: The value of its zone label, which stands for its rack; empty if it has none.
+        suits: The pods' selectors and tolerations allow the node.
+        is_open: It also accepts a pod now: it is Ready and is not cordoned.
+    """
 
     zone: str
     suits: bool
     is_open: bool
 
 
-def node_of(node: Object, pod: Object) -> DnsCandidateNode:
-    """Summarize a Node for pods with the spec `pod`. Taints that stand for a condition only close it."""
+def node_of(node: Object, pod_spec: Object) -> DnsCandidateNode:
+    """Summarize a Node object for pods with this spec."""
     labels = node["metadata"].get("labels") or {}
     spec = node.get("spec") or {}
     taints = spec.get("taints") or []
-    suits = scheduling.admits(
-        pod, labels, (taint for taint in taints if not taint["key"].startswith("node.kubernetes.io/"))
-    )
-    is_open = scheduling.admits(pod, labels, taints) and readiness(node)[0] and not spec.get("unschedulable")
+    # Kubernetes sets the taints with this prefix for passing conditions, such as NotReady or a cordon.
+    lasting_taints = [taint for taint in taints if not taint["key"].startswith("node.kubernetes.io/")]
+    suits = scheduling.admits(pod_spec, labels, lasting_taints)
+    is_ready, _ = readiness(node)
+    is_open = is_ready and not spec.get("unschedulable") and scheduling.admits(pod_spec, labels, taints)
     return DnsCandidateNode(labels.get(ZONE, ""), suits, is_open)
 
 
-def replicas(deployment: Object, nodes: int) -> int:
-    """Return the count that the Deployment should have, which is its own if the owner has changed that."""
-    count: int = deployment["spec"].get("replicas", 1)
-    if (deployment["metadata"].get("annotations") or {}).get(REPLICAS, str(MIN_REPLICAS)) != str(count):
-        return count
-    return min(max(MIN_REPLICAS, math.ceil(nodes / NODES_PER_REPLICA)), MAX_REPLICAS)
+def replicas(deployment: Object, node_count: int) -> int:
+    """Return how many replicas the Deployment should have. A count that the operator has set stays."""
+    current: int = deployment["spec"].get("replicas", 1)
+    annotations = deployment["metadata"].get("annotations") or {}
+    last_set_by_kubefort = annotations.get(REPLICAS, str(MIN_REPLICAS))
+    if str(current) != last_set_by_kubefort:
+        return current
+    proportional = math.ceil(node_count / NODES_PER_REPLICA)
+    return min(max(MIN_REPLICAS, proportional), MAX_REPLICAS)
 
 
 def needs_budget(nodes: Mapping[str, DnsCandidateNode]) -> bool:
     """Return whether an evicted pod has somewhere to go, so that a disruption budget only delays a drain."""
-    return sum(each.suits for each in nodes.values()) >= MIN_NODES_FOR_BUDGET and any(n.is_open for n in nodes.values())
+    suitable_count = sum(node.suits for node in nodes.values())
+    return suitable_count >= MIN_NODES_FOR_BUDGET and any(node.is_open for node in nodes.values())
 
 
-def to_move(pod: Object, placed: Mapping[str, str], nodes: Mapping[str, DnsCandidateNode]) -> str:
-    """Return a pod that shares a node or a rack although another is free, or "". `placed` is pod → node.
+def to_move(pod_spec: Object, node_by_pod: Mapping[str, str], nodes: Mapping[str, DnsCandidateNode]) -> str | None:
+    """Return the name of a pod that shares a node or a rack although another is free, or None."""
+    if not _asks_for_spreading(pod_spec):
+        return None  # a replacement would go to the same node
+    if any(node not in nodes for node in node_by_pod.values()):
+        return None
 
-    `pod` is the pods' spec. If that does not ask the scheduler to spread them, a replacement would go to the same node.
-    """
-    affinity = pod.get("affinity") or {}
-    spreads = affinity.get("podAntiAffinity") or pod.get("topologySpreadConstraints")
-    if not spreads or affinity.get("podAffinity") or pod.get("nodeName") or not set(placed.values()) <= nodes.keys():
-        return ""
-    per_node = Counter(placed.values())
-    per_zone = Counter(nodes[node].zone for node in placed.values())
-    free: Sequence[DnsCandidateNode] = [each for name, each in nodes.items() if each.is_open and name not in per_node]
-    has_free_zone = any(each.zone and each.zone not in per_zone for each in free)
-    for name, node in sorted(placed.items(), key=lambda each: (-per_node[each[1]], each[0])):
-        if (free and per_node[node] > 1) or (has_free_zone and nodes[node].zone and per_zone[nodes[node].zone] > 1):
-            return name
-    return ""
+    pods_per_node = Counter(node_by_pod.values())
+    pods_per_zone = Counter(nodes[node].zone for node in node_by_pod.values())
+    free_nodes = [node for name, node in nodes.items() if node.is_open and name not in pods_per_node]
+    has_free_zone = any(node.zone and node.zone not in pods_per_zone for node in free_nodes)
+
+    most_crowded_first = sorted(node_by_pod, key=lambda pod: (-pods_per_node[node_by_pod[pod]], pod))
+    for pod in most_crowded_first:
+        node_name = node_by_pod[pod]
+        zone = nodes[node_name].zone
+        if free_nodes and pods_per_node[node_name] > 1:
+            return pod
+        if has_free_zone and zone and pods_per_zone[zone] > 1:
+            return pod
+    return None
+
+
+def _asks_for_spreading(pod_spec: Object) -> bool:
+    """Return whether the spec makes the scheduler spread the pods, and ties them to no node and no other pod."""
+    affinity = pod_spec.get("affinity") or {}
+    if affinity.get("podAffinity") or pod_spec.get("nodeName"):
+        return False
+    return bool(affinity.get("podAntiAffinity") or pod_spec.get("topologySpreadConstraints"))

@@ -9,6 +9,8 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
+from itertools import chain
+from typing import NamedTuple
 
 from kubefort.errors import Unavailable
 from kubefort.model.document import Object
@@ -26,46 +28,73 @@ _NOT_PERSISTENT = {"name", "configMap", "csi", "downwardAPI", "emptyDir", "hostP
 """The fields of a volume that does not outlast its pod, or belongs to the node. Any other kind counts as persistent."""
 
 
+class _ServiceKey(NamedTuple):
+    """A Service in one address family. Each family needs an endpoint of its own."""
+
+    namespace: str
+    name: str | None
+    address_type: str | None
+
+
 def removable(pods: Iterable[Object], slices: Iterable[Object], silent: Collection[str]) -> list[Object]:
     """Return those of `pods` that are in a Service, and whose Services all have a ready endpoint on another node.
 
     The nodes `silent` do not count. Pods with a persistent volume stay, because their operators fail over on readiness.
     """
-    backed = defaultdict[tuple[str, str], set[object]](set)
-    served = set[object]()
-    for each in slices:
-        namespace = each["metadata"]["namespace"]
-        service = namespace, (each["metadata"].get("labels") or {}).get(SERVICE_NAME), each.get("addressType")
-        for endpoint in each.get("endpoints") or ():
-            if (endpoint.get("conditions") or {}).get("ready") is not False:
-                backed[namespace, (endpoint.get("targetRef") or {}).get("name", "")].add(service)
-                served |= set() if endpoint.get("nodeName") in silent else {service}
-    return [
-        pod
-        for pod in pods
-        if pod_ready(pod) and all(set(volume) <= _NOT_PERSISTENT for volume in pod["spec"].get("volumes") or ())
-        if (services := backed.get((pod["metadata"]["namespace"], pod["metadata"]["name"]))) and services <= served
-    ]
+    services_by_pod: defaultdict[tuple[str, str], set[_ServiceKey]] = defaultdict(set)  # by (namespace, name)
+    served_elsewhere: set[_ServiceKey] = set()
+    for endpoint_slice in slices:
+        namespace = endpoint_slice["metadata"]["namespace"]
+        labels = endpoint_slice["metadata"].get("labels") or {}
+        service = _ServiceKey(namespace, labels.get(SERVICE_NAME), endpoint_slice.get("addressType"))
+        for endpoint in _ready_endpoints(endpoint_slice):
+            pod_name = (endpoint.get("targetRef") or {}).get("name", "")
+            services_by_pod[namespace, pod_name].add(service)
+            if endpoint.get("nodeName") not in silent:
+                served_elsewhere.add(service)
+
+    removable_pods = []
+    for pod in pods:
+        if not pod_ready(pod) or _has_persistent_volume(pod):
+            continue
+        services = services_by_pod.get((pod["metadata"]["namespace"], pod["metadata"]["name"]))
+        if services and services.issubset(served_elsewhere):
+            removable_pods.append(pod)
+    return removable_pods
+
+
+def _ready_endpoints(endpoint_slice: Object) -> list[Object]:
+    """Return the ready endpoints of an EndpointSlice. In that API, one without the condition is ready."""
+    endpoints = endpoint_slice.get("endpoints") or ()
+    return [endpoint for endpoint in endpoints if (endpoint.get("conditions") or {}).get("ready") is not False]
+
+
+def _has_persistent_volume(pod: Object) -> bool:
+    return any(not _NOT_PERSISTENT.issuperset(volume) for volume in pod["spec"].get("volumes") or ())
 
 
 async def removable_on(api: KubernetesClient, node: str, silent: Collection[str]) -> list[Object]:
-    """Return `removable` for a node. Raises the client's errors.
+    """Return the pods on a node that can be taken out of their Services; see `removable`. Raises the client's
+    errors.
 
     A namespace whose EndpointSlices cannot be read within NAMESPACE_S is left to the node lifecycle controller.
     """
-    pods = defaultdict[str, list[Object]](list)
+    pods_by_namespace: defaultdict[str, list[Object]] = defaultdict(list)
     query = {"fieldSelector": f"spec.nodeName={node}"}
-    async for page in api.chunks("/api/v1/pods", query, reduce=True, cached=True):  # etcd would scan all pods
-        for pod in filter(pod_ready, page["items"]):
-            pods[pod["metadata"]["namespace"]].append(pod)
+    # From the API server's cache, because etcd would scan all pods.
+    async for page in api.chunks("/api/v1/pods", query, reduce=True, cached=True):
+        for pod in page["items"]:
+            if pod_ready(pod):
+                pods_by_namespace[pod["metadata"]["namespace"]].append(pod)
 
-    async def within_namespace(name: str) -> list[Object]:
-        return removable(pods[name], await api.list("EndpointSlice", name, "discovery.k8s.io/v1"), {node, *silent})
+    async def removable_in(namespace: str) -> list[Object]:
+        slices = await api.list("EndpointSlice", namespace, "discovery.k8s.io/v1")
+        return removable(pods_by_namespace[namespace], slices, {node, *silent})
 
-    answers = await fan_out(pods, within_namespace, timeout=NAMESPACE_S)
+    answers = await fan_out(pods_by_namespace, removable_in, timeout=NAMESPACE_S)
     if answers.failures and not answers.results:
         raise Unavailable(f"cannot read the EndpointSlices for the pods of {node}")
-    return [pod for found in answers.results.values() for pod in found]
+    return list(chain.from_iterable(answers.results.values()))
 
 
 async def remove(api: KubernetesClient, pods: Sequence[Object], message: str) -> list[Object]:

@@ -15,24 +15,27 @@ from kubefort_coordinator.core.engine.controller import Controller
 
 MAX_RENEWAL_S = 300.0
 """An API server that is away for longer is broken, and Kubernetes should know that the node cannot be managed."""
-_PLACE = ("kube-node-lease", "coordination.k8s.io/v1")
+_NAMESPACE = "kube-node-lease"
+_API_VERSION = "coordination.k8s.io/v1"
 
 
 class NodeLeases(Controller):
-    """Sends no request unless an operation runs and an API server is down."""
+    """Renews the Leases of such nodes. Sends no request unless an operation runs and an API server is down."""
 
     name = "node-leases"
     interval_s = 5.0
 
     async def check(self) -> None:
         coordinator = self._coordinator
-        is_changing = bool(coordinator.records.running())
-        names = [host.name for host in coordinator.hosts.control_planes()]
-        serving = [name for name in names if self._is_healthy(name, "kube-apiserver")]
-        for name in names:
-            is_away = is_changing and name not in serving
-            away_s = coordinator.timers.elapsed("lease-renewal", name, active=is_away)
-            if is_away and away_s < MAX_RENEWAL_S and serving and self._is_healthy(name, "kubelet"):
+        is_operation_running = bool(coordinator.records.running())
+        control_planes = [host.name for host in coordinator.hosts.control_planes()]
+        serving = [name for name in control_planes if self._is_healthy(name, "kube-apiserver")]
+        for name in control_planes:
+            is_restarting = is_operation_running and name not in serving
+            down_for_s = coordinator.timers.elapsed("lease-renewal", name, active=is_restarting)
+            if not is_restarting or down_for_s >= MAX_RENEWAL_S:
+                continue
+            if serving and self._is_healthy(name, "kubelet"):
                 self.start(name, partial(renew, coordinator.kubernetes(*serving), name))
         self.keep_only(())
 
@@ -46,8 +49,14 @@ async def renew(kubernetes: KubernetesClient, name: str) -> None:
 
     The coordinator's own time may be ahead of the host's. Kubernetes would then ignore the kubelet's next renewals.
     """
-    lease = await kubernetes.get("Lease", name, *_PLACE) or {}
-    if renewed := lease.get("spec", {}).get("renewTime"):
-        later = (datetime.fromisoformat(renewed) + timedelta(seconds=1)).isoformat(timespec="microseconds")
-        unchanged = {"resourceVersion": lease["metadata"]["resourceVersion"]}
-        await kubernetes.patch("Lease", name, {"metadata": unchanged, "spec": {"renewTime": later}}, *_PLACE)
+    lease = await kubernetes.get("Lease", name, _NAMESPACE, _API_VERSION) or {}
+    renew_time = lease.get("spec", {}).get("renewTime")
+    if not renew_time:
+        return
+    one_second_later = datetime.fromisoformat(renew_time) + timedelta(seconds=1)
+    patch = {
+        # The patch fails if the kubelet has renewed the Lease meanwhile.
+        "metadata": {"resourceVersion": lease["metadata"]["resourceVersion"]},
+        "spec": {"renewTime": one_second_later.isoformat(timespec="microseconds")},
+    }
+    await kubernetes.patch("Lease", name, patch, _NAMESPACE, _API_VERSION)

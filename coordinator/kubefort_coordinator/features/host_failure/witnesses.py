@@ -6,11 +6,13 @@ import asyncio
 import time
 import zlib
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.names import ZONE
 from kubefort.kubeadm.proxy import proxy_ports
 from kubefort.model.network import bgp
+from kubefort.model.network.bgp import Bgp
 from kubefort.model.reports.health import Life
 from kubefort.v1 import fleet_pb2
 
@@ -42,14 +44,37 @@ class Testimony:
     @property
     def life(self) -> Life:
         """Return "alive" if any witness says so, "gone" if there are witnesses and all say so, or else "unknown"."""
-        found = {statement.life for statement in self.statements}
-        return "alive" if "alive" in found else "gone" if found == {"gone"} else "unknown"
+        verdicts = {statement.life for statement in self.statements}
+        if "alive" in verdicts:
+            return "alive"
+        if verdicts == {"gone"}:
+            return "gone"
+        return "unknown"
 
     def __str__(self) -> str:
-        return (
-            "; ".join(f"from {statement.witness}: {statement.detail}" for statement in self.statements)
-            or "no host to ask"
-        )
+        if not self.statements:
+            return "no host to ask"
+        return "; ".join(f"from {statement.witness}: {statement.detail}" for statement in self.statements)
+
+
+class _Rack(NamedTuple):
+    """Hosts count as being in one rack if they have the same zone label and the same BGP peers."""
+
+    zone: str
+    bgp_peers: tuple[str, ...]
+
+
+class _WitnessCandidate(NamedTuple):
+    """`is_unresponsive`: it has left an earlier probe unanswered for TIMEOUT_S."""
+
+    host: HostRecord
+    rack: _Rack
+    is_unresponsive: bool
+
+
+def _rack_of(host: HostRecord, bgp_settings: Bgp | None) -> _Rack:
+    peers = tuple(peer.address for peer in bgp.peers_of(bgp_settings, host))
+    return _Rack(host.labels.get(ZONE, ""), peers)
 
 
 def choose(coordinator: Coordinator, host: HostRecord, *, at_once: bool = False) -> list[HostRecord]:
@@ -59,31 +84,32 @@ def choose(coordinator: Coordinator, host: HostRecord, *, at_once: bool = False)
     left a probe unanswered, such as one with an older agent, is replaced. With `at_once`, so is one that has missed a
     TCP keepalive.
     """
-    settings = coordinator.records.require_cluster().cluster.bgp
+    bgp_settings = coordinator.records.require_cluster().cluster.bgp
     sessions = coordinator.sessions
-
-    def is_available(name: str) -> bool:
-        return sessions.answers(name) if at_once else sessions.session(name).connections > 0
-
-    def rack(of: HostRecord) -> tuple[str, ...]:
-        return of.labels.get(ZONE, ""), *(peer.address for peer in bgp.peers_of(settings, of))
-
-    own = rack(host)
-    unanswered = coordinator.questions.probes.unanswered
+    unanswered_since = coordinator.questions.probes.unanswered
     now = time.monotonic()
-    candidates = [
-        (now - unanswered.get(member.name, now) >= TIMEOUT_S, rack(member), member)
-        for member in coordinator.hosts.members()
-        if member.name != host.name and not member.contested and is_available(member.name)
-    ]
-    candidates.sort(key=lambda each: (each[1] != own, zlib.crc32(f"{host.name} {each[2].name}".encode())))
+    candidates = []
+    for member in coordinator.hosts.members():
+        if member.name == host.name or member.contested:
+            continue
+        is_available = sessions.answers(member.name) if at_once else sessions.session(member.name).connections > 0
+        if is_available:
+            is_unresponsive = now - unanswered_since.get(member.name, now) >= TIMEOUT_S
+            candidates.append(_WitnessCandidate(member, _rack_of(member, bgp_settings), is_unresponsive))
+
+    # The host's own rack comes first. Beyond that, a checksum gives each host a stable order of its own.
+    host_rack = _rack_of(host, bgp_settings)
+    candidates.sort(key=lambda candidate: zlib.crc32(f"{host.name} {candidate.host.name}".encode()))
+    candidates.sort(key=lambda candidate: candidate.rack != host_rack)
+
     chosen: list[HostRecord] = []
-    racks: set[tuple[str, ...]] = set()
+    covered_racks: set[_Rack] = set()
     while candidates and len(chosen) < WITNESSES:
-        best = min(candidates, key=lambda each: (each[0], each[1] in racks))
+        # Take the first that is responsive and, if possible, in a rack without a witness.
+        best = min(candidates, key=lambda candidate: (candidate.is_unresponsive, candidate.rack in covered_racks))
         candidates.remove(best)
-        racks.add(best[1])
-        chosen.append(best[2])
+        covered_racks.add(best.rack)
+        chosen.append(best.host)
     return chosen
 
 
@@ -93,11 +119,15 @@ async def probe(coordinator: Coordinator, host: HostRecord, kernel_s: float = 0.
     With `kernel_s`, they probe for that many seconds instead, and a host whose kernel answers is alive.
     """
     witnesses = choose(coordinator, host, at_once=bool(kernel_s))
-    ports = (kubelet.PORT, *proxy_ports(coordinator.records.require_cluster().cluster)[:1])
+    kube_proxy_ports = proxy_ports(coordinator.records.require_cluster().cluster)  # none if it is turned off
+    ports = (kubelet.PORT, *kube_proxy_ports[:1])
     timeout = kernel_s + REPORT_S if kernel_s else TIMEOUT_S
 
     async def ask(witness: HostRecord) -> Statement:
-        controls = [each.address for each in witnesses if each is not witness] or [witness.address]
+        # A witness also probes hosts that are known to be alive, to show that its own network works.
+        controls = [fellow.address for fellow in witnesses if fellow is not witness]
+        if not controls:
+            controls = [witness.address]
         question = fleet_pb2.ProbeHost(address=host.address, ports=ports, controls=controls, kernel_s=kernel_s)
         started = time.monotonic()
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from typing import NamedTuple
 
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
@@ -29,37 +29,61 @@ from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
 from kubefort_coordinator.features.nodes import admission
 
 FEW_HOSTS = 20
+"""For up to this many hosts, a plan lists the pods of each. For more, it lists those of the whole cluster."""
 MAX_PODS = 10_000
+"""Where that list of the whole cluster ends."""
 PLAN_S = 20.0
-"""For more than a few hosts, a plan reads the first pods of the whole cluster."""
+"""The time that a plan has for reading the pods and for the dry runs, and again for the forecast."""
 SHOWN = 30
-"""Of each kind of blocker."""
+"""The most lines for each kind of blocker."""
 MAX_DOWNTIME = 200
 """The most workloads whose downtime a plan names. A confirmation covers no others."""
 
 
-async def await_admission(coordinator: Coordinator, step: hooks.PlannedDrain) -> str:
-    """Return what to wait for until the pods of the step's one host can be recreated, or "".
+class _RefusedPods(NamedTuple):
+    """Pods for which a dry run has failed, and the API server's message."""
+
+    pods: list[Object]
+    reason: str
+
+
+class _EvictionDryRun(NamedTuple):
+    refused: list[_RefusedPods]
+    unanswered: list[Object]
+
+
+class _PodListing(NamedTuple):
+    """`is_complete` is False if the list was cut short, for lack of time or at MAX_PODS."""
+
+    pods: list[Object]
+    is_complete: bool
+
+
+async def await_admission(coordinator: Coordinator, step: hooks.PlannedDrain) -> str | None:
+    """Return what to wait for until the pods of the step's one host can be recreated, or None.
 
     Raises KubefortError after the drain's timeout, whatever `on_timeout` says: that is about pods that will not leave.
     """
-    (name,), settings = step.hosts, step.settings
-    wait = "" if settings.ignore_admission_errors else await _admission_blocker(coordinator, name, step)
-    if coordinator.timers.elapsed("admission", name, active=bool(wait)) < settings.timeout_s or not wait:
+    (name,) = step.hosts
+    settings = step.settings
+    wait = None
+    if not settings.ignore_admission_errors:
+        wait = await _admission_blocker(coordinator, name, step)
+    waited_s = coordinator.timers.elapsed("admission", name, active=bool(wait))
+    if not wait or waited_s < settings.timeout_s:
         return wait
+
     coordinator.timers.reset("admission", name)
-    instead = (
-        "" if settings.scheduled else "; to lose these pods instead, re-run the command with --ignore-admission-errors"
-    )
-    instead += "\nto skip one workload, resume with --ignore-workloads NAMESPACE/NAME"
-    error = Paused if step.maintenance else KubefortError
-    raise error(
-        f"cannot drain node {name}: timed out after {settings.timeout_s:.0f} s waiting for {wait}",
-        f"run `kfctl doctor`, repair the webhook or change the policy or quota, and then resume{instead}",
-    )
+    hint = "run `kfctl doctor`, repair the webhook or change the policy or quota, and then resume"
+    if not settings.scheduled:
+        hint += "; to lose these pods instead, re-run the command with --ignore-admission-errors"
+    hint += "\nto skip one workload, resume with --ignore-workloads NAMESPACE/NAME"
+    error_type = Paused if step.maintenance else KubefortError
+    raise error_type(f"cannot drain node {name}: timed out after {settings.timeout_s:.0f} s waiting for {wait}", hint)
 
 
-async def _admission_blocker(coordinator: Coordinator, name: str, step: hooks.PlannedDrain) -> str:
+async def _admission_blocker(coordinator: Coordinator, name: str, step: hooks.PlannedDrain) -> str | None:
+    """Return what to wait for if a dry run cannot confirm that all pods of a node can be recreated, or None."""
     api = coordinator.kubernetes()
     pods = _not_ignored(await api.list("Pod", fields=f"spec.nodeName={name}"), step.settings)
     cordon = coordinator.records.require_host(name).cordon
@@ -67,12 +91,20 @@ async def _admission_blocker(coordinator: Coordinator, name: str, step: hooks.Pl
         pods = [pod for pod in pods if cordon.start.lists(drain.uid_of(pod))]
     # DaemonSet pods end with a reboot, or are replaced by an upgrade. They count only at the start: later, a webhook
     # may be down because the drain has evicted it, and need this node back.
-    is_start = step.maintenance and cordon is None
-    verdicts = await admission.check(api, admission.replaceable(pods if is_start else drain.evictable(pods)))
-    found = [*((each, refusal.message) for each, refusal in verdicts.refused), *verdicts.unknown]
-    if not found or not (await api.node_ready(name))[0]:  # its pods are lost already, and may include the webhook's
-        return ""
-    return f"the API server to admit a replacement for {_pods([each[0] for each, _ in found])} ({found[0][1]})"
+    includes_daemon_sets = step.maintenance and cordon is None
+    if not includes_daemon_sets:
+        pods = drain.evictable(pods)
+
+    verdicts = await admission.check(api, admission.replaceable(pods))
+    failures = [_RefusedPods(workload.pods, workload.refusal.message) for workload in verdicts.refused]
+    failures += [_RefusedPods(workload.pods, workload.reason) for workload in verdicts.unknown]
+    if not failures:
+        return None
+    is_node_ready, _ = await api.node_ready(name)
+    if not is_node_ready:
+        return None  # its pods are lost already, and may include the webhook's
+    first_pods = [failure.pods[0] for failure in failures]
+    return f"the API server to admit a replacement for {_name_pods(first_pods)} ({failures[0].reason})"
 
 
 async def for_plan(coordinator: Coordinator, step: hooks.PlannedDrain) -> list[str | Loss]:
@@ -80,7 +112,7 @@ async def for_plan(coordinator: Coordinator, step: hooks.PlannedDrain) -> list[s
     try:
         return await find(coordinator, step, PLAN_S)
     except TimeoutError:
-        return [_unchecked("cannot check what will block a drain: no answer in time", step.settings)]
+        return [_report_unchecked("cannot check what will block a drain: no answer in time", step.settings)]
     except KubefortError as error:  # no question, because this may be the rollback that repairs the API
         return [f"cannot check what will block a drain: {error.message}"]
 
@@ -96,61 +128,91 @@ async def find(coordinator: Coordinator, step: hooks.PlannedDrain, total_s: floa
     api = coordinator.kubernetes()
     settings = pods_gate.with_ignored_workloads(step.settings, step.options.gate)
     clock = asyncio.get_running_loop().time
-    end = clock() + total_s
-    is_drained = not (step.maintenance and await within(total_s, is_only_node(coordinator)))
-    pods, is_complete = await _read_pods(api, step.hosts, (end - clock()) / 2)
-    pods = in_turns(pods, drain.full_name)
-    evicted = [pod for pod in drain.evictable(pods) if "deletionTimestamp" not in pod["metadata"]]
-    recreated = pods if step.maintenance else evicted
-    if settings.ignore_admission_errors:
-        recreated = []
+    deadline = clock() + total_s
+    is_drained = True
+    if step.maintenance:  # a rollout does not drain a cluster's only node
+        is_drained = not await within(total_s, is_only_node(coordinator))
 
-    verdicts, (refused, unknown), refused_cordons = await asyncio.gather(
-        admission.check(api, admission.replaceable(_not_ignored(recreated, settings)), end - clock()),
-        _try_evictions(api, evicted if is_drained else [], end - clock()),
+    listing = await _read_pods(api, step.hosts, (deadline - clock()) / 2)
+    pods = in_turns(listing.pods, drain.full_name)
+    evictable = [pod for pod in drain.evictable(pods) if "deletionTimestamp" not in pod["metadata"]]
+    recreated: list[Object] = []
+    if not settings.ignore_admission_errors:
+        recreated = _not_ignored(pods if step.maintenance else evictable, settings)
+    verdicts, evictions, refused_cordons = await asyncio.gather(
+        admission.check(api, admission.replaceable(recreated), deadline - clock()),
+        _try_evictions(api, evictable if is_drained else [], deadline - clock()),
         _skipped_cordons(coordinator, step),
     )
+
     predictions: list[str | Loss] = []
     if is_drained and pods:
-        plan = forecast.PlannedDrains(
-            rollout.host_groups(step.options, coordinator, step.hosts),
-            settings,
-            gate=step.options.gate if step.maintenance else None,
-            ends_pods=step.ends_pods,
-            refused_cordons=refused_cordons,
-            refused_evictions={drain.uid_of(pod) for _, group in refused for pod in group},
-            is_rollback=step.is_rollback,
-        )
+        plan = _planned_drains(coordinator, step, settings, evictions, refused_cordons)
         # It has time of its own, so that a tenant's webhook that hangs cannot take the question out of the plan.
         predictions = await _forecast(coordinator, plan, step.kind, total_s)
-    ended = evicted if is_drained or step.ends_pods else []
+
+    ended = evictable if is_drained or step.ends_pods else []
     lines: list[str | Loss] = []
-    lines += first_lines(list(_irreplaceable(verdicts)), SHOWN)
-    lines += first_lines(list(_refusals(ended, settings, is_drained=is_drained)), SHOWN)
-    lines += first_lines([_refused_eviction(group, why, settings) for why, group in refused], SHOWN)
-    if _asks(settings):
-        lines += [Loss("emptydir", line) for line in first_lines(list(_scratch_data(ended)), SHOWN)]
+    lines += first_lines(list(_irreplaceable_lines(verdicts)), SHOWN)
+    lines += first_lines(list(_refusal_lines(ended, settings, is_drained=is_drained)), SHOWN)
+    lines += first_lines([_refused_eviction_line(refused, settings) for refused in evictions.refused], SHOWN)
+    if _asks_about_data(settings):
+        lines += [Loss("emptydir", line) for line in first_lines(list(_scratch_data_lines(ended)), SHOWN)]
     lines += predictions
-    if unchecked := [*unknown, *(pod for group, _ in verdicts.unknown for pod in group)]:
-        lines.append(f"not checked, because the dry run got no answer in time: {_pods(unchecked)}")
-    if not is_complete:
-        how = "to check a host, run `kfctl node drain HOST --dry-run`"
-        lines.append(_unchecked(f"only {len(pods)} pods were checked; {how}", settings))
+    lines += _unchecked_lines(listing, verdicts, evictions, settings)
     return lines
+
+
+def _planned_drains(
+    coordinator: Coordinator,
+    step: hooks.PlannedDrain,
+    settings: DrainSettings,
+    evictions: _EvictionDryRun,
+    refused_cordons: set[str],
+) -> forecast.PlannedDrains:
+    """Describe the drains for the forecast, with what the dry runs have found."""
+    refused_uids: set[str] = set()
+    for refused in evictions.refused:
+        refused_uids.update(drain.uid_of(pod) for pod in refused.pods)
+    return forecast.PlannedDrains(
+        rollout.host_groups(step.options, coordinator, step.hosts),
+        settings,
+        gate=step.options.gate if step.maintenance else None,
+        ends_pods=step.ends_pods,
+        refused_cordons=refused_cordons,
+        refused_evictions=refused_uids,
+        is_rollback=step.is_rollback,
+    )
+
+
+def _unchecked_lines(
+    listing: _PodListing, verdicts: admission.Verdicts, evictions: _EvictionDryRun, settings: DrainSettings
+) -> Iterator[str | Loss]:
+    """Yield a line for the pods whose dry run got no answer, and one if not all pods were read."""
+    unanswered = list(evictions.unanswered)
+    for workload in verdicts.unknown:
+        unanswered += workload.pods
+    if unanswered:
+        yield f"not checked, because the dry run got no answer in time: {_name_pods(unanswered)}"
+    if not listing.is_complete:
+        hint = "to check a host, run `kfctl node drain HOST --dry-run`"
+        yield _report_unchecked(f"only {len(listing.pods)} pods were checked; {hint}", settings)
 
 
 def _not_ignored(pods: Iterable[Object], settings: DrainSettings) -> list[Object]:
     return [pod for pod in pods if not owners.workload_of(pod).matches(settings.ignored_workloads)]
 
 
-def _irreplaceable(verdicts: admission.Verdicts) -> Iterator[str]:
-    for why, pods in _by_reason((group, refusal.message) for group, refusal in verdicts.refused):
-        yield f"{_drain_of(pods)} will stop: {_pods(pods)} cannot be recreated ({why})"
+def _irreplaceable_lines(verdicts: admission.Verdicts) -> Iterator[str]:
+    refusals = [_RefusedPods(workload.pods, workload.refusal.message) for workload in verdicts.refused]
+    for pods, reason in _merge_by_reason(refusals):
+        yield f"{_drain_of(pods)} will stop: {_name_pods(pods)} cannot be recreated ({reason})"
 
 
-def _refused_eviction(pods: Sequence[Object], why: str, settings: DrainSettings) -> str:
-    then = f"{forecast.AT_TIMEOUT[settings.on_timeout]} after {settings.timeout_s:.0f} s, unless that changes"
-    return f"{_pods(pods)} cannot be evicted now ({why}), so {_drain_of(pods)} {then}"
+def _refused_eviction_line(refused: _RefusedPods, settings: DrainSettings) -> str:
+    pods = refused.pods
+    outcome = f"{forecast.AT_TIMEOUT[settings.on_timeout]} after {settings.timeout_s:.0f} s, unless that changes"
+    return f"{_name_pods(pods)} cannot be evicted now ({refused.reason}), so {_drain_of(pods)} {outcome}"
 
 
 async def _skipped_cordons(coordinator: Coordinator, step: hooks.PlannedDrain) -> set[str]:
@@ -164,7 +226,10 @@ async def _skipped_cordons(coordinator: Coordinator, step: hooks.PlannedDrain) -
 async def _forecast(
     coordinator: Coordinator, plan: forecast.PlannedDrains, kind: str | None, total_s: float
 ) -> list[str | Loss]:
-    """Return what the rules predict for the drains, as far as the time allows. `kind` is as in hooks.Drain."""
+    """Return what the rules predict for the drains, as far as the time allows.
+
+    `kind` is that of the operation, if it can continue a rollout that has stopped.
+    """
     api = coordinator.kubernetes()
     predictions: list[forecast.Prediction] = []
     lines: list[str | Loss] = []
@@ -173,23 +238,28 @@ async def _forecast(
             view = await reader.with_placement(api, await reader.read_pods(api))
             if kind is not None and plan.gate is not None:
                 waits = await pods_gate.left_by_stopped_rollout(coordinator, view, kind, plan.gate)
-                why = "a health gate will stop the rollout, because of the hosts that the last attempt has changed"
-                lines += first_lines([f"{why}: it waits for {wait}" for wait in waits], SHOWN)
+                effect = "a health gate will stop the rollout, because of the hosts that the last attempt has changed"
+                lines += first_lines([f"{effect}: it waits for {wait}" for wait in waits], SHOWN)
             batches = forecast.predict(view, plan, coordinator.clock())
-            while (of_batch := await asyncio.to_thread(next, batches, None)) is not None:
-                predictions += of_batch
+            # One batch at a time, because the timeout cannot interrupt a thread.
+            while (batch_predictions := await asyncio.to_thread(next, batches, None)) is not None:
+                predictions += batch_predictions
     except TimeoutError:  # without the question, a drain that needs an answer stops
         lines.append("not every drain was checked for pods that cannot move, because that took too long")
-    lines += first_lines([prediction.message for prediction in predictions if prediction.kind == "stop"], SHOWN)
-    lines += first_lines([prediction.message for prediction in predictions if prediction.kind == "notice"], SHOWN)
-    return lines + _downtime([prediction for prediction in predictions if prediction.kind == "downtime"], plan.settings)
+    stops = [prediction.message for prediction in predictions if prediction.kind == "stop"]
+    notices = [prediction.message for prediction in predictions if prediction.kind == "notice"]
+    downtimes = [prediction for prediction in predictions if prediction.kind == "downtime"]
+    lines += first_lines(stops, SHOWN)
+    lines += first_lines(notices, SHOWN)
+    lines += _downtime_lines(downtimes, plan.settings)
+    return lines
 
 
-def _downtime(predictions: Sequence[forecast.Prediction], settings: DrainSettings) -> list[str | Loss]:
+def _downtime_lines(predictions: Sequence[forecast.Prediction], settings: DrainSettings) -> list[str | Loss]:
     """Return a loss for each workload that will have no ready pod. For a schedule, which cannot agree, return stops."""
     if settings.scheduled:
-        why = "will stop a drain: its last ready pod would go (allow that with rebootSchedule.ignoreWorkloads)"
-        return list(first_lines([f"{prediction.message}, {why}" for prediction in predictions], SHOWN))
+        effect = "will stop a drain: its last ready pod would go (allow that with rebootSchedule.ignoreWorkloads)"
+        return list(first_lines([f"{prediction.message}, {effect}" for prediction in predictions], SHOWN))
     named = in_turns(predictions, lambda prediction: prediction.workload.namespace)[:MAX_DOWNTIME]
     losses: list[str | Loss] = [
         Loss("downtime", prediction.message, str(prediction.workload), prediction.is_degraded) for prediction in named
@@ -200,100 +270,120 @@ def _downtime(predictions: Sequence[forecast.Prediction], settings: DrainSetting
     return losses
 
 
-def _asks(settings: DrainSettings) -> bool:
+def _asks_about_data(settings: DrainSettings) -> bool:
+    """Return whether kfctl asks the operator before emptyDir data is lost."""
     return not (settings.scheduled or settings.delete_emptydir_data)
 
 
-def _unchecked(message: str, settings: DrainSettings) -> str | Loss:
+def _report_unchecked(message: str, settings: DrainSettings) -> str | Loss:
     """Report pods that were not read. They may have data to lose, so kfctl asks as if they had."""
-    return Loss("unchecked", message) if _asks(settings) else message
+    return Loss("unchecked", message) if _asks_about_data(settings) else message
 
 
-def _scratch_data(pods: Iterable[Object]) -> Iterator[str]:
+def _scratch_data_lines(pods: Iterable[Object]) -> Iterator[str]:
     """Yield a line for each workload whose emptyDir data the confirmation covers."""
-    for group in admission.grouped(pod for pod in pods if parse_pod(pod).empty_dir == "scratch").values():
-        owner = admission.controller(group[0])
-        of = printable(f" of {owner['kind']} {owner.get('name', '')}", 100) if owner else ""
-        yield _pods(group) + of
+    with_scratch_data = [pod for pod in pods if parse_pod(pod).empty_dir == "scratch"]
+    for group in admission.grouped(with_scratch_data).values():
+        line = _name_pods(group)
+        if owner := admission.controller(group[0]):
+            line += printable(f" of {owner['kind']} {owner.get('name', '')}", 100)
+        yield line
 
 
-async def _read_pods(api: KubernetesClient, hosts: Collection[str], seconds: float) -> tuple[list[Object], bool]:
-    """Return the pods on these hosts, and whether those are all. Raises TimeoutError if there is none in time."""
+async def _read_pods(api: KubernetesClient, hosts: Collection[str], seconds: float) -> _PodListing:
+    """List the pods on these hosts for at most `seconds`. Raises TimeoutError if none has been read by then."""
     names = set(hosts)
-    found = list[Object]()
-    seen = 0
-    with suppress(TimeoutError):
+    pods: list[Object] = []
+    try:
         async with asyncio.timeout(seconds):
             if len(names) <= FEW_HOSTS:
                 for name in hosts:
-                    found += await api.list("Pod", fields=f"spec.nodeName={name}")
-                return found, True
+                    pods += await api.list("Pod", fields=f"spec.nodeName={name}")
+                return _PodListing(pods, is_complete=True)
+
+            scanned = 0
             async for page in api.pages("Pod"):
-                if seen >= MAX_PODS:
-                    return found, False
-                found += (pod for pod in page if pod["spec"].get("nodeName") in names)
-                seen += len(page)
-            return found, True
-    if not found:
-        raise TimeoutError
-    return found, False
+                if scanned >= MAX_PODS:
+                    return _PodListing(pods, is_complete=False)
+                pods += [pod for pod in page if pod["spec"].get("nodeName") in names]
+                scanned += len(page)
+            return _PodListing(pods, is_complete=True)
+    except TimeoutError:
+        if not pods:
+            raise
+        return _PodListing(pods, is_complete=False)
 
 
-def _refusals(pods: Iterable[Object], settings: DrainSettings, *, is_drained: bool) -> Iterator[str]:
+def _refusal_lines(pods: Iterable[Object], settings: DrainSettings, *, is_drained: bool) -> Iterator[str]:
     """Yield a line for each workload whose pods or data would be lost, and for each flag that it needs."""
     settings = replace(settings, confirmed=not settings.scheduled)  # the plan's question asks for that
     refusals_of = rules.refusals_of if is_drained else rules.refusals_without_drain
     for group in admission.grouped(pods).values():
         refused = [pod for pod in group if refusals_of([parse_pod(pod)], settings)]
         if refused:
-            also = f"; likewise {_pods(refused[1:])}" if len(refused) > 1 else ""
-            for why in refusals_of([parse_pod(refused[0])], settings):
-                yield f"{_drain_of(refused)} will stop: {why}{also}"
+            other_pods = f"; likewise {_name_pods(refused[1:])}" if len(refused) > 1 else ""
+            for refusal in refusals_of([parse_pod(refused[0])], settings):
+                yield f"{_drain_of(refused)} will stop: {refusal}{other_pods}"
         elif is_drained and rules.finishes_alone(parse_pod(group[0])):
             yield _unfinished_pod(group, settings)
 
 
 def _unfinished_pod(pods: Sequence[Object], settings: DrainSettings) -> str:
-    what = f"{_pods(pods)}, which has no controller, to finish"
-    wait = f"{_drain_of(pods)} waits up to {settings.timeout_s:.0f} s for {what}"
+    waiting_for = f"{_name_pods(pods)}, which has no controller, to finish"
+    wait = f"{_drain_of(pods)} waits up to {settings.timeout_s:.0f} s for {waiting_for}"
     if settings.delete_unmanaged_pods or settings.on_timeout != "stop":
         return wait
     return f"{wait}, and may stop then"
 
 
-async def _try_evictions(
-    api: KubernetesClient, pods: Iterable[Object], total_s: float
-) -> tuple[list[tuple[str, list[Object]]], list[Object]]:
-    """Return the pods whose eviction is refused, by reason, and those without an answer."""
+async def _try_evictions(api: KubernetesClient, pods: Iterable[Object], total_s: float) -> _EvictionDryRun:
+    """Evict one pod of each group of similar pods as a dry run, for at most `total_s` seconds."""
+    groups = admission.grouped(pods, _eviction_traits)
 
-    def alike(pod: Object) -> Hashable:  # to a budget, and to the selector of a webhook
-        return admission.workload(pod), frozenset((pod["metadata"].get("labels") or {}).items()), pod_ready(pod)
+    async def try_first_pod(name: str) -> str | None:
+        return await _try_eviction(api, groups[name][0])
 
-    async def attempt(name: str) -> str:
-        pod = groups[name][0]
-        metadata = {key: pod["metadata"][key] for key in ("name", "namespace")}
+    answers = await fan_out(in_turns(groups, str), try_first_pod, timeout=None, at_once=drain.AT_ONCE, total=total_s)
+    refused = [_RefusedPods(groups[name], reason) for name, reason in answers.results.items() if reason]
+    unanswered: list[Object] = []
+    for name in (*answers.failures, *answers.not_asked):
+        unanswered += groups[name]
+    return _EvictionDryRun(_merge_by_reason(refused), unanswered)
+
+
+def _eviction_traits(pod: Object) -> Hashable:
+    """Return what makes pods alike to a budget, and to the selector of a webhook."""
+    labels = pod["metadata"].get("labels") or {}
+    return admission.workload(pod), frozenset(labels.items()), pod_ready(pod)
+
+
+async def _try_eviction(api: KubernetesClient, pod: Object) -> str | None:
+    """Return why the API server would refuse to evict a pod, or None."""
+    eviction = {
+        "apiVersion": "policy/v1",
+        "kind": "Eviction",
+        "metadata": {"name": pod["metadata"]["name"], "namespace": pod["metadata"]["namespace"]},
         # Some webhooks look for the dry run in the request, and others in the Eviction.
-        wanted = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
-        refusal = await api.dry_run(wanted | {"deleteOptions": {"dryRun": ["All"]}})
-        return "" if refusal is None or await admission.is_inconclusive(api, refusal) else refusal.message
-
-    groups = admission.grouped(pods, alike)
-    answers = await fan_out(in_turns(groups, str), attempt, timeout=None, at_once=drain.AT_ONCE, total=total_s)
-    refused = _by_reason((groups[name], why) for name, why in answers.results.items() if why)
-    return refused, [pod for name in (*answers.failures, *answers.not_asked) for pod in groups[name]]
+        "deleteOptions": {"dryRun": ["All"]},
+    }
+    refusal = await api.dry_run(eviction)
+    if refusal is None or await admission.is_inconclusive(api, refusal):
+        return None
+    return refusal.message
 
 
-def _by_reason(found: Iterable[tuple[list[Object], str]]) -> list[tuple[str, list[Object]]]:
+def _merge_by_reason(refusals: Iterable[_RefusedPods]) -> list[_RefusedPods]:
     """Merge the groups of pods that were refused in the same words, so that one webhook takes one line."""
-    merged: dict[str, list[Object]] = {}
-    for pods, why in found:
-        merged.setdefault(why, []).extend(pods)
-    return list(merged.items())
+    pods_by_reason: dict[str, list[Object]] = {}
+    for pods, reason in refusals:
+        pods_by_reason.setdefault(reason, []).extend(pods)
+    return [_RefusedPods(pods, reason) for reason, pods in pods_by_reason.items()]
 
 
-def _pods(pods: Sequence[Object]) -> str:
-    names = list(dict.fromkeys(map(drain.full_name, pods)))
-    return f"pod{'s' * (len(names) > 1)} {format_names(names)}"
+def _name_pods(pods: Sequence[Object]) -> str:
+    names = list(dict.fromkeys(drain.full_name(pod) for pod in pods))
+    noun = "pods" if len(names) > 1 else "pod"
+    return f"{noun} {format_names(names)}"
 
 
 def _drain_of(pods: Iterable[Object]) -> str:

@@ -34,13 +34,16 @@ def require_node(name: str, coordinator: Coordinator) -> None:
 def require_staying(name: str, coordinator: Coordinator) -> None:
     """Raise Refused if the host has not joined the cluster, or is being removed from it."""
     require_node(name, coordinator)
-    for each in coordinator.records.operations():
-        if (each.state.kind, each.state.status) == ("reset", "running") and name in each.hosts:
-            hint = f"wait for it to finish, or run `kfctl operation abort {each.state.id}`"
-            raise Refused(f"another operation is running: {each.state.title} ({each.state.id})", hint)
+    for operation in coordinator.records.operations():
+        if operation.state.kind == "reset" and operation.state.status == "running" and name in operation.hosts:
+            hint = f"wait for it to finish, or run `kfctl operation abort {operation.state.id}`"
+            raise Refused(f"another operation is running: {operation.state.title} ({operation.state.id})", hint)
 
 
-def _kind(name: str, needs: concurrency.Needs, phase: Callable[[NodeArguments], Phase]) -> OperationType[NodeArguments]:
+def _node_operation(
+    name: str, needs: concurrency.Needs, phase: Callable[[NodeArguments], Phase]
+) -> OperationType[NodeArguments]:
+    """Return the type of an operation that runs a single phase on one node."""
     return OperationType(
         name=name,
         arguments=NodeArguments,
@@ -61,37 +64,48 @@ async def _blockers(arguments: NodeArguments, coordinator: Coordinator) -> tuple
     return await feature.blockers(coordinator, hooks.PlannedDrain((arguments.host,), arguments.drain))
 
 
-CORDON = _kind("cordon", concurrency.CORDON, lambda arguments: CordonNode(arguments.host))
+CORDON = _node_operation("cordon", concurrency.CORDON, lambda arguments: CordonNode(arguments.host))
 DRAIN = dataclasses.replace(
-    _kind("drain", concurrency.DRAIN, lambda arguments: DrainNode(arguments.host, arguments.drain)),
+    _node_operation("drain", concurrency.DRAIN, lambda arguments: DrainNode(arguments.host, arguments.drain)),
     admission=Admission(check=_check_drain),
     preview=Preview(live_warnings=_blockers),
     lifecycle=Lifecycle(on_end=forget_stopped_drains),
 )
-UNCORDON = _kind("uncordon", concurrency.CORDON, lambda arguments: UncordonNode(arguments.host))
+UNCORDON = _node_operation("uncordon", concurrency.CORDON, lambda arguments: UncordonNode(arguments.host))
+
+
+async def is_cordoned(coordinator: Coordinator, name: str) -> bool:
+    """Return whether a node exists and is cordoned. Raises the client's errors, or TimeoutError."""
+    node = await within(READ_TIMEOUT_S, coordinator.kubernetes().get("Node", name))
+    return node is not None and bool((node.get("spec") or {}).get("unschedulable"))
 
 
 async def abort_uncordoned(coordinator: Coordinator) -> None:
     """Abort each failed drain whose node is no longer cordoned, for example after `kubectl uncordon`."""
     records = coordinator.records
 
-    async def check(record: OperationRecord) -> None:
+    async def abort_if_uncordoned(drain: OperationRecord) -> None:
         with contextlib.suppress(KubefortError, TimeoutError):  # the failure stays reported
-            node = await within(READ_TIMEOUT_S, coordinator.kubernetes().get("Node", record.hosts[0]))
-            cordoned = ((node or {}).get("spec") or {}).get("unschedulable")
-            if not cordoned and records.operation(record.state.id) == record:  # it may have been resumed meanwhile
-                journal.update(records, record, status="aborted", hint=journal.resume_hint(record.state.id))
+            if await is_cordoned(coordinator, drain.hosts[0]):
+                return
+            if records.operation(drain.state.id) == drain:  # it may have been resumed meanwhile
+                journal.update(records, drain, status="aborted", hint=journal.resume_hint(drain.state.id))
 
-    every = records.operations()
-    failed = (each for each in every if (each.state.kind, each.state.status) == (DRAIN.name, "failed"))
-    await asyncio.gather(*(check(each) for each in failed if each.hosts and not journal.superseded_by(each, every)))
+    operations = records.operations()
+    failed_drains = []
+    for operation in operations:
+        is_failed_drain = operation.state.kind == DRAIN.name and operation.state.status == "failed"
+        if is_failed_drain and operation.hosts and not journal.superseded_by(operation, operations):
+            failed_drains.append(operation)
+    await asyncio.gather(*(abort_if_uncordoned(drain) for drain in failed_drains))
 
 
 class FailedDrains(Controller):
-    """Ends the alert for such a drain without waiting for a health check."""
+    """Aborts the failed drains whose nodes have been uncordoned, so that their alerts end without a health check."""
 
     name = "failed-drains"
-    delay_s = interval_s = 30.0
+    delay_s = 30.0
+    interval_s = 30.0
 
     async def check(self) -> None:
         await abort_uncordoned(self._coordinator)

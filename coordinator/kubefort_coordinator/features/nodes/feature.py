@@ -22,8 +22,10 @@ class Nodes(Feature):
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         return await left_cordoned.problems(coordinator, hosts)
 
-    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:
-        return await blockers.await_admission(coordinator, step) if isinstance(step, hooks.PlannedDrain) else ""
+    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str | None:
+        if isinstance(step, hooks.PlannedDrain):
+            return await blockers.await_admission(coordinator, step)
+        return None
 
     async def blockers(self, coordinator: Coordinator, drain: hooks.PlannedDrain) -> Sequence[str | Loss]:
         of_cordons, of_pods = await asyncio.gather(

@@ -63,14 +63,15 @@ def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput for an invalid change, and Refused for a host that has not joined or a role label."""
     drain.require_staying(arguments.host, coordinator)
     change = arguments.change
-    labels = {key: value or "" for key, value in change.labels.items()}
-    problems = [taint.message for taint in check_labels_and_taints("", labels, change.taints)]
+    labels = {key: value or "" for key, value in change.labels.items()}  # None removes a label
+    problems = [problem.message for problem in check_labels_and_taints("", labels, change.taints)]
     if problems:
         raise InvalidInput("; ".join(problems), "write labels like disk=ssd and taints like dedicated=db:NoSchedule")
     if not labels and not change.taints and not change.untaint:
         raise InvalidInput("no label or taint was specified", "pass disk=ssd to add a label, or disk- to remove it")
-    keys = {*(taint.key for taint in change.taints), *(each.partition(":")[0] for each in change.untaint)}
-    if out_of_service.KEY in keys and coordinator.records.require_host(arguments.host).power.fence:
+    taint_keys = {taint.key for taint in change.taints}
+    taint_keys.update(removal.partition(":")[0] for removal in change.untaint)  # each is KEY or KEY:EFFECT
+    if out_of_service.KEY in taint_keys and coordinator.records.require_host(arguments.host).power.fence:
         raise Refused(
             f"cannot change the taint {out_of_service.KEY}: {arguments.host} is fenced",
             f"power on {arguments.host}; the taint is removed when the host is back",
@@ -88,9 +89,14 @@ def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
 def title(arguments: LabelArguments) -> str:
     """Return the operation's title, with labels and taints in kubectl syntax."""
     change = arguments.change
-    labels = [f"{key}-" if value is None else f"{key}={value}" for key, value in change.labels.items()]
-    taints = [f"{t.key}={t.value}:{t.effect}" if t.value else f"{t.key}:{t.effect}" for t in change.taints]
-    return f"Update node {arguments.host}: {' '.join([*labels, *taints, *(f'{name}-' for name in change.untaint)])}"
+    words = []
+    for key, value in change.labels.items():
+        words.append(f"{key}-" if value is None else f"{key}={value}")
+    for taint in change.taints:
+        key_and_value = f"{taint.key}={taint.value}" if taint.value else taint.key
+        words.append(f"{key_and_value}:{taint.effect}")
+    words += [f"{removal}-" for removal in change.untaint]
+    return f"Update node {arguments.host}: {' '.join(words)}"
 
 
 OPERATION_TYPE: OperationType[LabelArguments] = OperationType(
