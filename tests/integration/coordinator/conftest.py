@@ -78,7 +78,7 @@ async def agent(world: World, tmp_path: Path, agent_checks: Checks) -> AsyncIter
     files.write(root / "etc/kubefort/agent.yaml", f"coordinator: ['{world.fleet_address}']\n")
     agent = Agent(NOTHING, agent_checks, root)
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: not_converged(world.coordinator, "cp-1") == "")
+    await world.until(lambda: not_converged(world.coordinator, "cp-1") is None)
     yield root
     agent._stop.set()
     await within(LONG, asyncio.wait({running}))

@@ -119,7 +119,7 @@ class DrainHost(Phase):
             if member := member_of(members, host):
                 _require_removable(self.host, member.id, await member_health(etcd, members), force=self.force)
 
-    async def _drain_step(self, coordinator: Coordinator, eviction: Eviction) -> str:
+    async def _drain_step(self, coordinator: Coordinator, eviction: Eviction) -> str | None:
         """Advance the drain, and return what it waits for: a feature, the pods to go, or their volumes to detach."""
         if not self.force:
             wait = await feature.prepare(coordinator, hooks.PlannedDrain((self.host,), self.settings))

@@ -221,7 +221,8 @@ def after_boot(view: View, baseline: WorkloadBaseline) -> WorkloadBaseline:
     """Return the baseline with the restarts so far on the hosts that were booting. Those are no evidence."""
     changed: dict[str, dict[str, int] | None] = {}
     entries = 0
-    for host, restarts in reversed(baseline.changed.items()):  # if not all hosts fit, the latest are kept
+    for host in reversed(baseline.changed):  # if not all hosts fit, the latest are kept
+        restarts = baseline.changed[host]
         if restarts is None:
             pods = (pod for pod in view.pods_on(host) if digest(pod.owner) in baseline.stable)
             restarts = {pod.uid: pod.restarts for pod in pods if pod.restarts > 0}

@@ -175,7 +175,7 @@ class CheckForLosses(Phase):
         if answers.failures:
             return Wait(f"{format_names(sorted(answers.failures))} to run the checks", 2.0)
         if errors := [
-            (name, check)
+            preflight.HostCheck(name, check)
             for name, checks in answers.results.items()
             for check in checks
             if check.severity == "error" and check.name.partition("-")[0] in adopted.HOST_CHECKS

@@ -58,10 +58,10 @@ class RenewCertificates(ChangeHosts):
         time = coordinator.records.require_cluster().renew_before
         return {"renew_before": time} if host.renew_before < time else {}
 
-    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         return await host_health.stop_blocker(coordinator, host.name, "kube-apiserver")
 
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         return await host_health.keys_blocker(coordinator, name)
 
 

@@ -221,14 +221,14 @@ class ApplyKeyStep(ChangeHosts):
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         return _step_changes(coordinator, host, self.step)
 
-    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         rotation = coordinator.records.require_cluster().rotation
         serving = "etcd" if rotation and "etcd" in rotation.keys else "kube-apiserver"
         return await host_health.stop_blocker(
             coordinator, host.name, serving if host.role == CONTROL_PLANE else "kubelet"
         )
 
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         return await host_health.keys_blocker(coordinator, name)
 
 

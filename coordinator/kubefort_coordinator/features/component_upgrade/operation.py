@@ -317,11 +317,11 @@ class UpgradeComponent(ChangeHosts):
     def _is_unaffected(self, coordinator: Coordinator, name: str) -> bool:
         return self.component == "containerd" and not runtimes.is_affected(coordinator, name, self.version)
 
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(name))
         return await stability_blocker(coordinator, name, version)
 
-    async def finish(self, coordinator: Coordinator, name: str) -> str:
+    async def finish(self, coordinator: Coordinator, name: str) -> str | None:
         return await return_to_service(coordinator, name)
 
     def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str:
@@ -342,10 +342,10 @@ class UpgradeComponent(ChangeHosts):
         old = bundle if is_override(self.component, self.version) else "VERSION"
         return f"to roll every host back, run `kfctl upgrade apply --component {self.component} {old}`"
 
-    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         coordinator.hosts.require_unpaused(host.name)
         if self._is_unaffected(coordinator, host.name):
-            return ""
+            return None
         if self.component == "etcd":
             return await host_health.stop_blocker(coordinator, host.name, "etcd")
         if not host.containerd:

@@ -307,8 +307,8 @@ class RebootNodes(BatchPhase):
         status = _status(coordinator, name)
         if wait or status is None or status.reboot_required is None:
             return self._limited(coordinator, name, wait or f"the agent on {name} to report")
-        if wait := await return_to_service(coordinator, name):
-            return wait
+        if uncordon_wait := await return_to_service(coordinator, name):
+            return uncordon_wait
         unresolved = tuple(each for each in status.reboot_required if state.boot_id or each in state.unresolved)
         return _save(coordinator, name, replace(state, step="done", unresolved=unresolved, ended=coordinator.clock()))
 

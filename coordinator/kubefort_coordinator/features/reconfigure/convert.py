@@ -187,7 +187,7 @@ class Convert(ChangeHosts):
                 return blocker
         return ""
 
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         return next(
             filter(
                 None, [await host_health.started_blocker(coordinator, name, component) for component in self.components]
@@ -247,7 +247,7 @@ class ConvertProxy(Convert):
         coordinator.hosts.require_unpaused(host.name)
         return await self._pod(coordinator, host.name, wanted=True) if self.to == "static-pod" else ""
 
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         return host_health.settled_blocker(coordinator, name)
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:

@@ -88,10 +88,10 @@ class RestartWithSettings(_ChangeSettings):
             "settings": {**host.settings, name: self.settings},
         }
 
-    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         return await host_health.stop_blocker(coordinator, host.name, self.component)
 
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         return await host_health.started_blocker(coordinator, name, self.component)
 
 

@@ -259,7 +259,7 @@ class CheckAddresses(_EndpointPhase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         new = requested(coordinator, self.arguments)
-        found = list[preflight.Found]()
+        found: list[preflight.HostCheck] = []
         record = coordinator.records.require_cluster()
         planes = coordinator.hosts.control_planes()
         if away := [host.name for host in planes if not coordinator.sessions.session(host.name).connections]:
@@ -477,10 +477,10 @@ class StopOldEndpoint(_EndpointPhase):
 def _wait_for_hosts(coordinator: Coordinator, names: Iterable[str], *, virtual_ip: bool = False) -> Outcome:
     """Wait until the hosts have converged and are healthy. A disconnected worker catches up when it reconnects."""
 
-    def waited_for(name: str) -> str:
+    def waited_for(name: str) -> str | None:
         disconnected = coordinator.sessions.session(name).connections <= 0
         if disconnected and coordinator.records.require_host(name).role != CONTROL_PLANE:
-            return ""
+            return None
         return host_health.settled_blocker(coordinator, name)
 
     waits = [waited_for(name) for name in names]

@@ -186,7 +186,7 @@ class InstallPackages(BatchPhase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         return wait_for_all([self._upgrade_host(coordinator, name) for name in self.hosts])
 
-    def _upgrade_host(self, coordinator: Coordinator, name: str) -> str:
+    def _upgrade_host(self, coordinator: Coordinator, name: str) -> str | None:
         host = coordinator.records.require_host(name)
         wait = host_health.health_blocker(coordinator, name)
         if host.self_upgrade_error:

@@ -41,7 +41,7 @@ class SetPool(Phase):
         old = coordinator.records.require_cluster().cluster.service_load_balancer
         new = self.arguments.pool
         known = old.all_pools if old else ()
-        found = list[preflight.Found]()
+        found: list[preflight.HostCheck] = []
         if new and (added := tuple(pool for pool in new.all_pools if pool.mode == "layer2" and pool not in known)):
             asked = replace(new, addresses=(), pools=added)
             names = (host.name for host in coordinator.hosts.members())

@@ -154,16 +154,16 @@ class UpgradeNodes(ChangeVersion):
         coordinator.hosts.require_unpaused(host.name)
         return ""
 
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         if coordinator.hosts.has_version(name, self.version):
-            return ""
+            return None
         # After a revert, the host is no longer switched, and the old processes may still run and hold their leases.
         if name in self.leases and has_switched(coordinator, name):
             has_converged = not host_health.not_converged(coordinator, name)
             await self.leases[name].release(coordinator, replaced=has_converged)
         return await host_health.node_blocker(coordinator, name, version_in_spec(coordinator, name))
 
-    async def finish(self, coordinator: Coordinator, name: str) -> str:
+    async def finish(self, coordinator: Coordinator, name: str) -> str | None:
         if not coordinator.hosts.has_version(name, self.version):
             await self.label_node(coordinator, name)
             coordinator.publisher.update_host(name, node_upgrade=NodeUpgradeState(self.version, "node", done=True))

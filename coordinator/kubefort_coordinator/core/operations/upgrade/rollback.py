@@ -231,14 +231,14 @@ class RollBackNodes(ChangeVersion):
         coordinator.hosts.require_unpaused(host.name)
         return ""
 
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         return await host_health.node_blocker(coordinator, name, self.version)
 
-    async def finish(self, coordinator: Coordinator, name: str) -> str:
+    async def finish(self, coordinator: Coordinator, name: str) -> str | None:
         await self.label_node(coordinator, name)
         return await return_to_service(coordinator, name)
 
-    async def _drain(self, coordinator: Coordinator, name: str) -> str:
+    async def _drain(self, coordinator: Coordinator, name: str) -> str | None:
         """Drain the host if that is possible, and return what to wait for."""
         if not coordinator.publisher.spec(name).is_control_plane:
             return await drain_host(coordinator, name, self.settings)
@@ -248,5 +248,5 @@ class RollBackNodes(ChangeVersion):
 
         # The kubelet would not see evictions while its own API server is down. Only prepare to stop the etcd member.
         if len(coordinator.hosts.control_planes()) == 1:
-            return ""
+            return None
         return await etcd_members.prepare_stop(coordinator, coordinator.records.require_host(name))

@@ -136,7 +136,9 @@ async def _check(coordinator: Coordinator, worked: Mapping[str, tuple[Step, ...]
     return next(filter(None, waits), "")
 
 
-async def _settle(coordinator: Coordinator, name: str, needed: tuple[Step, ...], result: NodeCheckResult | None) -> str:
+async def _settle(
+    coordinator: Coordinator, name: str, needed: tuple[Step, ...], result: NodeCheckResult | None
+) -> str | None:
     fault = result.broken(needed) if result else None
     if not needed or (result and not fault):
         return await cordon.release_in_rollout(coordinator, name)

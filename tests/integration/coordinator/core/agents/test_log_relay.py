@@ -88,7 +88,7 @@ async def test_stalled_reader_blocks_only_its_own_log(
             assert before < 4000  # gRPC's windows grow with a busy machine's delays; 408 were seen
             for number in range(5):
                 coordinator.publisher.update_host("cp-1", labels={"round": f"{before}-{number}"})
-                await world.until(lambda: not_converged(coordinator, "cp-1") == "")
+                await world.until(lambda: not_converged(coordinator, "cp-1") is None)
         assert not endless.closed.is_set()
         for _ in range(before + 100):
             await anext(chunks)
@@ -136,7 +136,7 @@ async def test_agent_disconnect_during_log_is_reported(world: World) -> None:
     host = world.host("cp-1")
     await host.enrol(await world.token("control-plane"))
     host.start()
-    await world.until(lambda: not_converged(world.coordinator, "cp-1") == "")
+    await world.until(lambda: not_converged(world.coordinator, "cp-1") is None)
     line = document.encode((LogLine(1.0, "a line"),))
 
     async def half() -> None:

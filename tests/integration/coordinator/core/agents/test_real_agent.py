@@ -44,10 +44,10 @@ async def test_agent_of_reset_host_deletes_its_credentials_and_exits(world: Worl
     files.write(root / "usr/share/kubefort/agent.yaml", "# as installed\n")
     agent, coordinator = await joined(world, root), world.coordinator
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: not_converged(coordinator, "w-1") == "")
+    await world.until(lambda: not_converged(coordinator, "w-1") is None)
     assert (root / "var/lib/kubefort/spec.json").exists()
     coordinator.publisher.update_host("w-1", stage="absent")
-    await world.until(lambda: not_converged(coordinator, "w-1") == "")
+    await world.until(lambda: not_converged(coordinator, "w-1") is None)
     assert not running.done()
     await DeleteHost("w-1").run(coordinator)
     await asyncio.wait_for(running, LONG)
@@ -63,7 +63,7 @@ async def test_agent_renews_its_certificate_before_expiry(world: World, tmp_path
     assert 0 < lifetime_remaining(certificate) < RENEW_BELOW
     running = asyncio.create_task(agent.run())
     await world.until(lambda: lifetime_remaining(certificate) > 0.99)
-    await world.until(lambda: not_converged(coordinator, "w-1") == "" and coordinator.sessions.connected_count == 1)
+    await world.until(lambda: not_converged(coordinator, "w-1") is None and coordinator.sessions.connected_count == 1)
     assert coordinator.records.require_host("w-1").certificate_not_after > coordinator.clock() + 300 * 86400
     agent._stop.set()
     await asyncio.wait_for(running, LONG)
@@ -81,7 +81,7 @@ async def test_agent_with_expired_certificate_shows_command_and_accepts_a_new_on
     assert "`kfctl node readmit " in agent._status_line()
     await host.enrol(await world.token("worker", host=host.name))
     host.identity.save(place)
-    await world.until(lambda: not_converged(coordinator, "w-1") == "")
+    await world.until(lambda: not_converged(coordinator, "w-1") is None)
     assert "expired" not in agent._status_line()
     agent._stop.set()
     await asyncio.wait_for(running, LONG)
@@ -90,7 +90,7 @@ async def test_agent_with_expired_certificate_shows_command_and_accepts_a_new_on
 async def test_refused_agent_keeps_its_credentials_unless_host_was_reset(world: World, tmp_path: Path) -> None:
     agent, coordinator = await joined(world, tmp_path), world.coordinator
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: not_converged(coordinator, "w-1") == "")
+    await world.until(lambda: not_converged(coordinator, "w-1") is None)
     decide, was_refused = agent._link._refused, asyncio.Event()
 
     def refused() -> None:

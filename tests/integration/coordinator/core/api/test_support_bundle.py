@@ -68,7 +68,7 @@ async def site(world: World, agent: Path, tmp_path: Path, monkeypatch: pytest.Mo
     )
     with coordinator.publisher.transaction():
         records.put_cluster(msgspec.structs.replace(record, cluster=cluster))
-    await world.until(lambda: not_converged(coordinator, "cp-1") == "")
+    await world.until(lambda: not_converged(coordinator, "cp-1") is None)
     coordinator.pki.ensure_cluster_keys("ECDSA-P256")
     coordinator.pki.store_file(f"{s['registry']}\n".encode())
     bmc = Bmc("ipmi://127.0.0.1:9", "admin", coordinator.pki.store_file(f"{s['bmc']}\n".encode()))

@@ -108,7 +108,7 @@ async def test_operations_that_do_not_need_the_paused_agent_succeed(running: Run
     for name in ("cp-2", "w-1"):
         await pause(running, name, 600.0)
     coordinator = running.world.coordinator
-    assert host_health.other_control_plane_blocker(coordinator, "cp-1") == ""
+    assert host_health.other_control_plane_blocker(coordinator, "cp-1") is None
     assert (await running.end((await running.start("drain", NodeArguments("w-1"))).id)).status == "succeeded"
     assert (await running.end((await running.start("reset", ResetArguments("w-1"))).id)).status == "succeeded"
     assert coordinator.records.host("w-1") is None

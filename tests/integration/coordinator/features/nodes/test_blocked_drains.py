@@ -103,7 +103,7 @@ async def test_a_drain_waits_for_the_webhook_and_checks_again_between_evictions(
 async def test_only_maintenance_needs_the_pods_of_daemonsets(running: Running) -> None:
     running.fakes.kubernetes.pods.append(pod("proxy", "cp-1", "DaemonSet"))
     assert DEAD.message in (await upgrade(running, options(HOSTS, drain=AT_ONCE))).error
-    assert await blockers.await_admission(running.world.coordinator, hooks.PlannedDrain(("cp-1",), AT_ONCE)) == ""
+    assert await blockers.await_admission(running.world.coordinator, hooks.PlannedDrain(("cp-1",), AT_ONCE)) is None
 
 
 @pytest.mark.parametrize("case", ["forced removal", "flag", "dead node", "rollback"])

@@ -91,7 +91,7 @@ async def test_a_removal_names_the_host_paths_that_its_pods_claim(running: Runni
 
 
 async def test_only_the_volumes_of_evicted_pods_are_awaited(running: Running, api: KubernetesClient) -> None:
-    async def wait(settings: DrainSettings = DrainSettings()) -> str:  # noqa: B008
+    async def wait(settings: DrainSettings = DrainSettings()) -> str | None:  # noqa: B008
         return await await_volumes(running.world.coordinator, "w-1", settings)
 
     await volume(api, "logs", csi={"driver": DRIVER, "volumeHandle": "disk-2"})
@@ -106,16 +106,16 @@ async def test_only_the_volumes_of_evicted_pods_are_awaited(running: Running, ap
     await api.patch_node("w-2", {"spec": {"taints": None}})
 
     await report(api, "Unknown", "disk-1", "disk-2")
-    assert await wait() == "", "a dead host unmounts nothing"
+    assert await wait() is None, "a dead host unmounts nothing"
     await report(api, "True", "disk-1", "disk-2")
     assert await wait() == "volume data to be detached from w-1"
-    assert await wait(DrainSettings(0.0, "ignore")) == ""
+    assert await wait(DrainSettings(0.0, "ignore")) is None
     with pytest.raises(KubefortError, match="volume data"):
         await wait(DrainSettings(0.0))
     await api.delete_node("w-2")  # the driver's controller has no node, so only the kubelet can make progress
     assert await wait() == f"volume kubernetes.io/csi/{DRIVER}^disk-1 to be detached from w-1"
     await report(api, "True", "disk-2")
-    assert await wait() == ""
+    assert await wait() is None
 
 
 async def test_the_api_accepts_the_changes_of_the_lived_in_cluster(api: KubernetesClient) -> None:

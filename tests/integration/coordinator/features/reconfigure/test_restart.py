@@ -30,7 +30,7 @@ async def test_restart_is_rolling_and_repeatable(running: Running) -> None:
 
     def spy(name: str, **changes: Any) -> None:
         if "restarts" in changes:
-            assert all(not_converged(coordinator, other) == "" for other in CONTROL_PLANES)
+            assert all(not_converged(coordinator, other) is None for other in CONTROL_PLANES)
             order.append(name)
         update(name, **changes)
 

@@ -160,7 +160,7 @@ async def test_one_coordinator_runs_until_the_operators_are_confirmed(cluster: R
     before = replication.blocker(coordinator)
     OPERATION_TYPES["store"].admission.check(StoreArguments("etcd"), coordinator)
     coordinator.publisher.update_cluster(operators_unconfirmed=True)
-    assert replication.blocker(coordinator) not in ("", before)
+    assert replication.blocker(coordinator) not in (None, before)
     with pytest.raises(Refused):
         OPERATION_TYPES["store"].admission.check(StoreArguments("etcd"), coordinator)
 

@@ -15,12 +15,12 @@ async def test_waiting_for_a_paused_host_fails_after_the_grace_period(fleet: Fle
     coordinator = fleet.coordinator
     fleet.deaf.add("cp2")
     coordinator.publisher.update_host("cp2", paused_until=fleet.now + 600)
-    assert "cp2 to apply generation" in not_converged(coordinator, "cp2")
+    assert "cp2 to apply generation" in (not_converged(coordinator, "cp2") or "")
     fleet.passed += 11
     with pytest.raises(Refused, match="cp2: paused until 2027-01-15 08:10 UTC"):
         not_converged(coordinator, "cp2")
     fleet.now += 601
-    assert "cp2 to apply generation" in not_converged(coordinator, "cp2")
+    assert "cp2 to apply generation" in (not_converged(coordinator, "cp2") or "")
 
 
 async def test_paused_host_does_not_get_the_vip_and_blocks_key_rotation(fleet: Fleet) -> None:

@@ -31,7 +31,7 @@ def pod(name: str, second: int, line: str = "exiting") -> Condition:
 def verdict(reports: Reports, seconds: int) -> tuple[int, str] | None:
     """Return the first second at which the host counts as failed, and the first word of the reason."""
     watch = StartupWatch()
-    found = ((now, watch.failure(reports(now), "the node", now)) for now in range(0, seconds, 10))
+    found = ((now, watch.observe(reports(now), "the node", now)) for now in range(0, seconds, 10))
     return next(((now, failure.split()[0]) for now, failure in found if failure), None)
 
 

@@ -54,7 +54,7 @@ async def test_leadership_moves_to_the_virtual_ip_holder(tmp_path: Path, monkeyp
     try:
         coordinator: Any = fleet.coordinator
         coordinator.etcd = lambda *_: etcd
-        assert await etcd_members.prepare_stop(coordinator, coordinator.records.require_host("cp1")) == ""
+        assert await etcd_members.prepare_stop(coordinator, coordinator.records.require_host("cp1")) is None
         assert etcd.moves == [3]
     finally:
         await fleet.close()

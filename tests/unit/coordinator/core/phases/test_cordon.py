@@ -22,7 +22,7 @@ WEB: dict[str, Any] = {
 }
 
 
-async def evict_pods(fleet: Fleet, settings: DrainSettings) -> str:
+async def evict_pods(fleet: Fleet, settings: DrainSettings) -> str | None:
     """Make the next attempt to drain w1."""
     fleet.passed += RETRY_S
     return await Eviction(fleet.coordinator, "w1", settings).step()
@@ -66,7 +66,7 @@ async def blocked(tmp_path: Path) -> AsyncIterator[tuple[Fleet, FakeKubernetes]]
     await fleet.close()
 
 
-async def drain_for_a_minute(fleet: Fleet, settings: DrainSettings) -> str:
+async def drain_for_a_minute(fleet: Fleet, settings: DrainSettings) -> str | None:
     for _ in range(12):
         fleet.passed += 5
         if not (wait := await vacate(fleet.coordinator, "w1", settings)):

@@ -126,7 +126,7 @@ async def test_ignored_checks_are_skipped(fleet: Fleet, api: Api) -> None:
 )
 def test_tolerated_error_ratio(failed: int, failing: float, fine: bool) -> None:
     now, then = {"cp1": Requests(1500, failed)}, {"cp1": Requests(500, 0)}
-    assert (health_gates.errors_blocker(now, then, HealthBaseline(error_ratio=failing)) == "") is fine
+    assert (health_gates.errors_blocker(now, then, HealthBaseline(error_ratio=failing)) is None) is fine
 
 
 def test_every_condition_can_be_ignored_by_name() -> None:
@@ -160,9 +160,9 @@ async def test_between_two_lists_the_gate_reads_a_node_whose_agent_has_gone(flee
     coordinator.publisher.update_host("w1", joined=True)
     fleet.deaf = {"w1"}
     coordinator.node_sample.listed(5000, 0.0)
-    assert await health_gates.nodes_blocker(coordinator, HealthBaseline()) == ""
+    assert await health_gates.nodes_blocker(coordinator, HealthBaseline()) is None
     coordinator.sessions.disconnected("w1")
-    assert "w1" in await health_gates.nodes_blocker(coordinator, HealthBaseline())
+    assert "w1" in (await health_gates.nodes_blocker(coordinator, HealthBaseline()) or "")
     assert api.listed == 0
 
 

@@ -36,8 +36,8 @@ def nodes(text: str) -> dict[str, DnsCandidateNode]:
 )
 def test_a_pod_moves_only_to_a_free_host_or_rack(cluster: str, placed: str, moved_from: str) -> None:
     pods = {f"pod-{number}": node for number, node in enumerate(placed.split())}
-    assert pods.get(dns_placement.to_move(SPREAD, pods, nodes(cluster)), "") == moved_from
-    assert dns_placement.to_move({}, pods, nodes(cluster)) == "", "the owner has removed the anti-affinity"
+    assert pods.get(dns_placement.to_move(SPREAD, pods, nodes(cluster)) or "", "") == moved_from
+    assert dns_placement.to_move({}, pods, nodes(cluster)) is None, "the owner has removed the anti-affinity"
 
 
 def required(operator: str) -> dict[str, Any]:

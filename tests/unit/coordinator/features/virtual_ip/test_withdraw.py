@@ -45,7 +45,7 @@ async def test_a_host_withdraws_only_while_another_one_announces(anycast: Fleet)
     async def waits(name: str) -> bool:
         return isinstance(await HandOverVirtualIP(name).run(anycast.coordinator), Wait)
 
-    assert vip.not_serving(anycast.coordinator) == ""
+    assert vip.not_serving(anycast.coordinator) is None
     report(anycast, "cp2", session=False)
     report(anycast, "cp3", preference="reduced")
     assert (await waits("cp1"), leaving(anycast)) == (True, [])
@@ -92,6 +92,6 @@ async def test_a_layer_2_address_is_refused_at_once_for_hosts_on_several_subnets
 
 async def test_a_join_waits_for_an_announcement_only_if_there_is_none(anycast: Fleet) -> None:
     for name in HOSTS:
-        assert vip.unannounced(anycast.coordinator) == ""
+        assert vip.unannounced(anycast.coordinator) is None
         report(anycast, name, session=False)
-    assert "cp1" in vip.unannounced(anycast.coordinator)
+    assert "cp1" in (vip.unannounced(anycast.coordinator) or "")

@@ -47,7 +47,7 @@ async def test_lagging_etcd_member_must_catch_up(running: Running, monkeypatch: 
         await host_health.etcd_blocker(running.world.coordinator, "cp-2")
         == "etcd on cp-2 to catch up (900 entries behind)"
     )
-    assert await host_health.etcd_blocker(running.world.coordinator, "cp-3") == ""
+    assert await host_health.etcd_blocker(running.world.coordinator, "cp-3") is None
 
 
 async def test_plan_shows_host_warnings(running: Running) -> None:

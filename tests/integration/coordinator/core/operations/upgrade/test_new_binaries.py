@@ -466,7 +466,7 @@ async def test_member_is_asked_at_its_host_and_a_differing_list_is_a_finding(
     etcd.members_[3] = dataclasses.replace(etcd.members_[3], **listed)
     etcd.sick.add("https://192.0.2.99:2379")
     monkeypatch.setattr(coordinator, "etcd", lambda *hosts: own_view if [h.name for h in hosts] == ["cp-3"] else etcd)
-    assert await host_health.etcd_blocker(coordinator, "cp-3") == ""
+    assert await host_health.etcd_blocker(coordinator, "cp-3") is None
     assert (await upgrade(running, options(PLANES))).status == "succeeded"
     (problem,) = await EtcdRepair().findings(coordinator, PLANES)
     assert (problem.reason, problem.hosts) == ("EtcdMemberListDiffers", ("cp-3",))

@@ -43,7 +43,7 @@ class Empty:
 async def test_only_the_leader_transfers_leadership(fleet: Fleet, leader: int, moves: list[int]) -> None:
     etcd, coordinator = Etcd(leader), fleet.coordinator
     coordinator.etcd = lambda *_: etcd  # type: ignore[method-assign,assignment]
-    assert await membership.prepare_stop(coordinator, coordinator.records.require_host("cp1")) == ""
+    assert await membership.prepare_stop(coordinator, coordinator.records.require_host("cp1")) is None
     assert etcd.moves == moves
 
 
@@ -71,7 +71,7 @@ async def test_an_upgraded_node_is_awaited_until_it_is_ready(fleet: Fleet, monke
         await kubelet_blocker(fleet.coordinator, "w1", NEW) == "node w1 to be Ready (the node w1 is not Ready: no CNI)"
     )
     ready["status"] = "True"
-    assert await kubelet_blocker(fleet.coordinator, "w1", NEW) == ""
+    assert await kubelet_blocker(fleet.coordinator, "w1", NEW) is None
 
 
 async def test_minimum_healthy_time_ignores_clock_changes(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,7 +83,7 @@ async def test_minimum_healthy_time_ignores_clock_changes(fleet: Fleet, monkeypa
         fleet.now += change
         assert await stability_blocker(fleet.coordinator, "w1", NEW) == "w1 to stay healthy"
     fleet.passed += 3
-    assert await stability_blocker(fleet.coordinator, "w1", NEW) == ""
+    assert await stability_blocker(fleet.coordinator, "w1", NEW) is None
 
 
 @pytest.mark.parametrize(
