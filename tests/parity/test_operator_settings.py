@@ -21,7 +21,7 @@ from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.system.paths import MANIFESTS
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Context
-from kubefort_agent.core.resources.static_pod import essence
+from kubefort_agent.core.resources.static_pod import canonical_manifest
 from kubefort_agent.core.runmodes.static_pod import manifest
 from kubefort_agent.system.facts import HostFacts
 
@@ -93,7 +93,7 @@ def test_adopted_pods_equal_kubeadms(case: str, in_config_map: bool, tmp_path: P
         pods: list[Any] = [manifest(component(name, context), context), theirs.document(MANIFESTS / f"{name}.yaml")]
         for pod in pods:
             del pod["spec"]["containers"][0]["image"]
-        ours, kubeadms = (yaml.safe_load(essence(yaml.safe_dump(pod).encode())) for pod in pods)
+        ours, kubeadms = (yaml.safe_load(canonical_manifest(yaml.safe_dump(pod).encode())) for pod in pods)
         if case == "volume-same-name" and not in_config_map and name == "kube-apiserver":
             ours, kubeadms = (each["spec"]["containers"] for each in (ours, kubeadms))  # the volume's type differs
         assert ours == kubeadms

@@ -135,7 +135,7 @@ def _cni_plugins(spec: NodeSpec, installed: InstalledParts) -> Sequence[Artifact
 def _for_bundled_containerd(resource: Resource, spec: NodeSpec) -> Resource:
     """Adapt containerd's configuration or unit to the bundle's containerd. Return any other resource unchanged."""
     if isinstance(resource, ContainerdConfig):
-        return replace(resource, bundled=version_of("containerd", spec.artifacts))
+        return replace(resource, bundled_version=version_of("containerd", spec.artifacts))
     if isinstance(resource, Unit) and resource.name == UNIT:
         return _bundled_unit(resource, spec)
     return resource

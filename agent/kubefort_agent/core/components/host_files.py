@@ -19,6 +19,7 @@ from kubefort.system.paths import CONFIG, KUBELET
 
 from kubefort_agent.core.components.component import Component, Context, Mount
 from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.containerd_merge import MirrorLogin
 from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.host_files import Insert, OperatorFile, RegistryLogin
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
@@ -76,15 +77,15 @@ def _registries(cluster: Cluster, directory: Path) -> Iterator[Resource]:
             yield RegistryLogin(LOGINS, login_name, _basic_login(registry))
 
 
-def mirror_logins(cluster: Cluster) -> tuple[tuple[str, str, str], ...]:
-    """Return (host, user name, file with the password) for each mirror that has credentials."""
+def mirror_logins(cluster: Cluster) -> tuple[MirrorLogin, ...]:
+    """Return the login of each mirror that has credentials."""
     mirrors: dict[str, Registry] = {}
     for name in cluster.registries:
         mirrors.update(host_files.mirror_logins(cluster, name))
     logins = []
     for host, mirror in mirrors.items():
         password_file = CACHE_DIRECTORY / host_files.secret_name(mirror.password_file)
-        logins.append((host, mirror.username, str(password_file)))
+        logins.append(MirrorLogin(host, mirror.username, str(password_file)))
     return tuple(logins)
 
 

@@ -161,7 +161,7 @@ def kubelet(context: Context) -> tuple[Resource, ...]:
     resources += [
         File(FLAGS_FILE, flags_file, unit=UNIT),
         File(KUBEADM_DROP_IN, b"", mode, unit=UNIT),
-        KubeletStateFiles(chosen.get("cpuManagerPolicy") or "", chosen.get("memoryManagerPolicy") or ""),
+        KubeletStateFiles(chosen.get("cpuManagerPolicy"), chosen.get("memoryManagerPolicy")),
         KubeletUnit(
             UNIT,
             unit(context),

@@ -99,7 +99,7 @@ def _is_installed_by_upgrade(spec: NodeSpec, artifact: Artifact) -> bool:
 def _binary_test(spec: NodeSpec, smoke_test: SmokeTestSpec, artifact: Artifact, future: Context) -> Iterator[Resource]:
     """Yield the binary, unless it is installed, and its test. `future` describes the host after the upgrade."""
     flags = _flags(future, artifact.name)
-    unit = kubelet.unit(future) if artifact.name == "kubelet" else ""
+    unit = kubelet.unit(future) if artifact.name == "kubelet" else None
     if spec.upgrade is not None and artifact.kind in ("binary", "runtime") and _is_installed_by_upgrade(spec, artifact):
         binary = Binary(artifact, spec.upgrade.version)
     else:

@@ -53,7 +53,7 @@ class Resource(ABC):
 
     @abstractmethod
     async def diff(self, host: Host) -> tuple[str, ...]:
-        """Return readable lines that describe how the host differs, or nothing if it is in sync. Changes nothing."""
+        """Return lines that describe how the host differs, or an empty tuple if it is in sync. Changes nothing."""
 
     def diff_reason(self, host: Host) -> str:
         """Return the reason to report with the first line of a non-empty diff (see kubefort.model.hosts.reasons)."""

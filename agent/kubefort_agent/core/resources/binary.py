@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import shutil
 from dataclasses import dataclass, field
@@ -32,6 +31,9 @@ artifact stays cached (60 MB for kubelet) so that they can be repaired while the
 BOOTING_S = 60.0
 """For this long after boot, tools of the right size are not hashed (200 MB in total). The control plane needs the
 disk, and pods need their routes, which are applied later in the same pass."""
+
+_INIT_PID = 1
+_COPY_CHUNK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -66,36 +68,46 @@ class Binary(Resource):
         return await host.cached_check(self.key, token, lambda: self._check(host.path(self.path)))
 
     def _can_defer_check(self, host: Host) -> bool:
-        with contextlib.suppress(OSError):
-            if self.artifact.name in TOOLS and self.key not in host.check_cache:
-                booting = processes.age(1, host.root) < BOOTING_S
-                return booting and host.path(self.path).stat().st_size == self.artifact.size
-        return False
+        """Return whether this is a tool that need not be hashed yet, because the host is booting. See BOOTING_S."""
+        if self.artifact.name not in TOOLS or self.key in host.check_cache:
+            return False
+        try:
+            is_booting = processes.age(_INIT_PID, host.root) < BOOTING_S
+            return is_booting and host.path(self.path).stat().st_size == self.artifact.size
+        except OSError:
+            return False
 
     async def _check(self, local: Path) -> tuple[str, ...]:
         if not local.exists():
             return (f"{self.path}: is missing",)
-        found = await asyncio.to_thread(sha256, local)
-        if found != self.artifact.sha256:
-            return (f"{self.path}: sha256 is {found}, expected {self.artifact.sha256}",)
+        digest = await asyncio.to_thread(sha256, local)
+        if digest != self.artifact.sha256:
+            return (f"{self.path}: sha256 is {digest}, expected {self.artifact.sha256}",)
         return () if os.access(local, os.X_OK) else (f"{self.path}: is not executable",)
 
     async def apply(self, host: Host) -> None:
-        source = await host.source.artifact(self.artifact)
-        is_tool = self.artifact.name in TOOLS  # a cached file that stays must not share later damage to the binary
-        if not (is_tool and await asyncio.to_thread(_link, source, host.path(self.path))):
-            await asyncio.to_thread(install, source, host.path(self.path))
-        if is_tool:
+        cached_file = await host.source.artifact(self.artifact)
+        target = host.path(self.path)
+        if self.artifact.name in TOOLS:
+            is_linked = await asyncio.to_thread(_install_by_hard_link, cached_file, target)
+            if not is_linked:
+                await asyncio.to_thread(install, cached_file, target)
             host.source.forget(self.artifact)
+        else:
+            # The cached file stays for repairs. As a hard link, it would share any later damage to the binary.
+            await asyncio.to_thread(install, cached_file, target)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return RestoreFile(str(self.path)), RestoreFile(str(ARTIFACTS / self.artifact.sha256))
 
 
-def _link(source: Path, local: Path) -> bool:
-    """Like `install`, without writing the data again. Return False if that fails, as it does across file systems."""
-    files.make_directory(local.parent)
-    temporary = local.with_name(f".{local.name}.tmp")
+def _install_by_hard_link(source: Path, target: Path) -> bool:
+    """Atomically make `target` an executable hard link to `source`, which avoids writing the data again.
+
+    Return False if the link cannot be created, as happens across file systems.
+    """
+    files.make_directory(target.parent)
+    temporary = target.with_name(f".{target.name}.tmp")
     temporary.unlink(missing_ok=True)
     try:
         os.link(source, temporary)
@@ -105,25 +117,25 @@ def _link(source: Path, local: Path) -> bool:
         with temporary.open("rb") as file:
             os.fchmod(file.fileno(), 0o755)
             os.fsync(file.fileno())
-        os.replace(temporary, local)
+        os.replace(temporary, target)
     finally:
         temporary.unlink(missing_ok=True)  # a rename leaves it if both names are the same file
-    files.sync_directory(local.parent)
+    files.sync_directory(target.parent)
     return True
 
 
-def install(source: Path, local: Path) -> None:
+def install(source: Path, target: Path) -> None:
     """Copy the file atomically and durably, in chunks. A running process keeps its old binary."""
-    files.make_directory(local.parent)
-    temporary = local.with_name(f".{local.name}.tmp")
+    files.make_directory(target.parent)
+    temporary = target.with_name(f".{target.name}.tmp")
     try:
         with source.open("rb") as reader, files.open_large(temporary) as writer:
-            shutil.copyfileobj(reader, writer, 1 << 20)
+            shutil.copyfileobj(reader, writer, _COPY_CHUNK_BYTES)
             os.fchmod(writer.fileno(), 0o755)
             writer.flush()
             os.fsync(writer.fileno())
-        os.replace(temporary, local)
+        os.replace(temporary, target)
     except BaseException:  # do not leave a partial file on a full disk
         temporary.unlink(missing_ok=True)
         raise
-    files.sync_directory(local.parent)
+    files.sync_directory(target.parent)

@@ -14,7 +14,7 @@ from kubefort.system.paths import ARTIFACTS
 from kubefort_agent.core.resources import containerd_data
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.binary import install
-from kubefort_agent.core.resources.file import before
+from kubefort_agent.core.resources.file import restore_step
 from kubefort_agent.core.resources.undo import RemoveCniPlugin, RemoveContainerdData, RemoveContainerdUnit, Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile, RestoreLink
 from kubefort_agent.core.resources.unit import Unit
@@ -54,10 +54,16 @@ class ContainerdUnit(Unit):
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         state = await host.systemd.show(self.name)
-        local = host.path(self.path)
-        original = RestoreLink(str(self.path), os.readlink(local)) if local.is_symlink() else before(host, self.path)
+        unit_file = host.path(self.path)
+        original: RestoreFile | RestoreLink
+        if unit_file.is_symlink():
+            original = RestoreLink(str(self.path), os.readlink(unit_file))
+        else:
+            original = restore_step(host, self.path)
         # If the host gets a containerd package later, its unit stays enabled and running, as its installation intended.
-        return (RemoveContainerdUnit(original, state.enabled or not state.exists, state.running or not state.exists),)
+        leave_enabled = state.enabled or not state.exists
+        leave_running = state.running or not state.exists
+        return (RemoveContainerdUnit(original, enabled=leave_enabled, running=leave_running),)
 
 
 @dataclass(frozen=True)
@@ -90,31 +96,39 @@ class CniPlugin(Resource):
         return await host.cached_check(self.key, token, lambda: self._check(host))
 
     async def _check(self, host: Host) -> tuple[str, ...]:
-        local = host.path(self.path)
-        if not os.path.lexists(local):
+        """Return how the plugin differs. A file that the agent did not write always counts as in sync."""
+        plugin = host.path(self.path)
+        if not os.path.lexists(plugin):
             return (f"{self.path}: is missing",)
-        written = self._written(host)
-        if not written or local.is_symlink() or (found := await asyncio.to_thread(files.sha256, local)) not in written:
+        written_digests = self._written_digests(host)
+        if not written_digests or plugin.is_symlink():
             return ()
-        if found != self.artifact.sha256:
+        digest = await asyncio.to_thread(files.sha256, plugin)
+        if digest not in written_digests:
+            return ()
+        if digest != self.artifact.sha256:
             return (f"{self.path}: is from another bundle, expected version {self.artifact.version}",)
-        return () if os.access(local, os.X_OK) else (f"{self.path}: is not executable",)
+        if not os.access(plugin, os.X_OK):
+            return (f"{self.path}: is not executable",)
+        return ()
 
     async def apply(self, host: Host) -> None:
         source = await host.source.artifact(self.artifact)
         if await self._check(host):  # an add-on may have written the file during the download
-            files.write(host.path(self.record), "\n".join(sorted({*self._written(host), self.artifact.sha256})))
+            digests = {*self._written_digests(host), self.artifact.sha256}
+            files.write(host.path(self.record), "\n".join(sorted(digests)))
             await asyncio.to_thread(install, source, host.path(self.path))
 
-    def _written(self, host: Host) -> list[str]:
+    def _written_digests(self, host: Host) -> list[str]:
+        """Return the SHA-256 of each version of the plugin that the agent has written."""
         record = host.path(self.record)
         return record.read_text().split() if record.exists() else []
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        created = tuple(str(parent) for parent in self.path.parents if not host.path(parent).exists())
+        missing_directories = tuple(str(parent) for parent in self.path.parents if not host.path(parent).exists())
         return (
             RemoveCniPlugin(str(self.path), str(self.record)),
-            RestoreFile(str(self.record), created=(str(CNI_RECORDS), *created)),
+            RestoreFile(str(self.record), created=(str(CNI_RECORDS), *missing_directories)),
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import stat
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +12,7 @@ from kubefort.kubeadm.certificates import CA_FILES, Certificate
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import before
+from kubefort_agent.core.resources.file import restore_step
 from kubefort_agent.core.resources.pair import check_period, stored_pair, valid_pair
 from kubefort_agent.core.resources.starts import forget_start
 from kubefort_agent.core.resources.undo import Undo
@@ -42,12 +43,12 @@ class CertificateFiles(Resource):
         return self.certificate.path
 
     @property
-    def is_kubelets(self) -> bool:
+    def is_for_kubelet(self) -> bool:
         return self.certificate.name == "kubelet"
 
     @property
     def key_path(self) -> Path:
-        return self.path if self.is_kubelets else self.path.with_suffix(".key")
+        return self.path if self.is_for_kubelet else self.path.with_suffix(".key")
 
     @property
     def watched(self) -> tuple[Path, ...]:
@@ -55,52 +56,63 @@ class CertificateFiles(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         ca = CA_FILES[self.certificate.ca]
-        fingerprints = tuple(fingerprint(host.resolve(path)) for path in (self.path, self.key_path, ca))
-        token = (fingerprints, self.certificate, check_period(fingerprints[0]))
+        certificate_fingerprint = fingerprint(host.resolve(self.path))
+        token = (
+            certificate_fingerprint,
+            fingerprint(host.resolve(self.key_path)),
+            fingerprint(host.resolve(ca)),
+            self.certificate,
+            check_period(certificate_fingerprint),
+        )
         return await host.cached_check(self.key, token, lambda: self._check(host, ca))
 
     async def _check(self, host: Host, ca: Path) -> tuple[str, ...]:
-        return (*await self._faults(host, ca), *self._modes(host))
+        return (*await self._content_differences(host, ca), *self._mode_differences(host))
 
-    def _modes(self, host: Host) -> tuple[str, ...]:
+    def _mode_differences(self, host: Host) -> tuple[str, ...]:
         """Return diff lines if other users can read the key or write the certificate."""
         lines = []
-        for path, wanted in ((self.path, 0o644), (self.key_path, 0o600)):
-            local = host.resolve(path)
-            found = local.stat().st_mode & 0o7777 if local.exists() else wanted
-            if found & ~wanted:
-                lines.append(f"{path}: mode is {found:04o}, expected {wanted:04o}")
+        for path, allowed_mode in ((self.path, 0o644), (self.key_path, 0o600)):
+            file = host.resolve(path)
+            if not file.exists():
+                continue
+            mode = stat.S_IMODE(file.stat().st_mode)
+            extra_permissions = mode & ~allowed_mode
+            if extra_permissions:
+                lines.append(f"{path}: mode is {mode:04o}, expected {allowed_mode:04o}")
         return tuple(lines)
 
-    async def _faults(self, host: Host, ca: Path) -> tuple[str, ...]:
+    async def _content_differences(self, host: Host, ca: Path) -> tuple[str, ...]:
+        """Return diff lines if a file is missing, or if the certificate must be reissued."""
         try:
             certificate = host.resolve(self.path).read_bytes()
             key = host.resolve(self.key_path).read_bytes()
-            signer = host.path(ca).read_bytes()
+            ca_pem = host.path(ca).read_bytes()
         except FileNotFoundError as error:
             return (f"{self.path}: {error.filename} is missing",)
-        faults = await host.pki.faults(certificate, key, signer, self.certificate)
+        faults = await host.pki.faults(certificate, key, ca_pem, self.certificate)
         return tuple(f"{self.path}: {fault}" for fault in faults)
 
     async def apply(self, host: Host) -> None:
         ca = CA_FILES[self.certificate.ca]
-        if not await self._faults(host, ca):
-            host.resolve(self.path).chmod(0o600 if self.is_kubelets else 0o644)
+        if not await self._content_differences(host, ca):
+            # The certificate is valid, so only the modes need repair. kubelet's file also contains the key.
+            host.resolve(self.path).chmod(0o600 if self.is_for_kubelet else 0o644)
             host.resolve(self.key_path).chmod(0o600)
             return
-        signer = host.path(ca).read_bytes()
-        signed, key = await valid_pair(host, self.certificate, self.algorithm, signer)
-        if self.is_kubelets:
-            dated = self.path.with_name(time.strftime("kubelet-client-%Y-%m-%d-%H-%M-%S.pem", time.gmtime()))
-            files.write(host.path(dated), signed + key, 0o600)
-            files.link(host.path(self.path), str(dated))
+        ca_pem = host.path(ca).read_bytes()
+        certificate_pem, key_pem = await valid_pair(host, self.certificate, self.algorithm, ca_pem)
+        if self.is_for_kubelet:
+            dated_path = self.path.with_name(time.strftime("kubelet-client-%Y-%m-%d-%H-%M-%S.pem", time.gmtime()))
+            files.write(host.path(dated_path), certificate_pem + key_pem, 0o600)
+            files.link(host.path(self.path), str(dated_path))
             forget_start(host, "kubelet.service")  # without a restart, kubelet keeps using the old certificate
         else:
-            files.write(host.path(self.key_path), key, 0o600)
-            files.write(host.path(self.path), signed, 0o644)
+            files.write(host.path(self.key_path), key_pem, 0o600)
+            files.write(host.path(self.path), certificate_pem, 0o644)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        cached = RestoreFile(str(stored_pair(self.certificate)))
-        if self.is_kubelets:
-            return (RemoveDirectory(str(self.path.parent), recursive=True), cached)
-        return (before(host, self.path), before(host, self.key_path), cached)
+        remove_cached_pair = RestoreFile(str(stored_pair(self.certificate)))
+        if self.is_for_kubelet:
+            return (RemoveDirectory(str(self.path.parent), recursive=True), remove_cached_pair)
+        return (restore_step(host, self.path), restore_step(host, self.key_path), remove_cached_pair)

@@ -41,14 +41,22 @@ DIRECTORIES = (
 SHARED = (str(KUBERNETES), CNI_CONFIGURATIONS, "/usr/libexec/kubernetes")
 """Directories in which operators and add-ons also keep files. A reset moves what is left there to DIRECTORY.reset-*."""
 KUBEADM_CREDENTIALS = (
-    *(f"{name}.conf" for name in ("admin", "super-admin", "kubelet", "controller-manager", "scheduler")),
-    *(
-        f"pki/{name}.key"
-        for name in (
-            *("ca", "sa", "front-proxy-ca", "front-proxy-client", "apiserver", "apiserver-kubelet-client"),
-            *("apiserver-etcd-client", "etcd/ca", "etcd/server", "etcd/peer", "etcd/healthcheck-client"),
-        )
-    ),
+    "admin.conf",
+    "super-admin.conf",
+    "kubelet.conf",
+    "controller-manager.conf",
+    "scheduler.conf",
+    "pki/ca.key",
+    "pki/sa.key",
+    "pki/front-proxy-ca.key",
+    "pki/front-proxy-client.key",
+    "pki/apiserver.key",
+    "pki/apiserver-kubelet-client.key",
+    "pki/apiserver-etcd-client.key",
+    "pki/etcd/ca.key",
+    "pki/etcd/server.key",
+    "pki/etcd/peer.key",
+    "pki/etcd/healthcheck-client.key",
 )
 """Files below /etc/kubernetes that an adopted host must not keep. The coordinator has or can reissue each of them."""
 DEVICES = ("cni0",)
@@ -57,14 +65,16 @@ POD_SLICE = "kubepods.slice"
 
 def unused_directories(host: Host) -> tuple[str, ...]:
     """Return the DIRECTORIES that contain no files yet. A later reset may remove their contents."""
-    used = {directory for directory in DIRECTORIES if directory != str(ETCD_DATA) and _has_files(host.path(directory))}
-    if any(path.is_file() or _has_files(path) for path in _etcd_entries(host)):
-        used.add(str(ETCD_DATA))
-    return tuple(directory for directory in DIRECTORIES if directory not in used)
+    return tuple(directory for directory in DIRECTORIES if not _is_used(host, directory))
 
 
-def _etcd_entries(host: Host) -> list[Path]:
-    return [host.path(ETCD_DATA / name) for name in old_etcd_data.in_use(host.path(ETCD_DATA))]
+def _is_used(host: Host, directory: str) -> bool:
+    """Return whether a directory contains files. Old copies of etcd data do not count."""
+    path = host.path(directory)
+    if directory != str(ETCD_DATA):
+        return _has_files(path)
+    entries = [host.path(ETCD_DATA / name) for name in old_etcd_data.in_use(path)]
+    return any(entry.is_file() or _has_files(entry) for entry in entries)
 
 
 def _has_files(directory: Path) -> bool:
@@ -78,28 +88,32 @@ async def stop(host: Host) -> None:
         await host.containerd.remove_containers()
     # containerd does not list a container that runc was still creating.
     await host.systemd.kill(POD_SLICE)
-    networks = network_namespaces(host.root)
-    for point in (*mounted_below(host.root, ("/var/lib/kubelet",)), *networks):  # a stacked mount is listed repeatedly
-        await run("umount", "--lazy", point, check=False)
-        if point in networks:
+    namespace_mounts = network_namespaces(host.root)
+    volume_mounts = mounted_below(host.root, ("/var/lib/kubelet",))
+    # A mount point with stacked mounts is listed once for each of them, so all get unmounted.
+    for mount_point in (*volume_mounts, *namespace_mounts):
+        await run("umount", "--lazy", mount_point, check=False)
+        if mount_point in namespace_mounts:
             with contextlib.suppress(OSError):
-                host.path(point).unlink()
+                host.path(mount_point).unlink()
 
 
 def prune_artifacts(host: Host, digests: set[str]) -> None:
     """Remove the cached artifacts, including partial downloads, whose SHA-256 is not in `digests`."""
     directory = host.path(ARTIFACTS)
-    for file in directory.iterdir() if directory.is_dir() else ():
+    if not directory.is_dir():
+        return
+    for file in directory.iterdir():
         if file.name.removesuffix(".part") not in digests:
             file.unlink(missing_ok=True)
 
 
 def remove_control_groups(root: Path) -> None:
     """Remove the pod cgroups that have no processes."""
-    base = root / "sys/fs/cgroup"
+    cgroup_root = root / "sys/fs/cgroup"
     for pattern in ("kubepods*", "*/kubepods*"):
-        for top in base.glob(pattern):
-            for directory, _, _ in os.walk(top, topdown=False):
+        for top_cgroup in cgroup_root.glob(pattern):
+            for directory, _, _ in os.walk(top_cgroup, topdown=False):
                 with contextlib.suppress(OSError):
                     os.rmdir(directory)
 
@@ -121,21 +135,38 @@ async def wipe(host: Host, directories: tuple[str, ...]) -> None:
     if str(ETCD_DATA) in directories:
         with contextlib.suppress(OSError):
             host.path(ETCD_DATA).rmdir()
-    directories = tuple(directory for directory in directories if directory != str(ETCD_DATA))
-    inside = mounted_below(host.root, directories)
-    if inside:
+    other_directories = tuple(directory for directory in directories if directory != str(ETCD_DATA))
+    await _remove_directories(host, other_directories)
+    await _remove_pod_network(host)
+    remove_control_groups(host.root)
+    await _stop_pod_slices(host)
+    await host.systemd.reload()
+    await run("systemctl", "try-restart", "containerd.service", check=False, timeout=90)
+    host.check_cache.clear()
+
+
+async def _remove_directories(host: Host, directories: tuple[str, ...]) -> None:
+    """Remove directories with their contents. Raises KubefortError if a file system is mounted below one."""
+    mount_points = mounted_below(host.root, directories)
+    if mount_points:
         raise KubefortError(
-            f"cannot remove directories that contain mounted file systems: {', '.join(sorted(inside))}",
-            f"run `fuser -vm {inside[0]}` to find its users, then `umount {inside[0]}`; the reset continues "
-            "automatically",
+            f"cannot remove directories that contain mounted file systems: {', '.join(sorted(mount_points))}",
+            f"run `fuser -vm {mount_points[0]}` to find its users, then `umount {mount_points[0]}`; the reset "
+            "continues automatically",
         )
     for directory in directories:
         path = host.path(directory)
         if directory in SHARED and _has_files(path):
-            _move_contents(path)
-        stays = path.is_dir() and (directory == CNI_CONFIGURATIONS or path.is_mount() or path.is_symlink())
-        # A pod's volume can be too large for the event loop, and too deep for shutil.
-        await run("/bin/rm", "-rf", "--", *map(str, path.iterdir() if stays else (path,)), timeout=3600)
+            _move_contents_aside(path)
+        # containerd exits if the directory of the CNI configurations disappears.
+        keep_directory = path.is_dir() and (directory == CNI_CONFIGURATIONS or path.is_mount() or path.is_symlink())
+        targets = list(path.iterdir()) if keep_directory else [path]
+        # Use a process: a pod's volume can be too large for the event loop, and too deep for shutil.
+        await run("/bin/rm", "-rf", "--", *map(str, targets), timeout=3600)
+
+
+async def _remove_pod_network(host: Host) -> None:
+    """Remove the network devices and the packet filter rules of Kubefort, kubelet and kube-proxy."""
     for device in DEVICES:
         if host.path(f"/sys/class/net/{device}").exists():
             await host.routes.remove_link(device)
@@ -144,15 +175,10 @@ async def wipe(host: Host, directories: tuple[str, ...]) -> None:
     await proxy_rules.remove_tables_and_ipvs("none", host.root)
     with contextlib.suppress(CommandFailed):  # without nft, the table cannot exist
         await loopback_delay.remove_table()
-    remove_control_groups(host.root)
-    await _stop_pod_slices(host)
-    await host.systemd.reload()
-    await run("systemctl", "try-restart", "containerd.service", check=False, timeout=90)
-    host.check_cache.clear()
 
 
-def _move_contents(directory: Path) -> None:
-    """Move the entries and not the directory itself, which may be a mount point or watched by containerd."""
+def _move_contents_aside(directory: Path) -> None:
+    """Move the entries to DIRECTORY.reset-*. The directory stays: it may be a mount point or watched by containerd."""
     prefix = time.strftime(f"{directory.name}.reset-%Y%m%dT%H%M%SZ-", time.gmtime())
     target = Path(tempfile.mkdtemp(prefix=prefix, dir=directory.parent))
     for entry in sorted(directory.iterdir()):

@@ -24,6 +24,7 @@ from kubefort_agent.system.runtimes import containerd_config
 from kubefort_agent.system.runtimes.containerd_config import CERTS, CONFIG, DROP_INS, SOCKET, UNIT
 
 CRICTL_CONFIG = "/etc/crictl.yaml"
+_CRICTL_TIMEOUT_S = 10
 
 
 @dataclass(frozen=True)
@@ -31,14 +32,17 @@ class ContainerdConfig(Resource):
     """The keys that Kubernetes needs. A running containerd is restarted after a change, which does not stop pods.
 
     The version and the files are read at every check, because containerd may be installed or upgraded at any time.
-    `socket` and `certs_directory` are the values that the other resources were built with. `bundled` is the version
-    of the bundle's containerd if the host runs that. Its unit follows this resource, and does the restart.
+
+    Attributes:
+        socket, certs_directory: The values that the other resources were built with.
+        bundled_version: The version of the bundle's containerd, or None if the host runs its own. The unit of the
+            bundle's containerd is applied after this resource, and does the restart.
     """
 
     needs: ContainerdRequirements
     socket: str = SOCKET
     certs_directory: str = CERTS
-    bundled: str = ""
+    bundled_version: str | None = None
     key = "configuration containerd"
 
     @property
@@ -46,39 +50,49 @@ class ContainerdConfig(Resource):
         return Path(CONFIG), Path(DROP_INS) / "*"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        planned = await self._plan(host)
-        found = containerd_config.locations(host.root).socket, await containerd_config.certs_directory(host.root)
-        if found != (self.socket, self.certs_directory):  # after an error, all resources are built again
+        plan = await self._plan(host)
+        socket = containerd_config.locations(host.root).socket
+        certs_directory = await containerd_config.certs_directory(host.root)
+        if socket != self.socket or certs_directory != self.certs_directory:
+            # After an error, the agent builds all resources again, and so with the new values.
             raise Unavailable(
-                f"containerd's socket or registry directory has changed (now {' and '.join(found)})",
+                f"containerd's socket or registry directory has changed (now {socket} and {certs_directory})",
                 "the agent applies the change automatically",
             )
-        if not planned.changed and host.path(RESTART_DUE).exists():
+        if not plan.changed and host.path(RESTART_DUE).exists():
             return (f"{UNIT}: was started with an older configuration",)
-        return (*planned.differences, *(f"{path}: other users can access it" for path in planned.edits.exposed()))
+        lines = list(plan.differences)
+        lines += [f"{path}: other users can access it" for path in plan.edits.exposed()]
+        return tuple(lines)
 
     async def _plan(self, host: Host) -> ContainerdPlan:
-        planned = containerd_plan.plan(host.root, self.needs, self.bundled or await host.containerd.version())
-        return replace(planned, binary=shutil.which(host.path(LINKS / "containerd")) or "") if self.bundled else planned
+        if not self.bundled_version:
+            return containerd_plan.plan(host.root, self.needs, await host.containerd.version())
+        plan = containerd_plan.plan(host.root, self.needs, self.bundled_version)
+        bundled_binary = shutil.which(host.path(LINKS / "containerd"))
+        return replace(plan, binary=bundled_binary or "")
 
     async def apply(self, host: Host) -> None:
-        planned = await self._plan(host)
-        exposed = planned.edits.exposed()
-        for file in (local(host.root, path) for path in exposed):
+        plan = await self._plan(host)
+        exposed_paths = plan.edits.exposed()
+        for path in exposed_paths:
+            file = local(host.root, path)
             file.chmod(file.stat().st_mode & 0o700)
-        if exposed and not planned.changed and not host.path(RESTART_DUE).exists():
+        only_modes_differed = exposed_paths and not plan.changed and not host.path(RESTART_DUE).exists()
+        if only_modes_differed:
             return
-        await containerd_plan.validate(planned)
+        await containerd_plan.validate(plan)
+        # The marker is written first and removed last, so that a crash in between cannot lose the restart.
         files.write(host.path(RESTART_DUE), b"")
-        for _, wanted in planned.changed:
-            planned.edits.write(wanted.path, wanted.data)
-        if self.bundled:
-            forget_start(host, UNIT)
+        for change in plan.changed:
+            plan.edits.write(change.wanted.path, change.wanted.data)
+        if self.bundled_version:
+            forget_start(host, UNIT)  # makes the unit's resource restart containerd
         else:
-            await self._restart(host)
+            await self._restart_if_running(host)
         files.remove(host.path(RESTART_DUE))
 
-    async def _restart(self, host: Host) -> None:
+    async def _restart_if_running(self, host: Host) -> None:
         host.systemd.clear_cache()
         state = await host.systemd.show(UNIT)
         if state.needs_reload:
@@ -103,20 +117,29 @@ class CrictlConfig(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         try:
-            found, wanted = YAML.parse(read(host.root, CRICTL_CONFIG) or b"", CRICTL_CONFIG), self._wanted(host)
+            current = YAML.parse(read(host.root, CRICTL_CONFIG) or b"", CRICTL_CONFIG)
+            wanted = self._wanted(host)
         except InvalidInput:
             return ()
-        return tuple(f"{CRICTL_CONFIG}: set {key[0]} to {wanted.get(key[0])}" for key in changed_keys(found, wanted))
+        top_level_keys = [key_path[0] for key_path in changed_keys(current, wanted)]
+        return tuple(f"{CRICTL_CONFIG}: set {key} to {wanted.get(key)}" for key in top_level_keys)
 
     def _wanted(self, host: Host) -> Data:
+        """Return the owner's settings with the endpoints corrected. A new file also gets a timeout."""
         edits = Edits(host.root, "crictl", YAML)
         record = edits.records.get(CRICTL_CONFIG)
         wanted = edits.original_content(CRICTL_CONFIG)
-        for name in ("runtime-endpoint", *(("image-endpoint",) if wanted.get("image-endpoint") else ())):
-            if str(wanted.get(name)).replace("///var/run/", "///run/") != self.endpoint:
-                wanted[name] = self.endpoint
-        if (record.original if record else read(host.root, CRICTL_CONFIG)) is None:
-            wanted.setdefault("timeout", 10)
+        endpoint_keys = ["runtime-endpoint"]
+        if wanted.get("image-endpoint"):
+            endpoint_keys.append("image-endpoint")
+        for key in endpoint_keys:
+            # /var/run is a link to /run, so both spellings name the same socket.
+            owners_endpoint = str(wanted.get(key)).replace("///var/run/", "///run/")
+            if owners_endpoint != self.endpoint:
+                wanted[key] = self.endpoint
+        owners_file = record.original if record else read(host.root, CRICTL_CONFIG)
+        if owners_file is None:
+            wanted.setdefault("timeout", _CRICTL_TIMEOUT_S)
         return wanted
 
     async def apply(self, host: Host) -> None:

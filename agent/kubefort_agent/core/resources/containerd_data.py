@@ -19,7 +19,9 @@ from kubefort_agent.system.runtimes import installations
 from kubefort_agent.system.runtimes.containerd import NAMESPACE
 from kubefort_agent.system.runtimes.containerd_store import TASKS
 
-DATA = ("/var/lib/containerd", "/run/containerd")
+_ROOT = "/var/lib/containerd"
+_STATE = "/run/containerd"
+DATA = (_ROOT, _STATE)
 """containerd's default root and state. Directories that the operator configured instead are never removed."""
 SIDE_DIRECTORIES = ("/opt/containerd/bin", "/opt/containerd/lib", "/opt/containerd", "/etc/cni/net.d", "/etc/cni")
 """containerd creates these empty directories when it starts."""
@@ -39,7 +41,7 @@ async def mark_namespaces(host: Host) -> None:
     """Make namespaces that hold only images visible to `remove`, which runs after containerd has stopped."""
     with contextlib.suppress(KubefortError):
         for name in set(await host.containerd.namespaces()) - {NAMESPACE}:
-            files.make_directory(host.path(DATA[0]) / TASKS / name, 0o711)
+            files.make_directory(host.path(_ROOT) / TASKS / name, 0o711)
 
 
 async def remove(host: Host, emptied: tuple[str, ...], created: tuple[str, ...]) -> None:
@@ -48,29 +50,52 @@ async def remove(host: Host, emptied: tuple[str, ...], created: tuple[str, ...])
     Nothing is deleted if the host now has its own containerd, or if other software, such as nerdctl, has used this one.
     Raises KubefortError if a file system stays mounted.
     """
-    namespaces = {path.name for directory in DATA for path in host.path(directory).glob(f"{TASKS}/*")}
-    if installations.own_binary("containerd") or namespaces - {NAMESPACE}:
+    if installations.own_binary("containerd") or _is_used_by_other_software(host):
         return
-    # After a rollback from containerd 2 to containerd 1, the newer shims stay behind without their containers.
-    for pid in processes.masters("containerd-shim-runc-v2", NAMESPACE, host.root):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-    for point in mounts.mounted_below(host.root, emptied):
-        await run("umount", "--lazy", point, check=False)
-    if mounted := mounts.mounted_below(host.root, emptied):
-        raise KubefortError(
-            f"cannot remove containerd's data: {mounted[0]} is still mounted",
-            f"run `umount {mounted[0]}`; the reset continues automatically",
-        )
-    for entry in (entry for directory in emptied for entry in _entries(host.path(directory))):
-        if entry.is_dir() and not entry.is_symlink():
-            await asyncio.to_thread(shutil.rmtree, entry)  # images can take longer to delete than the watchdog allows
-        else:
-            entry.unlink()
+    _kill_shims(host)
+    await _unmount_below(host, emptied)
+    for directory in emptied:
+        await _delete_contents(host.path(directory))
     for directory in created:
         with contextlib.suppress(OSError):
             host.path(directory).rmdir()
 
 
+def _is_used_by_other_software(host: Host) -> bool:
+    """Return whether containerd has a namespace besides that of Kubernetes."""
+    for directory in DATA:
+        for namespace in host.path(directory).glob(f"{TASKS}/*"):
+            if namespace.name != NAMESPACE:
+                return True
+    return False
+
+
+def _kill_shims(host: Host) -> None:
+    """Kill the shims that a rollback from containerd 2 to containerd 1 leaves behind without their containers."""
+    for pid in processes.masters("containerd-shim-runc-v2", NAMESPACE, host.root):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+async def _unmount_below(host: Host, directories: tuple[str, ...]) -> None:
+    for mount_point in mounts.mounted_below(host.root, directories):
+        await run("umount", "--lazy", mount_point, check=False)
+    if still_mounted := mounts.mounted_below(host.root, directories):
+        raise KubefortError(
+            f"cannot remove containerd's data: {still_mounted[0]} is still mounted",
+            f"run `umount {still_mounted[0]}`; the reset continues automatically",
+        )
+
+
+async def _delete_contents(directory: Path) -> None:
+    for entry in _entries(directory):
+        if entry.is_dir() and not entry.is_symlink():
+            await asyncio.to_thread(shutil.rmtree, entry)  # images can take longer to delete than the watchdog allows
+        else:
+            entry.unlink()
+
+
 def _entries(directory: Path) -> list[Path]:
-    return [entry for entry in directory.iterdir() if entry.name != "lost+found"] if directory.is_dir() else []
+    if not directory.is_dir():
+        return []
+    return [entry for entry in directory.iterdir() if entry.name != "lost+found"]

@@ -20,19 +20,21 @@ from kubefort_agent.system import Host
 
 
 def keep_replica(host: Host, term: int) -> Path | None:
-    """Copy the replica's state and keys to REPLACED, and return the directory. Return None if there is no replica.
+    """Back up the replica's database and keys to REPLACED. Return the new directory, or None if there is no replica.
 
-    A coordinator that starts a new term replaces them with its own, which may be older: it may be from a backup.
+    A coordinator that starts a new term overwrites them with its own, which may be older, for example from a
+    backup.
     """
     source = host.path(COORDINATOR)
     target = REPLACED / f"coordinator-{term}"
     if not host.path(REPLICA).exists():
         return None
     files.make_directory(host.path(target), 0o700)
-    # The log comes after the database, so that it has every page of a checkpoint that runs meanwhile.
+    # SQLite's WAL is copied after the database, so that it has every page of a checkpoint that runs meanwhile.
     for pattern in (REPLICA.name, f"{REPLICA.name}-wal", "pki/**/*", "secrets/**/*", "s3-credentials"):
-        for path in filter(Path.is_file, source.glob(pattern)):
-            files.write(host.path(target) / path.relative_to(source), path.read_bytes(), 0o600)
+        for path in source.glob(pattern):
+            if path.is_file():
+                files.write(host.path(target) / path.relative_to(source), path.read_bytes(), 0o600)
     return target
 
 
@@ -64,15 +66,20 @@ class BundleCopy(Resource):
         return COORDINATOR / "bundles" / self.version
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        checked = self.parts[-2:] if SIGNATURE in (part.name for part in self.parts) else self.parts[-1:]
-        same = all(digest_of(host, [self.directory / part.name]) == part.sha256 for part in checked)
-        return () if same else (f"{self.directory}: is missing or differs from the leader's bundle",)
+        is_signed = any(part.name == SIGNATURE for part in self.parts)
+        # Hash only the manifest, and the signature if there is one.
+        checked_parts = self.parts[-2:] if is_signed else self.parts[-1:]
+        for part in checked_parts:
+            if digest_of(host, [self.directory / part.name]) != part.sha256:
+                return (f"{self.directory}: is missing or differs from the leader's bundle",)
+        return ()
 
     async def apply(self, host: Host) -> None:
         """Fetch all parts before changing anything: on the leader, this directory may hold a newer bundle."""
-        fetched = [await host.source.artifact(each) for each in self.parts]
+        fetched = [await host.source.artifact(part) for part in self.parts]
         directory = host.path(self.directory)
         files.make_directory(host.path(COORDINATOR), 0o700)
-        files.remove(directory / self.parts[-1].name)
+        manifest = self.parts[-1]
+        files.remove(directory / manifest.name)  # the bundle counts as incomplete until the manifest is back
         for part, source in zip(self.parts, fetched, strict=True):
             await asyncio.to_thread(files.link_or_copy, source, directory / part.name)

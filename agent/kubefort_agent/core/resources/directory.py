@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import stat
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,8 +33,10 @@ class Directory(Resource):
         local = host.path(self.path)
         if not local.is_dir():
             return (f"{self.path}: is missing",)
-        found = local.stat().st_mode & 0o7777
-        return () if found == self.mode else (f"{self.path}: mode is {found:04o}, expected {self.mode:04o}",)
+        mode = stat.S_IMODE(local.stat().st_mode)
+        if mode != self.mode:
+            return (f"{self.path}: mode is {mode:04o}, expected {self.mode:04o}",)
+        return ()
 
     async def apply(self, host: Host) -> None:
         local = host.path(self.path)

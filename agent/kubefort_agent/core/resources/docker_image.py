@@ -34,14 +34,16 @@ class DockerImage(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         changes = docker.images_change_token(host.root)
-        token = changes and (changes, self.artifact.sha256, fingerprint(host.path(self.record)))
+        token = None  # if changes cannot be detected, query Docker every time
+        if changes is not None:
+            token = (changes, self.artifact.sha256, fingerprint(host.path(self.record)))
         return await host.cached_check(self.key, token, lambda: self._check(host))
 
     async def _check(self, host: Host) -> tuple[str, ...]:
         if not await docker.has_image(self.artifact.ref):
             return (f"docker image {self.artifact.ref}: is missing",)
-        loaded = files.text_or_empty(host.path(self.record), FileNotFoundError)
-        return () if loaded == self.artifact.sha256 else (f"{self.key}: was not loaded from the bundle",)
+        loaded_digest = files.text_or_empty(host.path(self.record), FileNotFoundError)
+        return () if loaded_digest == self.artifact.sha256 else (f"{self.key}: was not loaded from the bundle",)
 
     async def apply(self, host: Host) -> None:
         archive = await host.source.artifact(self.artifact)

@@ -17,7 +17,7 @@ from kubefort.system.process import run
 
 from kubefort_agent.core.resources import old_etcd_data
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.starts import RECORDS, record_start, started_with
+from kubefort_agent.core.resources.starts import RECORDS, read_record, write_record
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host
@@ -26,6 +26,7 @@ from kubefort_agent.system.etcd_wal import FIRST, is_uncommitted
 CONTAINER = "kubefort-etcd-founding"
 RECORD = "etcd.founded"
 TIMEOUT_S = 300.0
+_POLL_INTERVAL_S = 0.05
 _ANY_PORT = "http://127.0.0.1:0"
 
 
@@ -48,36 +49,38 @@ class EtcdFounding(Resource):
     key = "etcd-founding"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        done = self.founded or started_with(host, RECORD)
-        return () if done else (f"{ETCD_DATA}: has no data of the new cluster yet",)
+        is_founded = self.founded or read_record(host, RECORD)
+        return () if is_founded else (f"{ETCD_DATA}: has no data of the new cluster yet",)
 
     async def apply(self, host: Host) -> None:
-        """Create the data next to `member`, rename it, and only then record that. Data that exists is kept."""
-        data = host.path(ETCD_DATA)
-        scratch = data / old_etcd_data.SCRATCH
+        """Create the data in a scratch directory, move it into place, and then record that. Existing data is kept."""
+        data_directory = host.path(ETCD_DATA)
+        scratch = data_directory / old_etcd_data.SCRATCH
         if not etcd_has_data(host.root):
             if scratch.exists():  # an earlier attempt was interrupted
                 await host.containerd.remove_container(CONTAINER)
                 await asyncio.to_thread(shutil.rmtree, scratch)
             files.make_directory(scratch, 0o700)
-            await self._found(host, scratch / "member")
+            await self._run_etcd_until_first_commit(host, scratch / "member")
             await run("sync", *map(str, scratch.rglob("*")), timeout=TIMEOUT_S)
-            old_etcd_data.set_aside(data, old_etcd_data.TORN)
-            os.replace(scratch / "member", data / "member")
+            old_etcd_data.set_aside(data_directory, old_etcd_data.TORN)
+            os.replace(scratch / "member", data_directory / "member")
         await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
-        files.sync_directory(data)
-        record_start(host, RECORD, self.image)
+        files.sync_directory(data_directory)
+        write_record(host, RECORD, self.image)
 
-    async def _found(self, host: Host, member: Path) -> None:
+    async def _run_etcd_until_first_commit(self, host: Host, member: Path) -> None:
+        """Run etcd on the scratch directory until the WAL in `member` has a committed entry. Raises KubefortError."""
         directory = ETCD_DATA / old_etcd_data.SCRATCH
-        listen = (f"--listen-client-urls={_ANY_PORT}", f"--listen-peer-urls={_ANY_PORT}")
-        command = ("etcd", f"--data-dir={directory}", *listen, *self.flags)
+        listen_flags = (f"--listen-client-urls={_ANY_PORT}", f"--listen-peer-urls={_ANY_PORT}")
+        command = ("etcd", f"--data-dir={directory}", *listen_flags, *self.flags)
         deadline = time.monotonic() + TIMEOUT_S
-        async with host.containerd.running(CONTAINER, self.image, command, directory, 2 * TIMEOUT_S) as etcd:
+        async with host.containerd.running(CONTAINER, self.image, command, directory, 2 * TIMEOUT_S) as etcd_task:
             while not (member / "wal" / FIRST).exists() or is_uncommitted(member):
-                if (await asyncio.wait([etcd], timeout=0.05))[0]:
-                    etcd.result()
-                if etcd.done() or time.monotonic() > deadline:
+                await asyncio.wait([etcd_task], timeout=_POLL_INTERVAL_S)
+                if etcd_task.done():
+                    etcd_task.result()  # raises the error with which etcd failed, if any
+                if etcd_task.done() or time.monotonic() > deadline:
                     raise TimedOut(f"etcd did not write its first log to {directory}", "check the disk with `dmesg`")
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:

@@ -45,10 +45,12 @@ class EtcdOrigin(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         try:
-            found = host.path(MARK).read_text()
+            marked_token = host.path(MARK).read_text()
         except FileNotFoundError:
-            found = ""
-        return () if found == self.token else (f"{MEMBER}: does not belong to etcd membership {self.token}",)
+            marked_token = ""
+        if marked_token != self.token:
+            return (f"{MEMBER}: does not belong to etcd membership {self.token}",)
+        return ()
 
     async def apply(self, host: Host) -> None:
         """Replace the data of an earlier membership, then write the marker. Safe to interrupt and repeat.
@@ -56,7 +58,7 @@ class EtcdOrigin(Resource):
         A missing marker alone proves nothing: data that already belongs to this membership stays in place.
         """
         if not self._is_current(host):
-            await self._replace(host)
+            await self._replace_data(host)
         await asyncio.to_thread(shutil.rmtree, host.path(ETCD_DATA / old_etcd_data.SCRATCH), ignore_errors=True)
         files.sync_directory(host.path(ETCD_DATA))
         files.write(host.path(MARK), self.token, 0o600)
@@ -64,54 +66,64 @@ class EtcdOrigin(Resource):
             host.source.forget(self.restore.snapshot)
 
     def _is_current(self, host: Host) -> bool:
-        """Return whether `member` holds the data of this membership.
-
-        The token of a member that joined is its ID. The ID of a restored member is a hash of its peer URL and the token
-        (etcd: membership.NewMember). Without a readable log, data is current if the earlier data was already renamed.
-        """
-        found = member_id(host.path(MEMBER))
-        if found is None:
+        """Return whether the directory `member` holds the data of this membership."""
+        id_in_wal = member_id(host.path(MEMBER))
+        if id_in_wal is None:
+            # Without a readable WAL, the data counts as current if the earlier data was already renamed.
             return host.path(MEMBER).exists() and host.path(self.aside).exists()
-        restored = hashlib.sha1(f"{self.peer_url}{self.token}".encode(), usedforsecurity=False).digest()[:8]
-        return f"{found:x}" == self.token or found == int.from_bytes(restored, "big")
+        # For a member that joined, the token is its ID.
+        if f"{id_in_wal:x}" == self.token:
+            return True
+        # For a restored member, etcd derives the ID from the peer URL and the token (membership.NewMember).
+        digest = hashlib.sha1(f"{self.peer_url}{self.token}".encode(), usedforsecurity=False).digest()
+        return id_in_wal == int.from_bytes(digest[:8], "big")
 
-    async def _replace(self, host: Host) -> None:
-        data = f"--data-dir={host.path(ETCD_DATA)}"
-        # kubelet stops such a pod only after it reaches the local API server, which needs the new member.
-        await static_pod_control.stop_orphan(host, "etcd", data, ETCD_DATA)
-        if running := processes.masters("etcd", data, host.root):
+    async def _replace_data(self, host: Host) -> None:
+        """Rename the data of the earlier membership, and put the restored data, if any, in its place."""
+        data_flag = f"--data-dir={host.path(ETCD_DATA)}"
+        # An etcd pod may still run without its manifest. kubelet would stop it only after reaching the local API
+        # server, which needs the new member.
+        await static_pod_control.stop_orphan(host, "etcd", data_flag, ETCD_DATA)
+        if etcd_pids := processes.masters("etcd", data_flag, host.root):
             raise KubefortError(
-                f"cannot replace the etcd data: etcd (process {running[0]}) is still using it",
+                f"cannot replace the etcd data: etcd (process {etcd_pids[0]}) is still using it",
                 "wait for the agent to stop etcd; if etcd keeps running, stop the service that starts it",
             )
         member = host.path(MEMBER)
         aside = host.path(self.aside)
-        restored = await self._restored(host, aside if aside.exists() else member)
+        # An interrupted attempt may have renamed the earlier data already.
+        earlier_data = aside if aside.exists() else member
+        restored = await self._restore_to_scratch(host, earlier_data)
         old_etcd_data.set_aside(host.path(ETCD_DATA), aside.name)
         if restored is not None:
             os.replace(restored / "member", member)
 
-    async def _restored(self, host: Host, own: Path) -> Path | None:
+    async def _restore_to_scratch(self, host: Host, earlier_data: Path) -> Path | None:
         """Restore the member's initial data into a scratch directory. Return it, or None if the member starts empty."""
         if self.restore is None or self.tool is None:
             return None
-        fresh = host.path(ETCD_DATA / old_etcd_data.SCRATCH)
-        await asyncio.to_thread(shutil.rmtree, fresh, ignore_errors=True)
-        source = await self._source(host, own)
-        copied = self.restore.snapshot is None
-        tool = host.path(self.tool)
-        bump = BUMP + self.restore.behind
+        scratch = host.path(ETCD_DATA / old_etcd_data.SCRATCH)
+        await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
+        source = await self._restore_source(host, earlier_data)
         await restore(
-            tool, source, fresh, name=self.name, peer_url=self.peer_url, token=self.token, copied=copied, bump=bump
+            host.path(self.tool),
+            source,
+            scratch,
+            name=self.name,
+            peer_url=self.peer_url,
+            token=self.token,
+            copied=self.restore.snapshot is None,
+            bump=BUMP + self.restore.behind,
         )
-        return fresh
+        return scratch
 
-    async def _source(self, host: Host, own: Path) -> Path:
+    async def _restore_source(self, host: Host, earlier_data: Path) -> Path:
+        """Return the file to restore from: the downloaded snapshot, or else the database of the earlier data."""
         if self.restore is not None and self.restore.snapshot is not None:
             return await host.source.artifact(self.restore.snapshot)
-        if not (own / "snap/db").exists():
+        if not (earlier_data / "snap/db").exists():
             raise KubefortError(
                 f"cannot restore the cluster from {self.name}: it has no etcd data",
                 "restore from a snapshot instead; run `kfctl etcd snapshot list` to find one",
             )
-        return own / "snap/db"
+        return earlier_data / "snap/db"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import stat
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host
 
 MAX_ADDED_LINES = 40
+_GROUP_AND_OTHERS = 0o077
 
 
 @dataclass(frozen=True)
@@ -26,7 +28,7 @@ class File(Resource):
     path: Path
     content: bytes
     mode: int = 0o644
-    unit: str = ""
+    unit: str | None = None
 
     @property
     def key(self) -> str:
@@ -39,7 +41,7 @@ class File(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         """Hide the content if the old or new file is private, to keep registry passwords out of logs and events."""
         actual = host.path(self.path)
-        private = not self.mode & 0o077 or (actual.exists() and not actual.stat().st_mode & 0o077)
+        private = _is_private(self.mode) or (actual.exists() and _is_private(actual.stat().st_mode))
         return difference(actual, self.path, self.content, self.mode, secret=private)
 
     async def apply(self, host: Host) -> None:
@@ -48,22 +50,28 @@ class File(Resource):
         files.write(host.path(self.path), self.content, self.mode)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (before(host, self.path),)
+        return (restore_step(host, self.path),)
+
+
+def _is_private(mode: int) -> bool:
+    return not mode & _GROUP_AND_OTHERS
 
 
 def difference(actual: Path, name: Path, content: bytes, mode: int, *, secret: bool = False) -> tuple[str, ...]:
     """Return how the file at `actual` differs, labelled with `name`. Non-secret text is shown as a unified diff."""
     try:
-        found = actual.read_bytes()
-        found_mode = actual.stat().st_mode & 0o7777
+        actual_content = actual.read_bytes()
+        actual_mode = stat.S_IMODE(actual.stat().st_mode)
     except FileNotFoundError:
         return (f"{name}: is missing",)
     lines: list[str] = []
-    if found != content:
-        hidden = secret or _has_credentials(found) or _has_credentials(content)
-        lines += [f"{name}: content differs"] if hidden else text_difference(name, found, content)
-    if found_mode != mode:
-        lines.append(f"{name}: mode is {found_mode:04o}, expected {mode:04o}")
+    if actual_content != content:
+        if secret or _has_credentials(actual_content) or _has_credentials(content):
+            lines.append(f"{name}: content differs")
+        else:
+            lines += text_difference(name, actual_content, content)
+    if actual_mode != mode:
+        lines.append(f"{name}: mode is {actual_mode:04o}, expected {mode:04o}")
     return tuple(lines)
 
 
@@ -72,37 +80,55 @@ def _has_credentials(content: bytes) -> bool:
     return list(redact(lines)) != lines
 
 
-def text_difference(name: Path, found: bytes, wanted: bytes) -> list[str]:
+def text_difference(name: Path, actual: bytes, wanted: bytes) -> list[str]:
     """Return the removed and added lines, each prefixed with the file name, and with credentials hidden.
 
-    Only added lines are left out of a long diff. A removed line may be a setting that the operator is about to lose.
+    At most MAX_ADDED_LINES added lines are shown. Removed lines are always shown, because each may be a setting that
+    the operator is about to lose.
     """
     try:
-        old, new = found.decode().splitlines(), wanted.decode().splitlines()
+        old_lines = actual.decode().splitlines()
+        new_lines = wanted.decode().splitlines()
     except UnicodeDecodeError:
         return [f"{name}: content differs"]
-    shown_old = list(redact(old))
-    shown_new = list(redact(new))
+    redacted_old = list(redact(old_lines))
+    redacted_new = list(redact(new_lines))
+    matcher = difflib.SequenceMatcher(None, old_lines, new_lines)
     lines: list[str] = []
-    added = 0
-    for change, old_start, old_end, new_start, new_end in difflib.SequenceMatcher(None, old, new).get_opcodes():
-        if change != "equal":
-            lines += [f"{name}: -{line}" for line in shown_old[old_start:old_end]]
-            lines += [f"{name}: +{line}" for line in shown_new[new_start:new_end][: max(0, MAX_ADDED_LINES - added)]]
-            added += new_end - new_start
-    if added > MAX_ADDED_LINES:
-        lines.append(f"{name}: and {added - MAX_ADDED_LINES} more added lines")
+    added_count = 0
+    for change, old_start, old_end, new_start, new_end in matcher.get_opcodes():
+        if change == "equal":
+            continue
+        removed = redacted_old[old_start:old_end]
+        added = redacted_new[new_start:new_end]
+        still_allowed = max(0, MAX_ADDED_LINES - added_count)
+        lines += [f"{name}: -{line}" for line in removed]
+        lines += [f"{name}: +{line}" for line in added[:still_allowed]]
+        added_count += new_end - new_start
+    if added_count > MAX_ADDED_LINES:
+        lines.append(f"{name}: and {added_count - MAX_ADDED_LINES} more added lines")
     return lines or [f"{name}: line endings differ"]
 
 
-def before(host: Host, path: Path) -> RestoreFile:
-    """Return the step that restores the current file at `path` and removes any directories created for it."""
-    actual = host.path(path)
-    link = str(actual.readlink()) if actual.is_symlink() else ""
+def restore_step(host: Host, path: Path) -> RestoreFile:
+    """Return the undo step that brings `path` back to its current state.
+
+    If there is no file now, the step removes the file and the directories that are created for it.
+    """
+    file = host.path(path)
+    link_target = str(file.readlink()) if file.is_symlink() else ""
     try:
-        found = actual.stat()
-        owner = (found.st_uid, found.st_gid) if (found.st_uid, found.st_gid) != (os.geteuid(), os.getegid()) else None
-        return RestoreFile(str(path), actual.read_bytes(), found.st_mode & 0o7777, link=link, owner=owner)
+        status = file.stat()
+        content = file.read_bytes()
     except OSError:
-        missing = tuple(str(parent) for parent in path.parents if not host.path(parent).exists())
-        return RestoreFile(str(path), created=missing, link=link)
+        missing_directories = tuple(str(parent) for parent in path.parents if not host.path(parent).exists())
+        return RestoreFile(str(path), created=missing_directories, link=link_target)
+    owner = (status.st_uid, status.st_gid)
+    is_owned_by_agent = owner == (os.geteuid(), os.getegid())
+    return RestoreFile(
+        str(path),
+        content=content,
+        mode=stat.S_IMODE(status.st_mode),
+        link=link_target,
+        owner=None if is_owned_by_agent else owner,
+    )

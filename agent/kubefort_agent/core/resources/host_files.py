@@ -13,7 +13,7 @@ from kubefort.errors import InvalidInput
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import before, difference
+from kubefort_agent.core.resources.file import difference, restore_step
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreLogin, read_logins, write_logins
@@ -28,7 +28,12 @@ class Part(Protocol):
 
 @dataclass(frozen=True)
 class Insert:
-    """A secret in the host's cache: unchanged, or as `username`'s HTTP Basic or URL login, or a BGP password."""
+    """A part of a file that is filled in from the secret with the name `secret` in the host's cache.
+
+    Attributes:
+        form: "raw" inserts the secret unchanged. The other forms treat it as a password: "basic" inserts the HTTP Basic
+            credentials of `username`, "url" the user information of a URL, and "bgp" a validated BGP password.
+    """
 
     secret: str
     form: Literal["raw", "basic", "url", "bgp"] = "raw"
@@ -41,9 +46,11 @@ class Insert:
             return base64.b64encode(self.username.encode() + b":" + password)
         if self.form == "url":
             return f"{quote(self.username, safe='')}:{quote(password, safe='')}".encode()
-        if self.form == "bgp" and not bgp.is_password(password):
-            raise InvalidInput("the password of a BGP peer is not valid", f"use {bgp.PASSWORD_RULE}")
-        return password if self.form == "bgp" else content
+        if self.form == "bgp":
+            if not bgp.is_password(password):
+                raise InvalidInput("the password of a BGP peer is not valid", f"use {bgp.PASSWORD_RULE}")
+            return password
+        return content
 
 
 @dataclass(frozen=True)
@@ -76,7 +83,7 @@ class OperatorFile(Resource):
         files.write(host.path(self.path), self.content(host), self.mode)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (before(host, self.path),)
+        return (restore_step(host, self.path),)
 
 
 @dataclass(frozen=True)
@@ -100,7 +107,9 @@ class RegistryLogin(Resource):
             return (f"{self.path}: the password for {self.registry} has not been fetched yet",)
         if read_logins(host, self.path)["auths"].get(self.registry) != self._entry(host):
             return (f"{self.path}: the credentials for {self.registry} are missing or different",)
-        return (f"{self.path}: other users can access it",) if host.path(self.path).stat().st_mode & 0o077 else ()
+        if host.path(self.path).stat().st_mode & 0o077:
+            return (f"{self.path}: other users can access it",)
+        return ()
 
     def _entry(self, host: Host) -> dict[str, str]:
         return {"auth": self.login.read(host).decode()}

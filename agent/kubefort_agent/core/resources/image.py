@@ -12,11 +12,14 @@ from kubefort.system.paths import ARTIFACTS
 from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.resources.base import Resource, ResourceError
-from kubefort_agent.core.resources.starts import RECORDS, record_start, started_with
+from kubefort_agent.core.resources.starts import RECORDS, read_record, write_record
 from kubefort_agent.core.resources.undo import RemoveImage, Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes.containerd import full_reference
+
+_RECHECK_INTERVAL_S = 600
+_POLL_INTERVAL_S = 60
 
 
 @dataclass(frozen=True)
@@ -38,6 +41,7 @@ class Image(Resource):
 
     @property
     def _record(self) -> str:
+        """The name of the record that holds the SHA-256 of the archive from which a staged image was imported."""
         return f"image-{self.artifact.ref.replace('/', '_')}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
@@ -46,24 +50,29 @@ class Image(Resource):
         If the database is not at the default path, query once a minute. `check_interval_s` limits the rate, because the
         database changes constantly while pods start.
         """
-        if self.staged and started_with(host, self._record) not in ("", self.artifact.sha256):
-            return (f"image {self.artifact.ref}: was imported from another archive",)
+        if self.staged:
+            imported_digest = read_record(host, self._record)
+            if imported_digest is not None and imported_digest != self.artifact.sha256:
+                return (f"image {self.artifact.ref}: was imported from another archive",)
         changes = host.containerd.change_token(host.root)
-        token = (changes, time.monotonic() // (600 if changes else 60))
+        interval_s = _RECHECK_INTERVAL_S if changes else _POLL_INTERVAL_S
+        token = (changes, time.monotonic() // interval_s)
         return await host.cached_check(self.key, token, lambda: self._check(host))
 
     async def _check(self, host: Host) -> tuple[str, ...]:
-        pinned = (await host.containerd.images()).get(full_reference(self.artifact.ref))
-        if pinned is None:
+        """Return how the image differs. Mark an unusable image, so that it is removed before the next import."""
+        is_pinned_by_reference = await host.containerd.images()
+        reference = full_reference(self.artifact.ref)
+        if reference not in is_pinned_by_reference:
             return (f"image {self.artifact.ref}: is missing",)
-        problem = ""
-        if pinned and await host.containerd.damaged(self.artifact.ref, host.root):
-            problem = "its content on disk is corrupt"
-        elif not pinned:
+        if not is_pinned_by_reference[reference]:
             problem = "its import was interrupted, or it is not pinned against garbage collection"
-        if problem:
-            host.containerd.mark_interrupted(self.artifact.ref)
-        return (f"image {self.artifact.ref}: {problem}",) if problem else ()
+        elif await host.containerd.damaged(self.artifact.ref, host.root):
+            problem = "its content on disk is corrupt"
+        else:
+            return ()
+        host.containerd.mark_interrupted(self.artifact.ref)
+        return (f"image {self.artifact.ref}: {problem}",)
 
     async def apply(self, host: Host) -> None:
         archive = await host.source.artifact(self.artifact)
@@ -74,7 +83,7 @@ class Image(Resource):
                 raise ResourceError(IMPORT_FAILED, error.message) from error
             raise
         if self.staged:
-            record_start(host, self._record, self.artifact.sha256)
+            write_record(host, self._record, self.artifact.sha256)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         try:
@@ -83,6 +92,9 @@ class Image(Resource):
             if error.code is None:  # after a timeout, the image may well have been here before
                 raise
             present = False  # containerd is not running yet
-        archive = str(ARTIFACTS / self.artifact.sha256)
-        record = (RestoreFile(str(RECORDS / self._record)),) if self.staged else ()
-        return record if present else (RemoveImage(self.artifact.ref, archive), *record)
+        steps: list[Undo] = []
+        if not present:
+            steps.append(RemoveImage(self.artifact.ref, archive=str(ARTIFACTS / self.artifact.sha256)))
+        if self.staged:
+            steps.append(RestoreFile(str(RECORDS / self._record)))
+        return tuple(steps)

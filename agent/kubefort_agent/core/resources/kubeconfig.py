@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import yaml
 from kubefort.config import kubectl_yaml
@@ -15,8 +15,8 @@ from kubefort.kubeadm.documents import kubeconfig
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import before
-from kubefort_agent.core.resources.pair import check_period, stored_pair, valid_pair
+from kubefort_agent.core.resources.file import restore_step
+from kubefort_agent.core.resources.pair import PemPair, check_period, stored_pair, valid_pair
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host
@@ -56,13 +56,13 @@ class Kubeconfig(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        file = fingerprint(host.path(self.path))
-        token = (file, fingerprint(host.path(self.ca)), self, check_period(file))
+        file_fingerprint = fingerprint(host.path(self.path))
+        token = (file_fingerprint, fingerprint(host.path(self.ca)), self, check_period(file_fingerprint))
         return await host.cached_check(self.key, token, lambda: self._check(host))
 
     async def _check(self, host: Host) -> tuple[str, ...]:
         try:
-            found, certificate, key = parsed(host.path(self.path).read_bytes())
+            actual, certificate, key = parse_kubeconfig(host.path(self.path).read_bytes())
             ca = host.path(self.ca).read_bytes()
         except FileNotFoundError as error:
             return (f"{self.path}: {error.filename} is missing",)
@@ -71,7 +71,7 @@ class Kubeconfig(Resource):
         lines = []
         if host.path(self.path).stat().st_mode & 0o777 != 0o600:
             lines.append(f"{self.path}: mode is not 0600")
-        if found != self.document(ca, certificate, key):
+        if actual != self.document(ca, certificate, key):
             lines.append(f"{self.path}: cluster, context or user differs (expected server {self.server})")
         if not self.uses_pem_file:
             faults = await host.pki.faults(certificate, key, ca, self.certificate)
@@ -90,35 +90,47 @@ class Kubeconfig(Resource):
 
     async def apply(self, host: Host) -> None:
         ca = host.path(self.ca).read_bytes()
-        certificate = b""
-        key = b""
-        if not self.uses_pem_file:
+        if self.uses_pem_file:
+            document = self.document(ca, certificate=b"", key=b"")
+        else:
             certificate, key = await self._credentials(host, ca)
-        text = kubectl_yaml.dump(self.document(ca, certificate, key), sort_keys=False)
-        files.write(host.path(self.path), text, 0o600)
+            document = self.document(ca, certificate, key)
+        files.write(host.path(self.path), kubectl_yaml.dump(document, sort_keys=False), 0o600)
 
-    async def _credentials(self, host: Host, ca: bytes) -> tuple[bytes, bytes]:
+    async def _credentials(self, host: Host, ca: bytes) -> PemPair:
         """Return a valid certificate and key: from the current file, from the cache, or newly issued."""
         try:
-            _, certificate, key = parsed(host.path(self.path).read_bytes())
+            current = parse_kubeconfig(host.path(self.path).read_bytes())
         except (OSError, ValueError):
-            certificate = b""
-            key = b""
-        if not certificate or await host.pki.faults(certificate, key, ca, self.certificate):
-            return await valid_pair(host, self.certificate, self.algorithm, ca)
-        return certificate, key
+            current = None
+        if current is not None and current.certificate:
+            faults = await host.pki.faults(current.certificate, current.key, ca, self.certificate)
+            if not faults:
+                return PemPair(current.certificate, current.key)
+        return await valid_pair(host, self.certificate, self.algorithm, ca)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        cached = () if self.uses_pem_file else (RestoreFile(str(stored_pair(self.certificate))),)
-        return (before(host, self.path), *cached)
+        steps = [restore_step(host, self.path)]
+        if not self.uses_pem_file:
+            steps.append(RestoreFile(str(stored_pair(self.certificate))))
+        return tuple(steps)
 
 
-def parsed(text: bytes) -> tuple[object, bytes, bytes]:
-    """Return a parsed kubeconfig and its embedded certificate and key (PEM, or empty). Raises ValueError."""
+class ParsedKubeconfig(NamedTuple):
+    """A kubeconfig, and the PEM certificate and key of its first user, which are empty unless they are embedded."""
+
+    document: object
+    certificate: bytes
+    key: bytes
+
+
+def parse_kubeconfig(text: bytes) -> ParsedKubeconfig:
+    """Parse a kubeconfig. Raises ValueError if it is invalid or has no user."""
     try:
-        found = yaml.safe_load(text)
-        user = found["users"][0]["user"]
-        certificate, key = (base64.b64decode(user.get(f"client-{name}-data", "")) for name in ("certificate", "key"))
-        return found, certificate, key
+        document = yaml.safe_load(text)
+        user = document["users"][0]["user"]
+        certificate = base64.b64decode(user.get("client-certificate-data", ""))
+        key = base64.b64decode(user.get("client-key-data", ""))
     except (yaml.YAMLError, *MALFORMED) as error:
         raise ValueError("is not a valid kubeconfig with a user entry") from error
+    return ParsedKubeconfig(document, certificate, key)

@@ -37,7 +37,7 @@ class KubectlConfig(Resource):
         return await host.cached_check(self.key, token, lambda: self._check(host))
 
     async def _check(self, host: Host) -> tuple[str, ...]:
-        if not host.path(COPY).exists() or _unfinished(host).exists():
+        if not host.path(COPY).exists() or _update_marker(host).exists():
             return (f"{COPY}: is missing",)
         return () if host.path(COPY).read_text() == self._content(host) else (f"{COPY}: differs from {ADMIN}",)
 
@@ -51,15 +51,15 @@ class KubectlConfig(Resource):
 
     async def apply(self, host: Host) -> None:
         content = self._content(host)
-        files.write(_unfinished(host), "")
+        files.write(_update_marker(host), "")
         files.write(host.path(COPY), content, 0o600)
         await edit_kubectl_entries(host, "update")
-        files.remove(_unfinished(host))
+        files.remove(_update_marker(host))
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (RemoveKubectlEntries(),)
 
 
-def _unfinished(host: Host) -> Path:
+def _update_marker(host: Host) -> Path:
     """Return the file that exists while the users' entries are updated, so that a crash does not skip a user."""
     return host.path(kubectl.DIRECTORY / "updating")

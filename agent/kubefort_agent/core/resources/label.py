@@ -49,23 +49,25 @@ class Label(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         if not host.path(self.path).exists():
             return (f"{self.path}: is missing",)
-        found = (files.selinux_label(host.path(self.path)) or b"none").rstrip(b"\0").decode(errors="replace")
+        raw_label = files.selinux_label(host.path(self.path)) or b"none"
+        label = raw_label.rstrip(b"\0").decode(errors="replace")
+        return await host.cached_check(self.key, label, lambda: self._check(host, label))
 
-        async def check() -> tuple[str, ...]:
-            if host.path(self.path).is_dir() and _customizable(host).intersection(found.split(":")[2:3]):
-                return ()
-            wanted = await self._wanted(host)
-            same = not wanted or found.split(":")[2:3] == wanted.split(":")[2:3]  # user and role do not limit access
-            return () if same else (f"{self.path}: SELinux label is {found}, expected {wanted}",)
-
-        return await host.cached_check(self.key, found, check)
+    async def _check(self, host: Host, label: str) -> tuple[str, ...]:
+        """Compare the current label with the policy's. Only the type counts: user and role do not limit access."""
+        if host.path(self.path).is_dir() and _type_of(label) in _customizable_types(host):
+            return ()
+        wanted = await self._policy_label(host)
+        if not wanted or _type_of(label) == _type_of(wanted):
+            return ()
+        return (f"{self.path}: SELinux label is {label}, expected {wanted}",)
 
     async def apply(self, host: Host) -> None:
-        if wanted := await self._wanted(host):
+        if wanted := await self._policy_label(host):
             os.setxattr(host.path(self.path), files.SELINUX, wanted.encode() + b"\0")
 
-    async def _wanted(self, host: Host) -> str:
-        """Return the policy's label, or "" if it has none for the path."""
+    async def _policy_label(self, host: Host) -> str | None:
+        """Return the label that the policy assigns to the path `like`, or None if it assigns none."""
         kind = "dir" if host.path(self.path).is_dir() else "file"
         try:
             output = await process.run("matchpathcon", "-n", "-m", kind, str(self.like))
@@ -74,20 +76,34 @@ class Label(Resource):
                 f"cannot look up the SELinux label of {self.like}: {error.message}",
                 "install libselinux-utils (Debian: selinux-utils)",
             ) from error
-        return "" if output.stdout.startswith("<<none>>") else output.stdout.strip()
+        return None if output.stdout.startswith("<<none>>") else output.stdout.strip()
 
 
-def _customizable(host: Host) -> set[str]:
-    lists = host.path(Path("/etc/selinux")).glob("*/contexts/customizable_types")
-    return {name for path in lists for name in path.read_text().split()}
+def _type_of(label: str) -> str | None:
+    """Return the type in a label of the form USER:ROLE:TYPE:LEVEL, or None if it has none."""
+    parts = label.split(":")
+    return parts[2] if len(parts) > 2 else None
+
+
+def _customizable_types(host: Host) -> set[str]:
+    types: set[str] = set()
+    for path in host.path(Path("/etc/selinux")).glob("*/contexts/customizable_types"):
+        types.update(path.read_text().split())
+    return types
 
 
 def labelled(resources: Iterable[Resource]) -> Iterator[Resource]:
-    """Yield the resources, each binary and directory followed by its label, so that nothing starts unlabelled."""
-    found = tuple(resources)
-    for each in (*map(LabelledDirectory, INHERITED), *found) if found else ():
-        yield each
-        if isinstance(each, Binary):
-            yield Label(each.path, Path("/usr/bin") / each.path.name, each.background)
-        elif isinstance(each, (Directory, CniPlugin)):
-            yield Label(each.path, each.path)
+    """Yield the resources, each binary and directory followed by its Label, so that nothing starts unlabelled.
+
+    The INHERITED directories come first, unless there are no resources at all.
+    """
+    host_resources = list(resources)
+    if not host_resources:
+        return
+    inherited_directories = [LabelledDirectory(path) for path in INHERITED]
+    for resource in (*inherited_directories, *host_resources):
+        yield resource
+        if isinstance(resource, Binary):
+            yield Label(resource.path, like=Path("/usr/bin") / resource.path.name, background=resource.background)
+        elif isinstance(resource, (Directory, CniPlugin)):
+            yield Label(resource.path, like=resource.path)

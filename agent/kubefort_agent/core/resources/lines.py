@@ -18,7 +18,11 @@ def has_line(path: Path, line: str) -> bool:
     return line in _lines(path)
 
 
-def with_line(path: Path, line: str, start: str) -> str:
-    """Return the file's text with `line` added, replacing any line whose first word is `start`."""
-    others = [old for old in _lines(path) if old and old != HEADER and old != line and not old.startswith(start + " ")]
-    return "\n".join([HEADER, *sorted([*others, line])]) + "\n"
+def with_line(path: Path, line: str, first_word: str) -> str:
+    """Return the file's text with `line` added. It replaces any line that begins with `first_word`."""
+    lines = [line]
+    for old_line in _lines(path):
+        is_replaced = old_line == line or old_line.startswith(f"{first_word} ")
+        if old_line and old_line != HEADER and not is_replaced:
+            lines.append(old_line)
+    return "\n".join([HEADER, *sorted(lines)]) + "\n"

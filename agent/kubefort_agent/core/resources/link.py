@@ -34,13 +34,13 @@ class Symlink(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         local = host.path(self.path)
         if local.is_symlink():
-            found = os.readlink(local)
-            return () if found == self.target else (f"{self.path}: points to {found}, expected {self.target}",)
-        return (
-            f"{self.path}: is a file, expected a link to {self.target}"
-            if local.exists()
-            else f"{self.path}: is missing",
-        )
+            actual_target = os.readlink(local)
+            if actual_target == self.target:
+                return ()
+            return (f"{self.path}: points to {actual_target}, expected {self.target}",)
+        if local.exists():
+            return (f"{self.path}: is a file, expected a link to {self.target}",)
+        return (f"{self.path}: is missing",)
 
     async def apply(self, host: Host) -> None:
         local = host.path(self.path)

@@ -12,7 +12,7 @@ from pathlib import Path
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import before, difference
+from kubefort_agent.core.resources.file import difference, restore_step
 from kubefort_agent.core.resources.starts import RECORDS, record_start, started_with
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
@@ -55,4 +55,4 @@ class LiveFile(Resource):
         record_start(host, self.path.name, self.digest)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (before(host, self.path), RestoreFile(str(RECORDS / self.path.name)))
+        return (restore_step(host, self.path), RestoreFile(str(RECORDS / self.path.name)))

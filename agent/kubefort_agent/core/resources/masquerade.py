@@ -10,6 +10,17 @@ from kubefort_agent.core.resources.undo import RemoveMasquerade, Undo
 from kubefort_agent.system import Host
 from kubefort_agent.system.network import firewall, netfilter
 
+_RECHECK_INTERVAL_S = 600
+_POLL_INTERVAL_S = 60
+
+
+def ruleset_token(host: Host) -> object:
+    """Return a value that changes whenever the host's packet filter rules should be listed again."""
+    generation = netfilter.generation()
+    can_detect_changes = generation is not None and not netfilter.has_legacy(host.root)
+    interval_s = _RECHECK_INTERVAL_S if can_detect_changes else _POLL_INTERVAL_S
+    return generation, time.monotonic() // interval_s
+
 
 @dataclass(frozen=True)
 class Masquerade(Resource):
@@ -26,9 +37,7 @@ class Masquerade(Resource):
     key = "masquerade"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        generation = netfilter.generation()
-        interval = 60 if generation is None or netfilter.has_legacy(host.root) else 600
-        token = (generation, self.pods, self.services, time.monotonic() // interval)
+        token = (ruleset_token(host), self.pods, self.services)
         return await host.cached_check(self.key, token, lambda: firewall.difference(self.pods, self.services))
 
     async def apply(self, host: Host) -> None:

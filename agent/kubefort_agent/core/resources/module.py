@@ -37,7 +37,7 @@ class Module(Resource):
         return tuple(lines)
 
     async def apply(self, host: Host) -> None:
-        files.write(host.path(PATH), with_line(host.path(PATH), self.name, self.name))
+        files.write(host.path(PATH), with_line(host.path(PATH), self.name, first_word=self.name))
         if not kernel.has_module(self.name, host.root):
             error = await kernel.load_module(self.name, host.root)
             if error:

@@ -22,12 +22,12 @@ RESET = "member.reset-"
 """Name prefixes of old copies: replaced by a rebuild or restore, torn during the first start, left by a reset."""
 
 
-def set_aside(data: Path, name: str) -> None:
+def set_aside(data_directory: Path, name: str) -> None:
     """Rename `member` in the data directory to `name`, or to `name`.N if that exists. Do nothing without a member.
 
     Raises KubefortError if `member` is a mount point.
     """
-    member = data / "member"
+    member = data_directory / "member"
     if not os.path.lexists(member):
         return
     try:
@@ -38,23 +38,23 @@ def set_aside(data: Path, name: str) -> None:
         raise KubefortError(
             f"{member} is a mount point, so its etcd data cannot be renamed to {name}",
             f"run `umount {member}` and remove it from /etc/fstab (the data stays on that disk, and the agent "
-            f"continues); to keep etcd on its own disk, mount the disk at {data}",
+            f"continues); to keep etcd on its own disk, mount the disk at {data_directory}",
         ) from error
 
 
-def retire(data: Path) -> None:
+def retire(data_directory: Path) -> None:
     """Rename the data of a member that has left its cluster. Safe to repeat."""
-    if data.is_dir():
-        set_aside(data, time.strftime(f"{RESET}%Y%m%dT%H%M%SZ", time.gmtime()))
-        files.remove(data / MARKER)
+    if data_directory.is_dir():
+        set_aside(data_directory, time.strftime(f"{RESET}%Y%m%dT%H%M%SZ", time.gmtime()))
+        files.remove(data_directory / MARKER)
 
 
-def copies(data: Path) -> list[Path]:
+def copies(data_directory: Path) -> list[Path]:
     """Return the old copies in the data directory, sorted by name."""
-    return sorted(path for path in data.glob("member.*") if path.name.startswith((BEFORE, TORN, RESET)))
+    return sorted(path for path in data_directory.glob("member.*") if path.name.startswith((BEFORE, TORN, RESET)))
 
 
-def in_use(data: Path) -> list[str]:
+def in_use(data_directory: Path) -> list[str]:
     """Return the sorted names in the data directory that could belong to a running etcd or to another owner."""
-    inert = {path.name for path in copies(data)}
-    return [name for name in files.visible(data) if name not in inert]
+    old_copies = {path.name for path in copies(data_directory)}
+    return [name for name in files.visible(data_directory) if name not in old_copies]

@@ -10,6 +10,8 @@ from kubefort.system.process import CommandFailed
 from kubefort_agent.core.resources.base import Resource, ResourceError
 from kubefort_agent.system import Host, packages
 
+_MAX_ERROR_LENGTH = 300
+
 
 @dataclass(frozen=True)
 class PackageVersion(Resource):
@@ -24,26 +26,24 @@ class PackageVersion(Resource):
         return f"package {self.names[0]}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        found = (await packages.installed(self.family, self.names)).values()
-        return (
-            ()
-            if self.version in found
-            else (f"{self.key}: is {', '.join(found) or 'missing'}, expected {self.version}",)
-        )
+        version_by_name = await packages.installed(self.family, self.names)
+        if self.version in version_by_name.values():
+            return ()
+        installed_versions = ", ".join(version_by_name.values())
+        return (f"{self.key}: is {installed_versions or 'missing'}, expected {self.version}",)
 
     async def apply(self, host: Host) -> None:
-        failed = f"cannot install version {self.version}"
-        name = next(iter(await packages.installed(self.family, self.names)), "")
-        if not name:
+        summary = f"cannot install version {self.version}"
+        installed_names = list(await packages.installed(self.family, self.names))
+        if not installed_names:
             raise ResourceError(
                 PACKAGE_INSTALL_FAILED,
-                f"{failed}: the current version is not from a package, or its installation was interrupted",
+                f"{summary}: the current version is not from a package, or its installation was interrupted",
             )
         try:
-            await packages.install(self.family, name, self.version)
+            await packages.install(self.family, installed_names[0], self.version)
         except CommandFailed as error:
-            raise ResourceError(
-                PACKAGE_INSTALL_FAILED, f"{failed}: {error.stderr.strip()[-300:] or error.message}"
-            ) from error
-        if remaining := await self.diff(host):
-            raise ResourceError(PACKAGE_INSTALL_FAILED, f"{failed}: {remaining[0]}")
+            detail = error.stderr.strip()[-_MAX_ERROR_LENGTH:] or error.message
+            raise ResourceError(PACKAGE_INSTALL_FAILED, f"{summary}: {detail}") from error
+        if differences := await self.diff(host):
+            raise ResourceError(PACKAGE_INSTALL_FAILED, f"{summary}: {differences[0]}")

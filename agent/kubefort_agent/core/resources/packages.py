@@ -18,7 +18,7 @@ from kubefort_agent.system import Host
 
 @dataclass(frozen=True)
 class StagedPackages(Resource):
-    """Packages staged in the `self_upgrade` directory, each with the checksum from the spec.
+    """Packages staged in the `self_upgrade` directory, package with the checksum from the spec.
 
     Undo removes that whole directory, so it must follow the installer's undo: without its state, the installer would
     start over.
@@ -40,13 +40,13 @@ class StagedPackages(Resource):
         return [package for package in self.packages if not host.path(self.directory / package.name).exists()]
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        return tuple(f"{self.directory / each.name}: is missing" for each in self._missing(host))
+        return tuple(f"{self.directory / package.name}: is missing" for package in self._missing(host))
 
     async def apply(self, host: Host) -> None:
         directory = host.path(self.directory)
         files.make_directory(directory, 0o700)
-        for each in self._missing(host):
-            os.replace(await host.source.artifact(each), directory / each.name)
+        for package in self._missing(host):
+            os.replace(await host.source.artifact(package), directory / package.name)
         files.sync_directory(directory)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
@@ -63,24 +63,25 @@ class SelfUpgradeResult(Resource):
     def key(self) -> str:
         return f"installation {self.state}"
 
-    def _read(self, host: Host) -> tuple[str, str]:
-        local = host.path(self.state)
-        status, _, reason = (local.read_text().strip() if local.exists() else "").partition(" ")
+    def _read_status_and_reason(self, host: Host) -> tuple[str, str]:
+        state_file = host.path(self.state)
+        text = state_file.read_text() if state_file.exists() else ""
+        status, _, reason = text.strip().partition(" ")
         return status, reason
 
     def diff_reason(self, host: Host) -> str:
-        status, _ = self._read(host)
+        status, _ = self._read_status_and_reason(host)
         return reasons.SELF_UPGRADE_ROLLED_BACK if status == "returned" else reasons.OUT_OF_SYNC
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        status, reason = self._read(host)
+        status, reason = self._read_status_and_reason(host)
         if status == "installed":
             return ()
-        messages = {
-            "returning": f"rolling back to the previous packages: {reason}",
-            "returned": f"rolled back to the previous packages: {reason}",
-        }
-        return (messages.get(status, "the new packages are being installed"),)
+        if status == "returning":
+            return (f"rolling back to the previous packages: {reason}",)
+        if status == "returned":
+            return (f"rolled back to the previous packages: {reason}",)
+        return ("the new packages are being installed",)
 
     async def apply(self, host: Host) -> None:
         """Do nothing. The installer does the work, and it outlives this agent process."""

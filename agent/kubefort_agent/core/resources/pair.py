@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.certificates import CA_FILES, Certificate
@@ -17,6 +18,7 @@ from kubefort_agent.system import Host
 CERTIFICATES = CACHE_DIRECTORY / "certificates"
 HOUR_NS = 3_600_000_000_000
 CLOCK_STEP_NS = 10_000_000_000
+_MTIME_IN_FINGERPRINT = 2
 
 LOCAL_SIGNING_THRESHOLD = 0.02
 """Below this fraction of its lifetime (a week of a year), a certificate is signed locally if that is possible."""
@@ -24,11 +26,16 @@ LOCAL_SIGNING_THRESHOLD = 0.02
 _log = log.get("certificates")
 
 
+class PemPair(NamedTuple):
+    certificate: bytes
+    key: bytes
+
+
 def stored_pair(certificate: Certificate) -> Path:
     return CERTIFICATES / f"{certificate.name}.pem"
 
 
-async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes) -> tuple[bytes, bytes]:
+async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes) -> PemPair:
     """Return a valid certificate and key (PEM): the cached pair, or a new pair that is cached before it is used.
 
     The key is generated here, and the coordinator signs the CSR. If the coordinator is unreachable, this host signs the
@@ -39,47 +46,62 @@ async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes)
         Unavailable: Neither the coordinator nor this host can sign.
         KubefortError: The signed certificate does not match `wanted`.
     """
-    cached = host.path(stored_pair(wanted))
+    cache_file = host.path(stored_pair(wanted))
     try:
-        pem = cached.read_bytes()
+        cached_pem = cache_file.read_bytes()  # the certificate, followed by its key
     except FileNotFoundError:
-        pem = b""
-    if pem and not await host.pki.faults(pem, pem, ca, wanted):
-        middle = pem.rfind(b"-----BEGIN ")
-        return pem[:middle], pem[middle:]
+        cached_pem = None
+    if cached_pem and not await host.pki.faults(cached_pem, cached_pem, ca, wanted):
+        key_start = cached_pem.rfind(b"-----BEGIN ")
+        return PemPair(certificate=cached_pem[:key_start], key=cached_pem[key_start:])
+
     # An external CA may take days to sign, so the CSR must stay the same between attempts.
-    pending = cached.with_suffix(f".{hashlib.sha256(repr(wanted).encode()).hexdigest()[:8]}.request")
-    if pending.exists() and files.is_torn(pending.read_bytes()):
-        files.remove(pending)
-    if pending.exists():
-        key, request = decode(pending.read_bytes(), tuple[bytes, str], str(pending))
-    else:
-        key, request = await host.pki.key_and_request(wanted, algorithm)
+    wanted_digest = hashlib.sha256(repr(wanted).encode()).hexdigest()[:8]
+    pending_file = cache_file.with_suffix(f".{wanted_digest}.request")
+    key, csr = await _load_or_create_csr(host, pending_file, wanted, algorithm)
     try:
-        signed = (await host.source.sign(wanted.name, request)).encode()
+        certificate = (await host.source.sign(wanted.name, csr)).encode()
     except Unavailable as error:
-        ca_key = host.path(CA_FILES[wanted.ca].with_suffix(".key"))
-        if not ca_key.exists() or (
-            pem and not await host.pki.faults(pem, pem, ca, wanted, share=LOCAL_SIGNING_THRESHOLD)
-        ):
-            if not pending.exists():
-                files.make_directory(host.path(CACHE_DIRECTORY), 0o700)
-                files.write(pending, encode((key, request)), 0o600)
+        ca_key_file = host.path(CA_FILES[wanted.ca].with_suffix(".key"))
+        if not ca_key_file.exists() or await _can_wait_for_coordinator(host, cached_pem, ca, wanted):
+            if not pending_file.exists():
+                _write_to_cache(host, pending_file, encode((key, csr)))
             raise
         _log.warning("signed a certificate locally", certificate=wanted.name, reason=error.message)
-        signed = (await host.pki.sign(request, ca, ca_key.read_bytes(), wanted)).encode()
-    faults = await host.pki.faults(signed, key, ca, wanted)
+        certificate = (await host.pki.sign(csr, ca, ca_key_file.read_bytes(), wanted)).encode()
+
+    faults = await host.pki.faults(certificate, key, ca, wanted)
     if faults:
-        files.remove(pending)  # the next attempt creates a new CSR
+        files.remove(pending_file)  # the next attempt creates a new CSR
         raise KubefortError(
             f"the newly signed certificate {wanted.name} is unusable: {'; '.join(faults)}",
             "run `timedatectl` on this host and on the coordinator, and compare the clocks",
         )
+    _write_to_cache(host, cache_file, certificate + key)
+    for obsolete_file in cache_file.parent.glob(f"{cache_file.stem}.*.request"):
+        files.remove(obsolete_file)
+    return PemPair(certificate, key)
+
+
+async def _load_or_create_csr(host: Host, pending_file: Path, wanted: Certificate, algorithm: str) -> tuple[bytes, str]:
+    """Return a key and its CSR: those that an earlier attempt saved in `pending_file`, or else new ones."""
+    if pending_file.exists() and files.is_torn(pending_file.read_bytes()):
+        files.remove(pending_file)
+    if pending_file.exists():
+        return decode(pending_file.read_bytes(), tuple[bytes, str], str(pending_file))
+    return await host.pki.key_and_request(wanted, algorithm)
+
+
+async def _can_wait_for_coordinator(host: Host, cached_pem: bytes | None, ca: bytes, wanted: Certificate) -> bool:
+    """Return whether the cached certificate is valid, and has more than LOCAL_SIGNING_THRESHOLD of its life left."""
+    if not cached_pem:
+        return False
+    return not await host.pki.faults(cached_pem, cached_pem, ca, wanted, share=LOCAL_SIGNING_THRESHOLD)
+
+
+def _write_to_cache(host: Host, file: Path, content: bytes) -> None:
     files.make_directory(host.path(CACHE_DIRECTORY), 0o700)
-    files.write(cached, signed + key, 0o600)
-    for obsolete in cached.parent.glob(f"{cached.stem}.*.request"):
-        files.remove(obsolete)
-    return signed, key
+    files.write(file, content, 0o600)
 
 
 def check_period(fingerprint: tuple[int, ...] | None) -> tuple[int, int]:
@@ -87,5 +109,9 @@ def check_period(fingerprint: tuple[int, ...] | None) -> tuple[int, int]:
 
     The hour is offset by the file's mtime, so that hosts do not check certificates at the same time.
     """
-    now = time.time_ns()
-    return (now + (fingerprint[2] if fingerprint else 0)) // HOUR_NS, (now - time.monotonic_ns()) // CLOCK_STEP_NS
+    now_ns = time.time_ns()
+    mtime_ns = fingerprint[_MTIME_IN_FINGERPRINT] if fingerprint else 0
+    hour = (now_ns + mtime_ns) // HOUR_NS
+    # The difference between the two clocks changes when the wall clock is set.
+    clock_offset = (now_ns - time.monotonic_ns()) // CLOCK_STEP_NS
+    return hour, clock_offset

@@ -28,30 +28,35 @@ class PluginLinks(Resource):
     key = f"links {CNI_PLUGINS}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        missing = await self._missing(host)
+        missing = await self._missing_links(host)
         return (f"{CNI_PLUGINS}: has no link to {', '.join(missing.values())}",) if missing else ()
 
-    async def _sources(self, host: Host) -> list[str]:
-        found = containerd_config.current(host.root, await host.containerd.version())
-        owners = owners_config(host.root, found.documents, found.release)
-        named = [*plugin_directories(owners), self.directory, *distribution_plugins(host.root)]
-        return [fromkey for fromkey in dict.fromkeys(map(os.path.normpath, named)) if fromkey != CNI_PLUGINS]
+    async def _source_directories(self, host: Host) -> list[str]:
+        """Return the other directories that may have plugins, the preferred one first."""
+        current = containerd_config.current(host.root, await host.containerd.version())
+        owners = owners_config(host.root, current.documents, current.release)
+        candidates = [*plugin_directories(owners), self.directory, *distribution_plugins(host.root)]
+        distinct = dict.fromkeys(os.path.normpath(directory) for directory in candidates)
+        return [directory for directory in distinct if directory != CNI_PLUGINS]
 
-    async def _missing(self, host: Host) -> dict[str, str]:
+    async def _missing_links(self, host: Host) -> dict[str, str]:
+        """Return name → target for each link that must be created."""
         if containerd_config.release_of(await host.containerd.version()) >= (2, 1):
             return {}
-        return {
-            plugin.name: f"{directory}/{plugin.name}"
-            for directory in reversed(await self._sources(host))
-            for plugin in sorted(local(host.root, directory).glob("[!.]*"))
-            if plugin.is_file() and not local(host.root, f"{CNI_PLUGINS}/{plugin.name}").exists()
-        }
+        links = {}
+        # The preferred directory comes last, so that its plugins replace those of the same name.
+        for directory in reversed(await self._source_directories(host)):
+            for plugin in sorted(local(host.root, directory).glob("[!.]*")):
+                if plugin.is_file() and not local(host.root, f"{CNI_PLUGINS}/{plugin.name}").exists():
+                    links[plugin.name] = f"{directory}/{plugin.name}"
+        return links
 
     async def apply(self, host: Host) -> None:
-        for name, target in (await self._missing(host)).items():
+        for name, target in (await self._missing_links(host)).items():
             files.link(host.path(CNI_PLUGINS) / name, target)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        kept = tuple(sorted(each.name for each in host.path(CNI_PLUGINS).glob("*") if each.is_symlink()))
-        created = tuple(each for each in (CNI_PLUGINS, os.path.dirname(CNI_PLUGINS)) if not host.path(each).exists())
-        return (RemoveLinks(CNI_PLUGINS, kept, created),)
+        existing_links = sorted(entry.name for entry in host.path(CNI_PLUGINS).glob("*") if entry.is_symlink())
+        directories = (CNI_PLUGINS, os.path.dirname(CNI_PLUGINS))
+        missing_directories = tuple(directory for directory in directories if not host.path(directory).exists())
+        return (RemoveLinks(CNI_PLUGINS, kept=tuple(existing_links), created=missing_directories),)

@@ -22,8 +22,8 @@ from kubefort.model.network.tunnel import MAX_MTU, MIN_MTU
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import before, difference
-from kubefort_agent.core.resources.pod_attachments import BRIDGE, NETWORK
+from kubefort_agent.core.resources.file import difference, restore_step
+from kubefort_agent.core.resources.pod_attachments import BRIDGE, NETWORK, veth_name
 from kubefort_agent.core.resources.route_choice import pack
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.system import Host
@@ -34,10 +34,11 @@ CNI_CONFIG = Path("/etc/cni/net.d/10-kubefort.conflist")
 RAISE_AFTER_S = 600.0
 """How long a larger MTU must fit before pods get it. A route may flap, and at boot the narrowest may come last."""
 
-_OUTSIDE = {False: pack("1.0.0.0"), True: pack("2000::")}
-"""Whether IPv6 → an address to which the default route leads. No packet is sent to it."""
+_OUTSIDE_IPV4 = pack("1.0.0.0")
+_OUTSIDE_IPV6 = pack("2000::")
+"""Addresses to which the default route leads. No packet is sent to them."""
 _MIN_IPV4_MTU = 576
-_SET_MTU = 0x8922  # SIOCSIFMTU, netdevice(7)
+_SIOCSIFMTU = 0x8922  # see netdevice(7)
 
 
 @dataclass(frozen=True)
@@ -63,46 +64,71 @@ class CniConfig(Resource):
         files.write(host.path(CNI_CONFIG), self._content(host), 0o644)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (before(host, CNI_CONFIG),)
+        return (restore_step(host, CNI_CONFIG),)
 
     def _content(self, host: Host) -> bytes:
-        ipam = {
-            "type": "host-local",
-            "ranges": [[{"subnet": cidr}] for cidr in self.cidrs],
-            "routes": [{"dst": "::/0" if ":" in cidr else "0.0.0.0/0"} for cidr in self.cidrs],
+        ranges = [[{"subnet": cidr}] for cidr in self.cidrs]
+        default_routes = [{"dst": "::/0" if ":" in cidr else "0.0.0.0/0"} for cidr in self.cidrs]
+        ipam = {"type": "host-local", "ranges": ranges, "routes": default_routes}
+        bridge = {
+            "type": "bridge",
+            "bridge": BRIDGE,
+            "isGateway": True,
+            "ipMasq": False,
+            "hairpinMode": True,
+            "mtu": self.mtu or self._choose_mtu(host),
+            "ipam": ipam,
         }
-        bridge = {"type": "bridge", "bridge": BRIDGE, "isGateway": True, "ipMasq": False, "hairpinMode": True}
-        bridge |= {"mtu": self.mtu or self._derived_mtu(host), "ipam": ipam}
         portmap = {"type": "portmap", "capabilities": {"portMappings": True}}
         config = {"cniVersion": "0.3.1", "name": NETWORK, "plugins": [bridge, portmap]}
         return (json.dumps(config, indent=2) + "\n").encode()
 
-    def _derived_mtu(self, host: Host) -> int:
-        """Return the MTU that fits, or the file's smaller one until RAISE_AFTER_S have passed."""
-        lowest = MIN_MTU if any(":" in cidr for cidr in self.cidrs) else _MIN_IPV4_MTU
-        fitting = max(lowest, min([MAX_MTU, *self._limits(host)]))
-        current = configured_mtu(host)
-        if lowest <= current < fitting and time.monotonic() - host.routes.mtu_needed_at < RAISE_AFTER_S:
-            return current
-        if fitting <= current:
+    def _choose_mtu(self, host: Host) -> int:
+        """Return the MTU for new pods, based on the host's routes.
+
+        The MTU is lowered at once, but raised only after the routes have allowed a larger one for RAISE_AFTER_S.
+        To measure that, `host.routes.mtu_needed_at` is updated whenever they do not.
+        """
+        has_ipv6 = any(":" in cidr for cidr in self.cidrs)
+        minimum_mtu = MIN_MTU if has_ipv6 else _MIN_IPV4_MTU
+        route_limit = min([MAX_MTU, *self._route_mtus(host)])
+        fitting_mtu = max(minimum_mtu, route_limit)
+        current_mtu = configured_mtu(host)
+        if current_mtu is None or current_mtu < minimum_mtu:
+            return fitting_mtu
+        if fitting_mtu <= current_mtu:
             host.routes.mtu_needed_at = time.monotonic()
-        return fitting
+            return fitting_mtu
+        has_fitted_for_s = time.monotonic() - host.routes.mtu_needed_at
+        return current_mtu if has_fitted_for_s < RAISE_AFTER_S else fitting_mtu
 
-    def _limits(self, host: Host) -> list[int]:
+    def _route_mtus(self, host: Host) -> list[int]:
         """Return the MTUs of the default routes of the pods' IP families, and of the way to the other hosts."""
-        outside = (_OUTSIDE[":" in cidr] for cidr in self.cidrs)
-        found = [route.mtu for each in outside for route in host.routes.lookup(bytes(len(each)), [each]).values()]
+        mtus = []
+        for cidr in self.cidrs:
+            outside_address = _OUTSIDE_IPV6 if ":" in cidr else _OUTSIDE_IPV4
+            any_source = bytes(len(outside_address))
+            for default_route in host.routes.lookup(any_source, [outside_address]).values():
+                mtus.append(default_route.mtu)
         if host.routes.mtu_to_hosts:
-            return [*found, host.routes.mtu_to_hosts]
-        home = host.routes.device(assigned().get(pack(self.address), ""))
-        return [*found, home.mtu] if home else found
+            mtus.append(host.routes.mtu_to_hosts)
+            return mtus
+        # No route to another host is known, so use the device that has the advertise address.
+        device_name = assigned().get(pack(self.address))
+        if device_name is not None:
+            device = host.routes.device(device_name)
+            if device is not None:
+                mtus.append(device.mtu)
+        return mtus
 
 
-def configured_mtu(host: Host) -> int:
-    """Return the MTU that a new pod gets, or 0 if the CNI configuration is missing or damaged."""
-    with contextlib.suppress(OSError, *MALFORMED):
-        return int(json.loads(host.path(CNI_CONFIG).read_bytes())["plugins"][0]["mtu"])
-    return 0
+def configured_mtu(host: Host) -> int | None:
+    """Return the MTU that a new pod gets, or None if the CNI configuration is missing or damaged."""
+    try:
+        bridge = json.loads(host.path(CNI_CONFIG).read_bytes())["plugins"][0]
+        return int(bridge["mtu"])
+    except (OSError, *MALFORMED):
+        return None
 
 
 @dataclass(frozen=True)
@@ -115,31 +141,48 @@ class PodMtu(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         mtu = configured_mtu(host)
-        return tuple(f"{name}: MTU differs, expected {mtu}" for name in _differing(host, mtu))
+        if not mtu:
+            return ()
+        return tuple(f"{device}: MTU differs, expected {mtu}" for device in _devices_with_other_mtu(host, mtu))
 
     async def apply(self, host: Host) -> None:
         mtu = configured_mtu(host)
-        for name, pod in _differing(host, mtu).items():
-            if pod:  # first, because only the host's end is compared
+        if not mtu:
+            return
+        for device, pod in _devices_with_other_mtu(host, mtu).items():
+            # Set the pod's end of the veth pair first. `diff` compares only the host's end, so that one must be last.
+            if pod is not None:
                 with contextlib.suppress(OSError):  # a pod can rename or replace its device
                     namespace = attachments.namespace_of(host, pod)
-                    in_pod = attachments.open_socket(namespace, socket.AF_INET, socket.SOCK_DGRAM)
-                    _set(in_pod, attachments.INTERFACE, mtu)
+                    pod_socket = attachments.open_socket(namespace, socket.AF_INET, socket.SOCK_DGRAM)
+                    _set_mtu(pod_socket, attachments.INTERFACE, mtu)
             try:
-                _set(socket.socket(socket.AF_INET, socket.SOCK_DGRAM), name, mtu)
+                _set_mtu(socket.socket(socket.AF_INET, socket.SOCK_DGRAM), device, mtu)
             except OSError as error:
-                if error.errno != errno.ENODEV:  # the pod has ended
+                if error.errno != errno.ENODEV:  # ENODEV means that the pod has ended
                     raise
 
 
-def _differing(host: Host, mtu: int) -> dict[str, attachments.Attachment | None]:
-    """Return the host's devices that have another MTU, each with its pod. The bridge comes last, and has none."""
-    pods = {each.host_devices[-1]["name"]: each for each in attachments.running(host) if each.network == NETWORK}
-    devices = {**pods, BRIDGE: None} if pods and mtu else {}
-    return {name: pod for name, pod in devices.items() if (found := host.routes.device(name)) and found.mtu != mtu}
+def _devices_with_other_mtu(host: Host, mtu: int) -> dict[str, attachments.Attachment | None]:
+    """Return device name → pod for the pods' devices on the host whose MTU is not `mtu`.
+
+    The bridge comes last, with None as its pod.
+    """
+    pod_by_device: dict[str, attachments.Attachment | None] = {
+        veth_name(pod): pod for pod in attachments.running(host) if pod.network == NETWORK
+    }
+    if not pod_by_device:
+        return {}
+    pod_by_device[BRIDGE] = None
+    differing = {}
+    for name, pod in pod_by_device.items():
+        device = host.routes.device(name)
+        if device is not None and device.mtu != mtu:
+            differing[name] = pod
+    return differing
 
 
-def _set(in_namespace: socket.socket, device: str, mtu: int) -> None:
+def _set_mtu(in_namespace: socket.socket, device: str, mtu: int) -> None:
     """Set the MTU of a device in the socket's network namespace, and close the socket."""
     with in_namespace:
-        fcntl.ioctl(in_namespace, _SET_MTU, struct.pack("16si20x", device.encode(), mtu))
+        fcntl.ioctl(in_namespace, _SIOCSIFMTU, struct.pack("16si20x", device.encode(), mtu))

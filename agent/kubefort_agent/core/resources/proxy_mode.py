@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from kubefort.system.retry import within
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.starts import RECORDS, record_start, started_with
+from kubefort_agent.core.resources.starts import RECORDS, read_record, write_record
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import processes
@@ -17,6 +17,8 @@ from kubefort_agent.system.network import proxy_rules
 
 _RECORD = "kube-proxy-mode"
 _CHANGING = "changing"
+"""Recorded instead of a mode while the rules of the previous mode have not been removed yet."""
+_REQUEST_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -35,33 +37,37 @@ class ProxyMode(Resource):
     key = "kube-proxy mode"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        recorded = started_with(host, _RECORD)
-        if recorded == self.mode or (recorded == _CHANGING and not await self._is_in_use(host)):
+        recorded = read_record(host, _RECORD)
+        if recorded == self.mode:
             return ()
-        if recorded == _CHANGING:
+        if recorded != _CHANGING:
+            return (f"kube-proxy mode: is {recorded or 'not recorded'}, expected {self.mode}",)
+        if await self._is_mode_in_effect(host):
             return ("kube-proxy: the rules of the previous mode will be removed",)
-        return (f"kube-proxy mode: is {recorded or 'not recorded'}, expected {self.mode}",)
+        return ()
 
     async def apply(self, host: Host) -> None:
-        if started_with(host, _RECORD):
-            record_start(host, _RECORD, _CHANGING)
-            if not await self._is_in_use(host):
+        if read_record(host, _RECORD):
+            write_record(host, _RECORD, _CHANGING)
+            if not await self._is_mode_in_effect(host):
                 return
             await proxy_rules.remove_except(self.mode, host.root)
-        record_start(host, _RECORD, self.mode)
+        write_record(host, _RECORD, self.mode)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (RestoreFile(str(RECORDS / _RECORD)),)
 
-    async def _is_in_use(self, host: Host) -> bool:
+    async def _is_mode_in_effect(self, host: Host) -> bool:
+        """Return whether kube-proxy reports `mode`, or for the mode "none", whether no kube-proxy runs."""
         if self.mode == "none":
             return not processes.named("kube-proxy", host.root)
         try:
-            return (await within(2.0, self._ask())).endswith(f"\r\n\r\n{self.mode}".encode())
+            response = await within(_REQUEST_TIMEOUT_S, self._request_mode())
         except OSError:
             return False
+        return response.endswith(f"\r\n\r\n{self.mode}".encode())
 
-    async def _ask(self) -> bytes:
+    async def _request_mode(self) -> bytes:
         reader, writer = await asyncio.open_connection(*self.metrics)
         try:
             writer.write(b"GET /proxyMode HTTP/1.0\r\n\r\n")

@@ -5,13 +5,14 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from kubefort.kubeadm.addresses import parse_address
 from kubefort.system import files
 from kubefort.system.paths import CONFIG
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import before, difference
+from kubefort_agent.core.resources.file import difference, restore_step
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.system.host import Host
 
@@ -31,6 +32,13 @@ MAX_SERVERS = 3
 _MAX_BYTES = 65536
 _FALLBACK = "#kubefort-fallback"
 """The line that marks a copy for a host that lists no name server that pods can reach."""
+
+
+class ResolvConf(NamedTuple):
+    """The name servers of a resolv.conf, and its search, domain and options lines."""
+
+    servers: list[str]
+    other_lines: list[str]
 
 
 @dataclass(frozen=True)
@@ -58,51 +66,68 @@ class PodResolvConf(Resource):
         files.write(host.path(PATH), self._content(host), 0o644)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (before(host, PATH),)
+        return (restore_step(host, PATH),)
 
-    def upstream(self, host: Host) -> tuple[list[str], list[str]]:
-        """Return the servers for pods and the other lines of their source, or nothing if the host has none."""
+    def upstream(self, host: Host) -> ResolvConf:
+        """Return the first source that has servers for pods, without its other servers. Empty if there is none."""
         # The copy itself comes last: at boot DHCP may finish after pods start, and pods keep their first settings.
         for source in (*SOURCES, PATH):
-            servers, others = parse(host.path(source))
-            if usable := self.usable(servers):
-                return usable, others
-        return [], []
+            settings = parse(host.path(source))
+            if usable_servers := self.usable(settings.servers):
+                return ResolvConf(usable_servers, settings.other_lines)
+        return ResolvConf([], [])
 
     def usable(self, servers: list[str]) -> list[str]:
         """Return those of the servers that pods can use."""
         return [server for server in servers if self._is_usable(server)][:MAX_SERVERS]
 
     def _content(self, host: Host) -> bytes:
-        usable, others = self.upstream(host)
-        if not usable:
-            # Pods in the host's network read the copy too, and reach the servers of the other IP family.
-            usable = [self.fallback, *replace(self, families=(4, 6)).upstream(host)[0]][:MAX_SERVERS]
-            others = [*parse(host.path(SOURCES[0]))[1], "options timeout:1 attempts:1", _FALLBACK]
-        lines = (*(f"nameserver {each}" for each in usable), *others)
+        settings = self.upstream(host)
+        if not settings.servers:
+            settings = self._fallback_settings(host)
+        lines = [f"nameserver {server}" for server in settings.servers]
+        lines += settings.other_lines
         return "".join(f"{line}\n" for line in lines).encode()
 
+    def _fallback_settings(self, host: Host) -> ResolvConf:
+        """Return the settings for a host that lists no server that pods can use."""
+        # Pods in the host's network read the copy too, and can reach the servers of the other IP family.
+        servers_of_any_family = replace(self, families=(4, 6)).upstream(host).servers
+        servers = [self.fallback, *servers_of_any_family][:MAX_SERVERS]
+        hosts_lines = parse(host.path(SOURCES[0])).other_lines
+        return ResolvConf(servers, [*hosts_lines, "options timeout:1 attempts:1", _FALLBACK])
+
     def _is_usable(self, server: str) -> bool:
-        """In a pod, a loopback or unspecified address is the pod itself, and the host's links do not exist."""
+        """Return whether a pod can use a name server at this address."""
         address = parse_address(server)
         if address is None:
             return False
         if isinstance(address, ipaddress.IPv6Address):
-            if address.is_link_local or address.scope_id:  # IPv4 link-local is routed: clouds serve DNS there
+            # The host's links do not exist in a pod. IPv4 link-local addresses are routed: clouds serve DNS there.
+            if address.is_link_local or address.scope_id:
                 return False
             address = address.ipv4_mapped or address
-        is_own = address.is_loopback or address.is_unspecified or str(address) in self.cluster_dns
-        return address.version in self.families and not is_own
+        is_pod_itself = address.is_loopback or address.is_unspecified
+        is_cluster_dns = str(address) in self.cluster_dns
+        return address.version in self.families and not is_pod_itself and not is_cluster_dns
 
 
-def parse(path: Path) -> tuple[list[str], list[str]]:
-    """Return the distinct servers, and the search, domain and options lines. A copy with the fallback has none."""
+def parse(path: Path) -> ResolvConf:
+    """Read a resolv.conf. The result is empty if the file is unreadable, or is a copy with the fallback server."""
     try:
         with path.open(errors="replace") as file:
             lines = file.read(_MAX_BYTES).splitlines()
     except OSError:
-        return [], []
-    rows = [] if _FALLBACK in lines else [line.replace(";", "#").partition("#")[0].split() for line in lines]
-    rows = [row for row in rows if len(row) > 1]
-    servers = dict.fromkeys(row[1] for row in rows if row[0] == "nameserver")
-    return list(servers), [" ".join(row) for row in rows if row[0] in ("search", "domain", "options")]
+        return ResolvConf([], [])
+    if _FALLBACK in lines:
+        return ResolvConf([], [])
+    servers = []
+    other_lines = []
+    for line in lines:
+        without_comment, _, _ = line.replace(";", "#").partition("#")
+        match without_comment.split():
+            case ["nameserver", server, *_]:
+                servers.append(server)
+            case ["search" | "domain" | "options" as keyword, *values] if values:
+                other_lines.append(" ".join([keyword, *values]))
+    return ResolvConf(list(dict.fromkeys(servers)), other_lines)

@@ -22,6 +22,8 @@ from kubefort_agent.system import Host
 PASSED = STATE / "restore-check"
 MEMBER = ETCD_DATA / "member"
 SCRATCH = ETCD_DATA / f"{old_etcd_data.SCRATCH}-check"
+_PLACEHOLDER_NAME = "check"
+"""The member name and the cluster token of the restored data, with which no etcd ever starts."""
 
 
 def passed(root: Path) -> str:
@@ -61,7 +63,10 @@ class RestoreVerification(Resource):
         files.write(host.path(PASSED), self.token, 0o600)
 
     async def _restore(self, host: Host) -> None:
-        source = await host.source.artifact(self.artifact) if self.artifact else host.path(MEMBER / "snap/db")
+        if self.artifact:
+            source = await host.source.artifact(self.artifact)
+        else:
+            source = host.path(MEMBER / "snap/db")
         if not source.exists():
             raise KubefortError(f"the host has no etcd data: {MEMBER}/snap/db does not exist")
         tool = host.path(self.tool)
@@ -72,17 +77,20 @@ class RestoreVerification(Resource):
                 tool,
                 source,
                 scratch,
-                name="check",
+                name=_PLACEHOLDER_NAME,
                 peer_url="http://localhost:2380",
-                token="check",
+                token=_PLACEHOLDER_NAME,
                 copied=not self.artifact,
             )
-            if not (await etcdutl.content(tool, scratch / "member/snap/db")).keys:
+            restored = await etcdutl.content(tool, scratch / "member/snap/db")
+            if not restored.keys:
                 raise KubefortError("the etcd data contains no keys")
         finally:
             await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        names = (self.artifact.sha256, f"{self.artifact.sha256}.part") if self.artifact else ()
-        downloads = (RestoreFile(str(ARTIFACTS / name)) for name in names)
-        return RestoreFile(str(PASSED)), RemoveDirectory(str(SCRATCH), recursive=True), *downloads
+        steps: list[Undo] = [RestoreFile(str(PASSED)), RemoveDirectory(str(SCRATCH), recursive=True)]
+        if self.artifact:
+            download = ARTIFACTS / self.artifact.sha256
+            steps += [RestoreFile(str(download)), RestoreFile(f"{download}.part")]
+        return tuple(steps)

@@ -1,4 +1,8 @@
-"""The routes to the pods of all other hosts."""
+"""The routes to the pods of all other hosts.
+
+Addresses and destinations of type bytes are in the kernel's format. A destination is an address followed by one
+byte with the prefix length.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import ipaddress
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model.network.routes import pack_network, pack_route
@@ -18,31 +22,43 @@ from kubefort_agent.core.resources.route_choice import Reach, pack
 from kubefort_agent.core.resources.undo import RemoveRoute, Undo
 from kubefort_agent.system import Host
 from kubefort_agent.system.network import neighbors, tunnel
-from kubefort_agent.system.network.routes import is_within
+from kubefort_agent.system.network.routes import KernelRoute, is_within
 from kubefort_agent.system.network.tunnel import Tunnel
 
-SHOWN = 10
+MAX_SHOWN_ROUTES = 10
 """The most routes that a diff lists."""
+
+
+_NO_GATEWAY = b""
+"""In place of a gateway, this means that the route is to be removed."""
 
 
 @dataclass
 class _RouteChanges:
-    """How the kernel differs from the table.
+    """The changes that make the kernel's routes match the cluster's route table.
 
     Attributes:
-        direct, tunneled: Destination → the gateway to set, or in `direct` b"" to remove the route.
-        present: The kernel's gateways for those destinations.
+        direct: Destination → the gateway to set, or _NO_GATEWAY.
         invalid: A message for each route that the host refuses.
+        tunneled: Destination → the gateway to set on the tunnel device.
+        current_gateways: The gateways that the kernel has now for those destinations.
         tunnel: None if the host needs none.
-        is_complete: Whether the host has the table. Without it, any route and the tunnel may still be needed.
+        has_table: Whether the host has the table. Without it, any route and the tunnel may still be needed.
     """
 
     direct: dict[bytes, bytes]
     invalid: list[str]
     tunneled: dict[bytes, bytes] = field(default_factory=dict)
-    present: dict[bytes, bytes] = field(default_factory=dict)
+    current_gateways: dict[bytes, bytes] = field(default_factory=dict)
     tunnel: Tunnel | None = None
-    is_complete: bool = False
+    has_table: bool = False
+
+
+class _RemoteRoutes(NamedTuple):
+    """The routes to hosts that are not neighbors, as destination → next hop, and the tunnel for them, if any."""
+
+    next_hops: dict[bytes, bytes]
+    tunnel: Tunnel | None
 
 
 @dataclass(frozen=True)
@@ -54,16 +70,17 @@ class PodRoutes(Resource):
 
     Attributes:
         subnets: The pod subnets. No route outside them is added or removed.
-        own: The host's own pod CIDRs, which get no route.
+        own_cidrs: The host's own pod CIDRs, which get no route.
         peers: (CIDR, gateway) for the peers in the spec.
         addresses: The host's advertise address, and that of the other IP family.
-        use: Unless it is "send", the pods on other subnets get no route, because the network's routers know them.
+        use: How the tunnel is used. With "send", routes lead through it. Otherwise the pods on other subnets get no
+            route, because the network's routers know them. If it is empty, the host has no tunnel at all.
         always_tunnel: Whether neighbors are reached through the tunnel too.
     """
 
     check_interval_s: ClassVar[float] = 45.0  # the kernel reports most changes at once
     subnets: tuple[str, ...]
-    own: tuple[str, ...] = ()
+    own_cidrs: tuple[str, ...] = ()
     peers: tuple[tuple[str, str], ...] = ()
     addresses: tuple[str, ...] = ()
     use: TunnelUse = "send"
@@ -72,25 +89,26 @@ class PodRoutes(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         async with host.routes.lock:
-            plan = await self._compare(host)
-            others = await plan.tunnel.difference() if plan.tunnel else []
-            if not plan.tunnel and plan.is_complete and await tunnel.exists():
-                others.append(f"{DEVICE}: exists, expected no tunnel")
-        changes = plan.direct | plan.tunneled
-        lines = [*plan.invalid[:SHOWN], *(_describe(change, plan) for change in list(changes)[:SHOWN])]
-        if more := len(plan.invalid) + len(changes) - len(lines):
-            lines.append(f"and {more} more routes")
-        return (*others, *lines, *(() if host.route_file.is_saved else ("the route table is not saved",)))
+            changes = await self._compare(host)
+            lines = await _describe_tunnel_changes(changes)
+        lines += _describe_route_changes(changes)
+        if not host.route_file.is_saved:
+            lines.append("the route table is not saved")
+        return tuple(lines)
 
     async def apply(self, host: Host) -> None:
         async with host.routes.lock:
             await self._apply(host)
 
-    async def _apply(self, host: Host, *, only_new: bool = False) -> None:
-        device = tunnel.index()
-        await _change(host, await self._compare(host, only_new=only_new))
-        if device and tunnel.index() not in (0, device):  # a new address replaced the device, and its routes are gone
-            await _change(host, await self._compare(host))
+    async def _apply(self, host: Host, *, probe_only_new: bool = False) -> None:
+        old_tunnel_index = tunnel.index()
+        await _apply_changes(host, await self._compare(host, probe_only_new=probe_only_new))
+        if not old_tunnel_index:
+            return
+        # If the host's address has changed, the tunnel device was just replaced, and its routes are gone.
+        new_tunnel_index = tunnel.index()
+        if new_tunnel_index and new_tunnel_index != old_tunnel_index:
+            await _apply_changes(host, await self._compare(host))
 
     async def follow(self, host: Host, changed: Iterable[str]) -> None:
         """Apply the table's routes to the CIDRs `changed`. Raises like `apply`.
@@ -98,32 +116,50 @@ class PodRoutes(Resource):
         While all hosts of a large cluster are neighbors, this neither reads the kernel's routes nor probes a new host.
         """
         async with host.routes.lock:
-            wanted = self._wanted(host)
-            if host.routes.are_all_direct and len(wanted) > neighbors.SAMPLE * len(self.subnets):
-                plan = _RouteChanges(*self._packed({cidr: wanted.get(cidr, "") for cidr in changed}))
-                added = set(filter(None, plan.direct.values()))
-                if Reach.find(host.routes, list(map(pack, self.addresses)), added).direct.keys() == added:
-                    await _change(host, plan)
+            wanted = self._wanted_routes(host)
+            is_large_cluster = len(wanted) > neighbors.SAMPLE * len(self.subnets)
+            if host.routes.are_all_direct and is_large_cluster:
+                routes, invalid = self._pack_routes({cidr: wanted.get(cidr) for cidr in changed})
+                new_gateways = set(routes.values()) - {_NO_GATEWAY}
+                reach = Reach.find(host.routes, self._packed_addresses, new_gateways)
+                if reach.direct.keys() == new_gateways:
+                    await _apply_changes(host, _RouteChanges(direct=routes, invalid=invalid))
                     return
-            await self._apply(host, only_new=True)
+            await self._apply(host, probe_only_new=True)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return tuple(map(RemoveRoute, self.subnets))
+        return tuple(RemoveRoute(subnet) for subnet in self.subnets)
 
-    def _wanted(self, host: Host) -> dict[str, str]:
+    @property
+    def _packed_addresses(self) -> list[bytes]:
+        return [pack(address) for address in self.addresses]
+
+    @property
+    def _packed_subnets(self) -> list[bytes]:
+        return [pack_network(subnet) for subnet in self.subnets]
+
+    def _wanted_routes(self, host: Host) -> dict[str, str]:
+        """Return CIDR → gateway for all other hosts. The peers in the spec take precedence over the table."""
         wanted = host.route_file.routes | dict(self.peers)
-        for cidr in self.own:
+        for cidr in self.own_cidrs:
             wanted.pop(cidr, None)
         return wanted
 
-    def _packed(self, routes: Mapping[str, str]) -> tuple[dict[bytes, bytes], list[str]]:
-        """Return the valid routes in the kernel's format, and a message for each of the others."""
-        subnets = tuple(map(pack_network, self.subnets))
+    def _pack_routes(self, routes: Mapping[str, str | None]) -> tuple[dict[bytes, bytes], list[str]]:
+        """Return the valid routes in the kernel's format, and a message for each of the others.
+
+        `routes` maps each CIDR to its gateway, or to None if the route is to be removed.
+        """
+        subnets = self._packed_subnets
         packed = {}
         invalid = []
         for cidr, via in routes.items():
             try:
-                destination, gateway = pack_route(cidr, via) if via else (pack_network(cidr), b"")
+                if via:
+                    destination, gateway = pack_route(cidr, via)
+                else:
+                    destination = pack_network(cidr)
+                    gateway = _NO_GATEWAY
             except InvalidInput as error:
                 invalid.append(error.message)
                 continue
@@ -133,101 +169,193 @@ class PodRoutes(Resource):
                 invalid.append(f"route {cidr} is outside the pod subnets {', '.join(self.subnets)}")
         return packed, invalid
 
-    async def _compare(self, host: Host, *, only_new: bool = False) -> _RouteChanges:
-        (wanted, invalid), found = self._packed(self._wanted(host)), host.routes.read()
-        own = list(map(pack, self.addresses))
-        others = set(wanted.values())
-        reach = Reach.find(host.routes, own, others)
-        device = tunnel.index()
-        plan = _RouteChanges({}, invalid, is_complete=host.route_file.table is not None)
-        if plan.is_complete:
-            host.neighbors.keep(others)
-        reach.remote |= (
-            others if self.always_tunnel else await host.neighbors.behind_router(reach.direct, only_new=only_new)
-        )
-        remote: dict[bytes, bytes] = {}
-        if own and (reach.remote or len(reach.direct) < len(others)):
-            hosts = self._hosts(wanted, own[0])
-            before = {each.destination for each in found if each.is_own and device and each.device == device}
-            for destination, address in hosts.items():
-                # Unknown is no reason to change a route.
-                if reach.is_remote(address, wanted[destination], default=destination in before):
-                    remote[destination] = tunnel.next_hop(address, wanted.pop(destination))
-            if remote and self.use:
-                hops = {hop: hosts[destination] for destination, hop in remote.items()}
-                mtu = reach.mtu(hops.values())
-                allowed = frozenset(hosts.values())
-                plan.tunnel = Tunnel(own[0], allowed, hops, self.own, self.subnets, mtu, reach.is_on_loopback)
-        host.routes.are_all_direct = not remote
-        limits = (reach.mtu(others), plan.tunnel.mtu if plan.tunnel and self.use == "send" else 0)
-        host.routes.mtu_to_hosts = min(filter(None, limits), default=0)
-        plan.direct = dict(wanted)
-        plan.tunneled = dict(remote) if self.use == "send" else {}
-        needed = plan.direct.keys() | plan.tunneled.keys()
-        subnets = tuple(map(pack_network, self.subnets))
-        for each in found:
-            changes = plan.tunneled if device and each.device == device else plan.direct
-            if each.gateway and changes.get(each.destination) == each.gateway:
-                del changes[each.destination]
-            elif each.destination in needed:
-                plan.present[each.destination] = each.gateway
-            elif each.is_own and plan.is_complete and is_within(each.destination, subnets):
-                plan.direct[each.destination] = b""
-                plan.present[each.destination] = each.gateway
-        if device and not plan.is_complete:  # a tunnel for the spec's few peers would drop all other hosts
-            plan.tunnel = None
-            plan.tunneled = {}
-        return plan
+    async def _compare(self, host: Host, *, probe_only_new: bool = False) -> _RouteChanges:
+        """Return the changes that the kernel needs, and update `are_all_direct` and `mtu_to_hosts` in `host.routes`.
 
-    def _hosts(self, routes: Mapping[bytes, bytes], local: bytes) -> dict[bytes, bytes]:
-        """Return destination → the address of its host in the IP family of `local`.
-
-        The table has only each route's own family. But a host's CIDRs have the same position in both pod subnets.
+        With `probe_only_new`, the neighbors that have been probed before are not probed again.
         """
-        starts = {len(each): int.from_bytes(each[:-1], "big") for each in map(pack_network, self.subnets)}
+        wanted, invalid = self._pack_routes(self._wanted_routes(host))
+        kernel_routes = host.routes.read()
+        gateways = set(wanted.values())
+        reach = Reach.find(host.routes, self._packed_addresses, gateways)
+        tunnel_index = tunnel.index()
+        has_table = host.route_file.table is not None
+        if has_table:
+            host.neighbors.keep(gateways)  # forget the hosts that have left
+        if self.always_tunnel:
+            reach.remote |= gateways
+        else:
+            reach.remote |= await host.neighbors.behind_router(reach.direct, only_new=probe_only_new)
 
-        def position(cidr: bytes) -> int:
-            return int.from_bytes(cidr[:-1], "big") - starts[len(cidr)] >> 8 * len(cidr[:-1]) - cidr[-1]
+        tunneled_now = {
+            route.destination for route in kernel_routes if route.is_own and _is_on_tunnel(route, tunnel_index)
+        }
+        remote = self._plan_remote_routes(wanted, reach, tunneled_now)
+        host.routes.are_all_direct = not remote.next_hops
+        host.routes.mtu_to_hosts = self._smallest_mtu(reach.mtu(gateways), remote.tunnel)
 
-        at = {position(cidr): via for cidr, via in routes.items() if len(via) == len(local)}
-        found = {cidr: via if len(via) == len(local) else at.get(position(cidr)) for cidr, via in routes.items()}
-        return {cidr: address for cidr, address in found.items() if address}
+        direct = {destination: via for destination, via in wanted.items() if destination not in remote.next_hops}
+        changes = _RouteChanges(direct=direct, invalid=invalid, tunnel=remote.tunnel, has_table=has_table)
+        if self.use == "send":
+            changes.tunneled = remote.next_hops
+        self._subtract_kernel_routes(changes, kernel_routes, tunnel_index)
+        if tunnel_index and not has_table:
+            # Leave the existing tunnel alone: one that is set up for the spec's few peers would drop all other hosts.
+            changes.tunnel = None
+            changes.tunneled = {}
+        return changes
+
+    def _plan_remote_routes(
+        self, wanted: Mapping[bytes, bytes], reach: Reach, tunneled_now: set[bytes]
+    ) -> _RemoteRoutes:
+        """Pick the wanted routes whose hosts are not neighbors. `tunneled_now` has the destinations on the tunnel."""
+        all_are_neighbors = not reach.remote and len(reach.direct) >= len(set(wanted.values()))
+        if not self.addresses or all_are_neighbors:
+            return _RemoteRoutes(next_hops={}, tunnel=None)
+        advertise_address = self._packed_addresses[0]
+        host_addresses = self._host_addresses(wanted, advertise_address)
+        next_hops = {}
+        for destination, host_address in host_addresses.items():
+            gateway = wanted[destination]
+            # If it is unknown whether the host is a neighbor, its route stays as it is.
+            if reach.is_remote(host_address, gateway, default=destination in tunneled_now):
+                next_hops[destination] = tunnel.next_hop(host_address, gateway)
+        if not next_hops or not self.use:
+            return _RemoteRoutes(next_hops, tunnel=None)
+        host_by_next_hop = {next_hop: host_addresses[destination] for destination, next_hop in next_hops.items()}
+        wanted_tunnel = Tunnel(
+            local=advertise_address,
+            hosts=frozenset(host_addresses.values()),
+            hops=host_by_next_hop,
+            cidrs=self.own_cidrs,
+            subnets=self.subnets,
+            path_mtu=reach.mtu(host_by_next_hop.values()),
+            is_on_loopback=reach.is_on_loopback,
+        )
+        return _RemoteRoutes(next_hops, wanted_tunnel)
+
+    def _smallest_mtu(self, route_mtu: int, wanted_tunnel: Tunnel | None) -> int:
+        """Return the smaller of `route_mtu` and the MTU of a tunnel that pods send through. 0 means unknown."""
+        mtus = [route_mtu]
+        if wanted_tunnel and self.use == "send":
+            mtus.append(wanted_tunnel.mtu)
+        return min((mtu for mtu in mtus if mtu), default=0)
+
+    def _subtract_kernel_routes(
+        self, changes: _RouteChanges, kernel_routes: Iterable[KernelRoute], tunnel_index: int | None
+    ) -> None:
+        """Drop the routes that the kernel already has from `changes`, and add the removal of obsolete routes."""
+        wanted_destinations = changes.direct.keys() | changes.tunneled.keys()
+        subnets = self._packed_subnets
+        for route in kernel_routes:
+            pending = changes.tunneled if _is_on_tunnel(route, tunnel_index) else changes.direct
+            if route.gateway and pending.get(route.destination) == route.gateway:
+                del pending[route.destination]
+            elif route.destination in wanted_destinations:
+                changes.current_gateways[route.destination] = route.gateway
+            elif route.is_own and changes.has_table and is_within(route.destination, subnets):
+                changes.direct[route.destination] = _NO_GATEWAY
+                changes.current_gateways[route.destination] = route.gateway
+
+    def _host_addresses(self, routes: Mapping[bytes, bytes], advertise_address: bytes) -> dict[bytes, bytes]:
+        """Return destination → the address of its host, in the IP family of this host's advertise address.
+
+        A route's gateway is in the family of its destination. For a route of the other family, the host is found by
+        position: the IPv4 and the IPv6 CIDR of a host are at the same position in their pod subnets.
+        """
+        # The length of a packed value tells its IP family.
+        subnet_by_length = {len(subnet): subnet for subnet in self._packed_subnets}
+        positions = {cidr: _position_in_subnet(cidr, subnet_by_length[len(cidr)]) for cidr in routes}
+        address_by_position = {
+            positions[cidr]: gateway for cidr, gateway in routes.items() if len(gateway) == len(advertise_address)
+        }
+        addresses = {}
+        for cidr, gateway in routes.items():
+            if len(gateway) == len(advertise_address):
+                addresses[cidr] = gateway
+            elif positions[cidr] in address_by_position:
+                addresses[cidr] = address_by_position[positions[cidr]]
+        return addresses
 
 
-async def _change(host: Host, plan: _RouteChanges) -> None:
-    failed = host.routes.change(plan.direct)  # first, so that a tunnel that cannot be set up does not block them
+def _position_in_subnet(cidr: bytes, subnet: bytes) -> int:
+    """Return how many CIDRs of this size come before it in the subnet: 3 for 10.244.3.0/24 in 10.244.0.0/16."""
+    address = cidr[:-1]
+    prefix_length = cidr[-1]
+    offset = int.from_bytes(address, "big") - int.from_bytes(subnet[:-1], "big")
+    host_bits = 8 * len(address) - prefix_length
+    return offset >> host_bits
+
+
+def _is_on_tunnel(route: KernelRoute, tunnel_index: int | None) -> bool:
+    return bool(tunnel_index) and route.device == tunnel_index
+
+
+async def _apply_changes(host: Host, changes: _RouteChanges) -> None:
+    """Change the routes and the tunnel. Raises KubefortError afterwards if any route has failed or is invalid."""
+    # The direct routes come first, so that a tunnel that cannot be set up does not block them.
+    errno_by_destination = host.routes.change(changes.direct)
     try:
-        if plan.tunnel:
-            failed |= host.routes.change(plan.tunneled, await plan.tunnel.apply())
-        elif plan.is_complete and await tunnel.exists():
+        if changes.tunnel:
+            tunnel_index = await changes.tunnel.apply()
+            errno_by_destination |= host.routes.change(changes.tunneled, tunnel_index)
+        elif changes.has_table and await tunnel.exists():
             await tunnel.remove()
     finally:
         host.route_file.save()
         host.neighbors.save()
-    if failed or plan.invalid:
-        changes = plan.direct | plan.tunneled
-        first = next((_failure(each, changes[each], code) for each, code in failed.items()), None) or plan.invalid[0]
-        more = len(failed) + len(plan.invalid) - 1
-        raise KubefortError(first + (f" (and {more} more routes)" if more else ""))
+    if errno_by_destination or changes.invalid:
+        raise KubefortError(_summarize_failures(changes, errno_by_destination))
 
 
-def _subnet(destination: bytes) -> str:
+def _summarize_failures(changes: _RouteChanges, errno_by_destination: Mapping[bytes, int]) -> str:
+    """Describe the first route that has failed or is invalid, and count the others."""
+    if errno_by_destination:
+        destination, code = next(iter(errno_by_destination.items()))
+        gateways = changes.direct | changes.tunneled
+        message = _describe_failure(destination, gateways[destination], code)
+    else:
+        message = changes.invalid[0]
+    other_count = len(errno_by_destination) + len(changes.invalid) - 1
+    return f"{message} (and {other_count} more routes)" if other_count else message
+
+
+def _format_destination(destination: bytes) -> str:
     return f"{ipaddress.ip_address(destination[:-1])}/{destination[-1]}"
 
 
-def _describe(destination: bytes, plan: _RouteChanges) -> str:
-    present = plan.present.get(destination)
-    gateway = plan.tunneled.get(destination) or plan.direct[destination]
-    found = f"goes via {ipaddress.ip_address(present)}" if present else "is missing"
-    expected = f"via {ipaddress.ip_address(gateway)}" if gateway else "no route"
-    return f"route {_subnet(destination)}: {found}, expected {expected}" + f" on {DEVICE}" * (
-        destination in plan.tunneled
-    )
+async def _describe_tunnel_changes(changes: _RouteChanges) -> list[str]:
+    if changes.tunnel:
+        return await changes.tunnel.difference()
+    if changes.has_table and await tunnel.exists():
+        return [f"{DEVICE}: exists, expected no tunnel"]
+    return []
 
 
-def _failure(destination: bytes, gateway: bytes, code: int) -> str:
+def _describe_route_changes(changes: _RouteChanges) -> list[str]:
+    """Return diff lines for the first invalid and the first differing routes, and one that counts the others."""
+    destinations = list(changes.direct | changes.tunneled)
+    lines = changes.invalid[:MAX_SHOWN_ROUTES]
+    lines += [_describe_change(destination, changes) for destination in destinations[:MAX_SHOWN_ROUTES]]
+    omitted_count = len(changes.invalid) + len(destinations) - len(lines)
+    if omitted_count:
+        lines.append(f"and {omitted_count} more routes")
+    return lines
+
+
+def _describe_change(destination: bytes, changes: _RouteChanges) -> str:
+    current_gateway = changes.current_gateways.get(destination)
+    wanted_gateway = changes.tunneled.get(destination) or changes.direct[destination]
+    actual = f"goes via {ipaddress.ip_address(current_gateway)}" if current_gateway else "is missing"
+    expected = f"via {ipaddress.ip_address(wanted_gateway)}" if wanted_gateway else "no route"
+    if destination in changes.tunneled:
+        expected += f" on {DEVICE}"
+    return f"route {_format_destination(destination)}: {actual}, expected {expected}"
+
+
+def _describe_failure(destination: bytes, gateway: bytes, code: int) -> str:
     if not gateway:
-        return f"cannot remove the route to {_subnet(destination)}: {os.strerror(code)}"
-    is_remote = code in (errno.ENETUNREACH, errno.EHOSTUNREACH)
-    why = "this host has no route to that address" if is_remote else os.strerror(code)
-    return f"cannot add route to {_subnet(destination)} via {ipaddress.ip_address(gateway)}: {why}"
+        return f"cannot remove the route to {_format_destination(destination)}: {os.strerror(code)}"
+    is_unreachable = code in (errno.ENETUNREACH, errno.EHOSTUNREACH)
+    reason = "this host has no route to that address" if is_unreachable else os.strerror(code)
+    return f"cannot add route to {_format_destination(destination)} via {ipaddress.ip_address(gateway)}: {reason}"

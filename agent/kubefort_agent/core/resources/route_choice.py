@@ -33,52 +33,75 @@ class Reach:
     is_on_loopback: bool = False
 
     @classmethod
-    def find(cls, routes: Routes, own: Sequence[bytes], others: Collection[bytes]) -> Reach:
-        """Examine the host, which advertises the addresses `own`. Sends no packet. Raises Unavailable."""
+    def find(cls, routes: Routes, own_addresses: Sequence[bytes], host_addresses: Collection[bytes]) -> Reach:
+        """Classify the addresses of other hosts by the kernel's routes to them. Sends no packet. Raises Unavailable.
+
+        `own_addresses` are this host's advertise address, and then its address in the other IP family.
+        """
         reach = cls()
-        local = assigned()
-        for address in own:
+        device_names = assigned()
+        for own_address in own_addresses:
             # An address that is missing, as before its device is created at boot, does not make a neighbor remote.
-            if address in local and (home := routes.device(local[address])):
-                reach.is_on_loopback |= address == own[0] and home.is_loopback
-                reach._add(routes, address, home, [each for each in others if len(each) == len(address)])
+            if own_address not in device_names:
+                continue
+            own_device = routes.device(device_names[own_address])
+            if own_device is None:
+                continue
+            if own_address == own_addresses[0] and own_device.is_loopback:
+                reach.is_on_loopback = True
+            same_family = [address for address in host_addresses if len(address) == len(own_address)]
+            reach._classify(routes, own_address, own_device, same_family)
         return reach
 
-    def _add(self, routes: Routes, own: bytes, home: Device, others: Sequence[bytes]) -> None:
-        found = routes.lookup(own, others)
-        if not home.is_up:  # meanwhile, the default route of another link matches the neighbors
-            found = {address: match for address, match in found.items() if home in match.devices}
-        local = functools.cache(lambda: assigned(with_subnet=True))  # not needed on one subnet
-        is_direct = {match: _is_direct(match, own, local) for match in set(found.values())}
-        self.matches |= found
-        self.direct |= {address: own for address, match in found.items() if is_direct[match]}
-        self.remote |= found.keys() - self.direct.keys()
+    def _classify(self, routes: Routes, own_address: bytes, own_device: Device, addresses: Sequence[bytes]) -> None:
+        """Add `addresses` to `direct` or `remote`, as seen from `own_address`, which is on `own_device`."""
+        matches = routes.lookup(own_address, addresses)
+        if not own_device.is_up:
+            # While the device is down, the default route of another link matches the neighbors. Ignore that route.
+            matches = {address: match for address, match in matches.items() if own_device in match.devices}
+        self.matches |= matches
+
+        # Read the host's addresses at most once, and not at all if all hosts are on one subnet.
+        local_addresses = functools.cache(lambda: assigned(with_subnet=True))
+        is_direct = {match: _is_direct(match, own_address, local_addresses) for match in set(matches.values())}
+        for address, match in matches.items():
+            if is_direct[match]:
+                self.direct[address] = own_address
+        self.remote |= matches.keys() - self.direct.keys()
+
         # Routers withdraw the route to a host that is down. That host is no neighbor, and must not cause an error.
-        if not home.has_neighbors or (home.is_up and not all(is_direct.values())):
-            self.remote |= set(others) - found.keys()
+        # So in a routed network, an address without any route counts as remote.
+        is_routed_network = not own_device.has_neighbors or (own_device.is_up and not all(is_direct.values()))
+        if is_routed_network:
+            self.remote |= set(addresses) - matches.keys()
 
     def is_remote(self, *addresses: bytes, default: bool) -> bool:
         """Return whether one of a host's addresses needs the tunnel, or `default` if that is unknown."""
-        if not self.remote.isdisjoint(addresses):
+        if any(address in self.remote for address in addresses):
             return True
-        return default and not all(address in self.direct for address in addresses)
+        if all(address in self.direct for address in addresses):
+            return False
+        return default
 
     def mtu(self, addresses: Collection[bytes]) -> int:
         """Return the smallest MTU of the routes to these addresses, or 0 if there is no route."""
         return min((self.matches[address].mtu for address in addresses if address in self.matches), default=0)
 
 
-def _is_direct(match: Match, own: bytes, local: Callable[[], Collection[bytes]]) -> bool:
-    """Both ends must decide alike, and a host on the subnet of another local address sees `own` behind a router.
+def _is_direct(match: Match, own_address: bytes, local_addresses: Callable[[], Collection[bytes]]) -> bool:
+    """Return whether the hosts that a kernel route leads to are neighbors of `own_address`."""
+    if not match.is_on_link:
+        return False
+    if _is_in_subnet(own_address, match.subnet):
+        return True
+    # A host on the subnet of another local address sees `own_address` behind a router, and both ends must decide
+    # alike. `local_addresses` has no virtual IPs, because the routes must not change when one moves.
+    return not any(_is_in_subnet(address, match.subnet) for address in local_addresses())
 
-    A virtual IP is no such address: the routes must not change when it moves.
-    """
-    return match.is_on_link and (is_on(own, match.subnet) or not any(is_on(each, match.subnet) for each in local()))
 
-
-def is_on(address: bytes, subnet: bytes) -> bool:
-    """Return whether an address is in a subnet."""
-    return is_within(address + bytes((8 * len(address),)), (subnet,))
+def _is_in_subnet(address: bytes, subnet: bytes) -> bool:
+    full_prefix_length = 8 * len(address)
+    return is_within(address + bytes([full_prefix_length]), (subnet,))
 
 
 def pack(address: str) -> bytes:

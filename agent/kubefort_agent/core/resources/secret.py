@@ -12,7 +12,7 @@ from kubefort.errors import Unavailable
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import before, difference
+from kubefort_agent.core.resources.file import difference, restore_step
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host
@@ -24,13 +24,14 @@ deletes it."""
 
 
 def held(host: Host, names: Iterable[str]) -> Iterator[tuple[str, bytes]]:
-    """Yield (name, content) of the named secrets that this host has: the one replaced last, then the current one."""
-    directory = host.path(CACHE_DIRECTORY)
-    for name in set(names) & {
-        path.relative_to(directory).as_posix() for path in directory.rglob("*") if path.is_file()
-    }:
-        earlier = sorted(host.path(REPLACED).glob(f"{name}.*"), key=lambda path: path.stat().st_mtime_ns)
-        yield from ((name, path.read_bytes()) for path in (*earlier[-1:], directory / name))
+    """Yield (name, content) for each named secret that this host has: its latest backup, if any, then its content."""
+    cache = host.path(CACHE_DIRECTORY)
+    cached_names = {path.relative_to(cache).as_posix() for path in cache.rglob("*") if path.is_file()}
+    for name in set(names) & cached_names:
+        backups = sorted(host.path(REPLACED).glob(f"{name}.*"), key=lambda path: path.stat().st_mtime_ns)
+        if backups:
+            yield name, backups[-1].read_bytes()
+        yield name, (cache / name).read_bytes()
 
 
 @dataclass(frozen=True)
@@ -66,7 +67,7 @@ class Secret(Resource):
             content = host.path(self.cache_path).read_bytes()
         except FileNotFoundError:
             return (f"{self.path}: secret {self.name} has not been fetched yet",)
-        if self._is_stale(content):
+        if self._differs_from_spec(content):
             return (f"{self.path}: secret {self.name} has been replaced",)
         if self._is_damaged(host, content):
             return (f"{self.cache_path}: is damaged",)
@@ -74,48 +75,64 @@ class Secret(Resource):
 
     async def apply(self, host: Host) -> None:
         cached = host.path(self.cache_path)
-        file = host.path(self.path)
         if cached.exists() and self._is_damaged(host, cached.read_bytes()):
-            if file.is_file() and not self._is_damaged(host, file.read_bytes()):
-                self._replace(host, cached, file.read_bytes(), 0o600)
-            else:  # other resources read the copy, and must not use it until it is fetched again
-                self._keep(host, cached.read_bytes())
-                files.remove(cached)
-        if not cached.exists() or self._is_stale(cached.read_bytes()):
-            content = await host.source.secret(self.name)
-            if self._is_stale(content):
-                raise Unavailable(
-                    f"secret {self.name} has changed on the coordinator since this spec was published",
-                    "wait for the agent to retry with the next spec",
-                )
-            files.make_directory(host.path(CACHE_DIRECTORY), 0o700)
-            files.link(host.path(self._digest_link), _short_digest(content))
-            self._replace(host, cached, content, 0o600)
-        self._replace(host, file, cached.read_bytes(), self.mode)
+            self._repair_or_remove_cached_copy(host)
+        if not cached.exists() or self._differs_from_spec(cached.read_bytes()):
+            await self._fetch_into_cache(host)
+        self._write_with_backup(host, host.path(self.path), cached.read_bytes(), self.mode)
 
-    def _replace(self, host: Host, path: Path, content: bytes, mode: int) -> None:
-        if path.is_file() and (old := path.read_bytes()) != content:
-            self._keep(host, old)
+    def _repair_or_remove_cached_copy(self, host: Host) -> None:
+        """Restore the damaged copy from the file. If that is damaged too, remove the copy: other resources read it."""
+        cached = host.path(self.cache_path)
+        file = host.path(self.path)
+        if file.is_file() and not self._is_damaged(host, file.read_bytes()):
+            self._write_with_backup(host, cached, file.read_bytes(), 0o600)
+        else:
+            self._back_up(host, cached.read_bytes())
+            files.remove(cached)
+
+    async def _fetch_into_cache(self, host: Host) -> None:
+        content = await host.source.secret(self.name)
+        if self._differs_from_spec(content):
+            raise Unavailable(
+                f"secret {self.name} has changed on the coordinator since this spec was published",
+                "wait for the agent to retry with the next spec",
+            )
+        files.make_directory(host.path(CACHE_DIRECTORY), 0o700)
+        files.link(host.path(self._digest_link), _short_digest(content))
+        self._write_with_backup(host, host.path(self.cache_path), content, 0o600)
+
+    def _write_with_backup(self, host: Host, path: Path, content: bytes, mode: int) -> None:
+        if path.is_file():
+            old_content = path.read_bytes()
+            if old_content != content:
+                self._back_up(host, old_content)
         files.write(path, content, mode)
 
-    def _keep(self, host: Host, old: bytes) -> None:
-        files.write(host.path(REPLACED / f"{self.name}.{hashlib.sha256(old).hexdigest()[:16]}"), old, 0o600)
+    def _back_up(self, host: Host, content: bytes) -> None:
+        digest = hashlib.sha256(content).hexdigest()[:16]
+        files.write(host.path(REPLACED / f"{self.name}.{digest}"), content, 0o600)
 
-    def _is_stale(self, content: bytes) -> bool:
+    def _differs_from_spec(self, content: bytes) -> bool:
         return bool(self.sha256) and hashlib.sha256(content).hexdigest() != self.sha256
 
     @property
     def _digest_link(self) -> Path:
-        """A link keeps its short target in the inode, so the digest outlasts the loss of all data blocks."""
+        """A symlink whose target is the digest of the content that was fetched.
+
+        A link keeps its short target in the inode, so the digest outlasts the loss of all data blocks.
+        """
         return self.cache_path.with_name(f".{self.cache_path.name}.sha256")
 
     def _is_damaged(self, host: Host, content: bytes) -> bool:
+        """Return whether the content has neither the digest in the spec nor the one with which it was fetched."""
+        if self.sha256 and not self._differs_from_spec(content):
+            return False
         link = host.path(self._digest_link)
-        is_expected = bool(self.sha256) and not self._is_stale(content)
-        return not is_expected and link.is_symlink() and os.readlink(link) != _short_digest(content)
+        return link.is_symlink() and os.readlink(link) != _short_digest(content)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (before(host, self.path), RestoreFile(str(self.cache_path)), RestoreFile(str(self._digest_link)))
+        return (restore_step(host, self.path), RestoreFile(str(self.cache_path)), RestoreFile(str(self._digest_link)))
 
 
 def _short_digest(content: bytes) -> str:

@@ -8,14 +8,14 @@ from pathlib import Path
 from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import before, difference
+from kubefort_agent.core.resources.file import difference, restore_step
 from kubefort_agent.core.resources.starts import forget_start
 from kubefort_agent.core.resources.undo import ReloadLogind, Undo
 from kubefort_agent.system import logind
 from kubefort_agent.system.host import Host
 
 PATH = Path("/etc/systemd/logind.conf.d/zz-kubefort.conf")
-KUBELETS = PATH.with_name("99-kubelet.conf")
+KUBELET_DROP_IN = PATH.with_name("99-kubelet.conf")
 """The kubelet writes this file if the limit is too low. That is not enough: the drop-in of unattended-upgrades sorts
 after it and sets 30 s, and the kubelet then gives up on graceful shutdown (kubernetes#102818)."""
 
@@ -39,9 +39,9 @@ class ShutdownDelay(Resource):
         await logind.reload()
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (before(host, KUBELETS), before(host, PATH), ReloadLogind())
+        return (restore_step(host, KUBELET_DROP_IN), restore_step(host, PATH), ReloadLogind())
 
     def _content(self, host: Host) -> bytes:
-        enough = logind.inhibit_delay(host.root, without=host.path(PATH)) >= self.seconds
-        setting = "" if enough else f"InhibitDelayMaxSec={self.seconds}\n"
+        owners_limit = logind.inhibit_delay(host.root, without=host.path(PATH))
+        setting = "" if owners_limit >= self.seconds else f"InhibitDelayMaxSec={self.seconds}\n"
         return f"# Written by kubefort-agent, for the kubelet's graceful node shutdown.\n[Login]\n{setting}".encode()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.hosts import reasons
@@ -14,7 +14,7 @@ from kubefort.system import log
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.starts import RECORDS, record_start, started_with
+from kubefort_agent.core.resources.starts import RECORDS, read_record, write_record
 from kubefort_agent.core.resources.undo import RemoveContainer, RemoveContainerdContainer, Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host, overrides
@@ -26,6 +26,13 @@ TIMEOUT_S = 120.0
 MAX_DETAIL = 500
 
 _log = log.get("smoke-test")
+
+
+class SmokeTestVerdict(NamedTuple):
+    """`failure` is None if the smoke test passed. `unchecked` names what could not be tried."""
+
+    failure: str | None
+    unchecked: list[str]
 
 
 @dataclass(frozen=True)
@@ -48,7 +55,7 @@ class SmokeTest(Resource):
     command: tuple[str, ...]
     in_use: Artifact | None = None
     flags: tuple[str, ...] = ()
-    unit: str = ""
+    unit: str | None = None
     check_interval_s = 60.0
 
     @property
@@ -60,82 +67,103 @@ class SmokeTest(Resource):
         """The name of the container and of the result file. It is fixed, so that a retry finds what a crash left."""
         return f"kubefort-smoke-test-{self.artifact.name}-{self.runner}"
 
-    def _result(self, host: Host) -> str | None:
-        """Return the stored failure, "" if the smoke test passed, or None if it has not run."""
-        id, _, failure = started_with(host, self._name).partition("\n")
-        return failure if id == self.id else None
+    def _read_record(self, host: Host) -> tuple[str, str]:
+        """Return the ID of the smoke test that ran last, and the text of its failure. Either may be empty."""
+        record = read_record(host, self._name) or ""
+        id, _, failure = record.partition("\n")
+        return id, failure
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        result = self._result(host)
-        if result == "":
-            return ()
-        image = self.runner != "host"
-        subject = f"image {self.artifact.ref} in {self.runner}" if image else f"binary {self.artifact.name}"
-        return (f"{subject}: {result or 'has not been tried yet'}",)
+        recorded_id, failure = self._read_record(host)
+        if self.runner == "host":
+            subject = f"binary {self.artifact.name}"
+        else:
+            subject = f"image {self.artifact.ref} in {self.runner}"
+        if recorded_id != self.id:
+            return (f"{subject}: has not been tried yet",)
+        if failure:
+            return (f"{subject}: {failure}",)
+        return ()
 
     def diff_reason(self, host: Host) -> str:
-        return reasons.SMOKE_TEST_FAILED if self._result(host) else reasons.OUT_OF_SYNC
+        recorded_id, failure = self._read_record(host)
+        has_failed = recorded_id == self.id and failure
+        return reasons.SMOKE_TEST_FAILED if has_failed else reasons.OUT_OF_SYNC
 
     async def apply(self, host: Host) -> None:
-        if self._result(host) is None:
-            failure, unchecked = await self.verdict(host)
-            for each in unchecked:
-                host.event("NotChecked", f"the new {self.artifact.name} was not tried with {each}", ())
-            record_start(host, self._name, f"{self.id}\n{failure}")
+        recorded_id, _ = self._read_record(host)
+        if recorded_id == self.id:
+            return
+        verdict = await self.verdict(host)
+        for untried in verdict.unchecked:
+            host.event("NotChecked", f"the new {self.artifact.name} was not tried with {untried}", ())
+        write_record(host, self._name, f"{self.id}\n{verdict.failure or ''}")
 
-    async def verdict(self, host: Host) -> tuple[str, list[str]]:
-        """Run the smoke test. Return the failure or "", and what could not be tried. Raises Unavailable."""
-        if failure := await self._confirmed_failure(host):
-            return failure, []
-        own = own_flags.read(host.root, self.unit) if self.unit else own_flags.OwnFlags()
-        # The kubelet replaces $(NAME) when it starts a static pod.
-        flags = tuple(flag for flag in self.flags if "$(" not in flag)
-        unchecked = [*own.unchecked, *(flag.partition("=")[0] for flag in self.flags if flag not in flags)]
+    async def verdict(self, host: Host) -> SmokeTestVerdict:
+        """Run the artifact, first alone and then with its flags. Raises Unavailable."""
+        failure = await self._confirmed_failure(host)
+        if failure:
+            return SmokeTestVerdict(failure, unchecked=[])
+
+        owners_flags = own_flags.read(host.root, self.unit) if self.unit else own_flags.OwnFlags()
+        # A flag with $(NAME) cannot be tried: the kubelet fills that in when it starts a static pod.
+        testable_flags = tuple(flag for flag in self.flags if "$(" not in flag)
+        unchecked = list(owners_flags.unchecked)
+        unchecked += [flag.partition("=")[0] for flag in self.flags if flag not in testable_flags]
         if self.runner == "host" and not self.unit:
             drop_ins = overrides.command_drop_ins(host.root, f"{self.artifact.name}.service")
-            unchecked += (f"the command in {each}" for each in drop_ins)
+            unchecked += [f"the command in {drop_in}" for drop_in in drop_ins]
         try:
-            failure = await self._rejection(host, flags, own)
+            failure = await self._try_with_flags(host, testable_flags, owners_flags)
         except Unavailable:
             raise
         except (KubefortError, OSError) as error:
-            unchecked.append(f"its flags: {quoted('the error', _brief(str(error)))}")
-        if own.only_parsed and not failure:
-            unchecked.append(f"the values of {', '.join(own.only_parsed)}, apart from their syntax")
-        return failure, unchecked
+            unchecked.append(f"its flags: {quoted('the error', _shorten(str(error)))}")
+        if owners_flags.only_parsed and not failure:
+            unchecked.append(f"the values of {', '.join(owners_flags.only_parsed)}, apart from their syntax")
+        return SmokeTestVerdict(failure, unchecked)
 
-    async def _rejection(self, host: Host, flags: tuple[str, ...], own: own_flags.OwnFlags) -> str:
-        """Return why an artifact that works does not accept its flags, or "". Raises if that stays unknown."""
-        try:
-            if flags:
-                await replace(self, command=(self.command[0], *flags, *self.command[1:]))._execute(host)
-        except CommandFailed as error:
-            if error.code is None or await self._failure(host):  # the runtime is at fault
-                raise
-            lines = (error.stderr or error.stdout).strip().splitlines()
-            # The error comes before or after the usage text, and can repeat a flag's value.
-            output = _brief(" ".join(dict.fromkeys(lines[:1] + lines[-1:])))
-            return f"does not accept its flags: {quoted('its output', output)}"
-        found = await own_flags.rejected(str(host.path(self.command[0])), flags, own, TIMEOUT_S) if self.unit else ()
-        return f"does not start with {', '.join(found)}" if found else ""
+    async def _try_with_flags(self, host: Host, flags: tuple[str, ...], owners_flags: own_flags.OwnFlags) -> str | None:
+        """Return why a working artifact does not accept its flags, or None if it does. Raises if that stays unknown."""
+        binary, *arguments = self.command
+        if flags:
+            test_with_flags = replace(self, command=(binary, *flags, *arguments))
+            try:
+                await test_with_flags._execute(host)
+            except CommandFailed as error:
+                # After a timeout, or if the artifact now fails without the flags too, the runtime is at fault.
+                timed_out = error.code is None
+                if timed_out or await self._try_once(host):
+                    raise
+                # The output is marked as a quotation, because it can repeat a flag's value.
+                return f"does not accept its flags: {quoted('its output', _without_usage_text(error))}"
+        if self.unit:
+            rejected_flags = await own_flags.rejected(str(host.path(binary)), flags, owners_flags, TIMEOUT_S)
+            if rejected_flags:
+                return f"does not start with {', '.join(rejected_flags)}"
+        return None
 
-    async def _confirmed_failure(self, host: Host) -> str:
-        """Return the failure, unless the image in use fails too. Raises CommandFailed if containerd is down.
+    async def _confirmed_failure(self, host: Host) -> str | None:
+        """Return why the artifact fails. Return None if it works, or if the image in use fails too.
 
-        ctr ignores the runtime settings of pods, so it starts no container on a host with only crun, for example.
+        The latter shows that the test itself cannot run here. For example, ctr ignores the runtime settings of pods, so
+        it starts no container on a host with only crun. Raises CommandFailed if containerd is down.
         """
-        failure = await self._failure(host)
-        if not failure or self.in_use is None:
+        failure = await self._try_once(host)
+        if failure is None or self.in_use is None:
             return failure
-        if not await replace(self, artifact=self.in_use)._failure(host):
-            return await self._failure(host)  # the runtime may have been restarting the first time
+        failure_of_image_in_use = await replace(self, artifact=self.in_use)._try_once(host)
+        if failure_of_image_in_use is None:
+            return await self._try_once(host)  # the runtime may have been restarting the first time
         if self.runner == "containerd":
+            # This query raises if containerd is down, so that the test is repeated later and not skipped.
             host.containerd.clear_cache()
             await host.containerd.images()
         _log.warning("skipped, because the image in use fails too", image=self.artifact.ref, error=failure)
-        return ""
+        return None
 
-    async def _failure(self, host: Host) -> str:
+    async def _try_once(self, host: Host) -> str | None:
+        """Run the command, and return why it failed. Return None if it printed the artifact's version, if any."""
         try:
             output = await self._execute(host)
         except Unavailable:  # this says nothing about the artifact
@@ -143,13 +171,13 @@ class SmokeTest(Resource):
         except CommandFailed as error:
             if error.code is None:
                 return f"did not exit within {TIMEOUT_S:.0f} s"
-            return f"failed with exit code {error.code}: {_brief(error.stderr or error.stdout)}"
+            return f"failed with exit code {error.code}: {_shorten(error.stderr or error.stdout)}"
         except (KubefortError, OSError) as error:
-            return f"cannot be executed: {_brief(str(error))}"
-        expected = _releases(self.artifact.version)[:1]
-        if set(expected) <= set(_releases(output)):
-            return ""
-        return f"reports {_brief(output)!r}, expected version {self.artifact.version}"
+            return f"cannot be executed: {_shorten(str(error))}"
+        expected_releases = _release_numbers(self.artifact.version)
+        if not expected_releases or expected_releases[0] in _release_numbers(output):
+            return None
+        return f"reports {_shorten(output)!r}, expected version {self.artifact.version}"
 
     async def _execute(self, host: Host) -> str:
         if self.runner == "containerd":
@@ -160,16 +188,25 @@ class SmokeTest(Resource):
         return output.stdout + output.stderr
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        result = RestoreFile(str(RECORDS / self._name))
-        if self.runner == "host":
-            return (result,)
-        return RemoveContainer(self._name) if self.runner == "docker" else RemoveContainerdContainer(self._name), result
+        remove_record = RestoreFile(str(RECORDS / self._name))
+        if self.runner == "docker":
+            return RemoveContainer(self._name), remove_record
+        if self.runner == "containerd":
+            return RemoveContainerdContainer(self._name), remove_record
+        return (remove_record,)
 
 
-def _releases(text: str) -> list[str]:
+def _without_usage_text(error: CommandFailed) -> str:
+    """Return the first and last line of a command's output: its error comes before or after the usage text."""
+    lines = (error.stderr or error.stdout).strip().splitlines()
+    outer_lines = dict.fromkeys(lines[:1] + lines[-1:])
+    return _shorten(" ".join(outer_lines))
+
+
+def _release_numbers(text: str) -> list[str]:
     """Return the release numbers in the text, without the suffixes that distributions add."""
     return re.findall(r"\d+\.\d+\.\d+", text)
 
 
-def _brief(text: str) -> str:
+def _shorten(text: str) -> str:
     return " ".join(text.split())[:MAX_DETAIL]

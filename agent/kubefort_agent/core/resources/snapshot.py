@@ -23,7 +23,8 @@ from kubefort_agent.system import Host
 from kubefort_agent.system.fingerprint import fingerprint
 
 RETRY_INTERVAL_S = 3600.0
-RESERVED_BYTES = 1 << 30
+_MIB = 1 << 20
+RESERVED_BYTES = 1024 * _MIB
 """Bytes to keep free, because etcd exits if it cannot write."""
 
 
@@ -51,8 +52,13 @@ class SnapshotCopy(Resource):
     def watched(self) -> tuple[Path, ...]:
         return (self.path,)
 
+    @property
+    def _retry_key(self) -> str:
+        """The key in `Host.check_cache` of the time at which to ask again for a snapshot that the coordinator lacks."""
+        return f"{self.key} is lost"
+
     async def diff(self, host: Host) -> tuple[str, ...]:
-        retry_at = host.check_cache.get(f"{self.key} is lost")
+        retry_at = host.check_cache.get(self._retry_key)
         if isinstance(retry_at, float) and time.monotonic() < retry_at:
             return ()
         token = (fingerprint(host.path(self.path)), self.artifact.sha256)
@@ -67,21 +73,22 @@ class SnapshotCopy(Resource):
     async def apply(self, host: Host) -> None:
         directory = host.path(SNAPSHOTS)
         files.make_directory(directory, 0o700)
-        free = shutil.disk_usage(directory).free
-        if free < self.artifact.size + RESERVED_BYTES:
+        free_bytes = shutil.disk_usage(directory).free
+        required_bytes = self.artifact.size + RESERVED_BYTES
+        if free_bytes < required_bytes:
             raise KubefortError(
-                f"cannot store the etcd snapshot: {SNAPSHOTS} has {free >> 20} MiB free "
-                f"(requires {(self.artifact.size + RESERVED_BYTES) >> 20} MiB)",
+                f"cannot store the etcd snapshot: {SNAPSHOTS} has {free_bytes // _MIB} MiB free "
+                f"(requires {required_bytes // _MIB} MiB)",
                 f"free up disk space (see `df -h {SNAPSHOTS}`); the agent retries automatically",
             )
         try:
             os.replace(await host.source.artifact(self.artifact), host.path(self.path))
-        except Refused:
-            host.check_cache[f"{self.key} is lost"] = time.monotonic() + RETRY_INTERVAL_S
+        except Refused:  # the coordinator does not have this snapshot
+            host.check_cache[self._retry_key] = time.monotonic() + RETRY_INTERVAL_S
             return
         host.path(self.path).chmod(0o600)
         files.sync_directory(directory)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        stored = RestoreFile(str(self.path), created=(str(SNAPSHOTS),))
-        return stored, RestoreFile(str(ARTIFACTS / self.artifact.sha256))
+        remove_snapshot = RestoreFile(str(self.path), created=(str(SNAPSHOTS),))
+        return remove_snapshot, RestoreFile(str(ARTIFACTS / self.artifact.sha256))

@@ -1,4 +1,7 @@
-"""Record the configuration digest that each unit last started with, so that no restart is lost or repeated."""
+"""Keep small records on disk of what the agent has done, so that a crash neither loses nor repeats it.
+
+Most records hold the digest of the configuration that a unit or a static pod last started with.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +19,22 @@ RESTART_DUE = RECORDS / "containerd.restart"
 """Exists from before containerd's configuration or binary changes until it has restarted, so no restart is lost."""
 
 
-def started_with(host: Host, unit: str) -> str:
-    """Return the digest that was recorded when the agent last started the unit, or "" if there is none."""
-    return files.text_or_empty(host.path(RECORDS / unit), FileNotFoundError)
+def read_record(host: Host, name: str) -> str | None:
+    """Return the text of a record, or None if the record is missing or empty."""
+    return files.text_or_empty(host.path(RECORDS / name), FileNotFoundError) or None
+
+
+def write_record(host: Host, name: str, text: str) -> None:
+    files.write(host.path(RECORDS / name), text, 0o644)
+
+
+def started_with(host: Host, unit: str) -> str | None:
+    """Return the digest that was recorded when the agent last started the unit, or None if there is none."""
+    return read_record(host, unit)
 
 
 def record_start(host: Host, unit: str, digest: str) -> None:
-    files.write(host.path(RECORDS / unit), digest, 0o644)
+    write_record(host, unit, digest)
 
 
 def forget_start(host: Host, unit: str) -> None:

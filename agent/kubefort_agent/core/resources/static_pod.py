@@ -60,41 +60,55 @@ class StaticPod(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        manifest = self._stamped(host)
-        if existing := self._existing_manifest(host):
-            if essence(existing) == essence(manifest):
-                return (f"{self.path}: matches Kubefort's manifest and will be kept",)
-            summary = f"{self.path}: differs from Kubefort's manifest, so the pod will be restarted"
-            return (summary, *text_difference(self.path, essence(existing), essence(manifest)))
-        if self.adopts and started_with(host, self.path.name) == self._adoption_digest(host):
-            founds = self.name == "etcd" and etcd_would_found(host.root)
-            return (f"{self.path}: would found a new cluster",) if founds else ()
-        found = difference(host.path(self.path), self.path, manifest, 0o600)
-        if not found and static_pod_control.is_blocked(host, self.name, self.data):
+        manifest = self._stamped_manifest(host)
+        if kubeadm_manifest := self._kubeadm_manifest(host):
+            return self._describe_adoption(kubeadm_manifest, manifest)
+        keeps_kubeadm_manifest = self.adopts and started_with(host, self.path.name) == self._adoption_digest(host)
+        if keeps_kubeadm_manifest:
+            if self.name == "etcd" and etcd_would_found(host.root):
+                return (f"{self.path}: would found a new cluster",)
+            return ()
+        if lines := difference(host.path(self.path), self.path, manifest, 0o600):
+            return lines
+        if static_pod_control.is_blocked(host, self.name, self.data):
             return (f"{self.path}: the kubelet has not started this pod, so the kubelet will be restarted",)
-        return found
+        return ()
+
+    def _describe_adoption(self, kubeadm_manifest: bytes, manifest: bytes) -> tuple[str, ...]:
+        """Return diff lines that say whether adoption keeps kubeadm's manifest or restarts the pod."""
+        actual = canonical_manifest(kubeadm_manifest)
+        wanted = canonical_manifest(manifest)
+        if actual == wanted:
+            return (f"{self.path}: matches Kubefort's manifest and will be kept",)
+        summary = f"{self.path}: differs from Kubefort's manifest, so the pod will be restarted"
+        return (summary, *text_difference(self.path, actual, wanted))
 
     def diff_reason(self, host: Host) -> str:
-        existing = self._existing_manifest(host)
-        restarts = existing and essence(existing) != essence(self._stamped(host))
-        return reasons.POD_WILL_RESTART if restarts else reasons.OUT_OF_SYNC
+        kubeadm_manifest = self._kubeadm_manifest(host)
+        if kubeadm_manifest and not _are_equivalent(kubeadm_manifest, self._stamped_manifest(host)):
+            return reasons.POD_WILL_RESTART
+        return reasons.OUT_OF_SYNC
 
-    def _existing_manifest(self, host: Host) -> bytes:
-        """Return the manifest that predates adoption, or b"" once it has been kept or replaced."""
-        place = host.path(self.path)
-        return place.read_bytes() if self.adopts and place.exists() and not started_with(host, place.name) else b""
+    def _kubeadm_manifest(self, host: Host) -> bytes | None:
+        """Return the manifest that predates adoption. Return None if there is none, or once it is kept or replaced."""
+        file = host.path(self.path)
+        if self.adopts and file.exists() and not started_with(host, self.path.name):
+            return file.read_bytes()
+        return None
 
     def _adoption_digest(self, host: Host) -> str:
-        return f"{hashlib.sha256(self._stamped(host)).hexdigest()} {digest_of(host, [self.path])}"
+        """Return the start record for a kept kubeadm manifest. It changes when that or Kubefort's manifest does."""
+        return f"{hashlib.sha256(self._stamped_manifest(host)).hexdigest()} {digest_of(host, [self.path])}"
 
     async def apply(self, host: Host) -> None:
-        """Stop the old pod before writing a new manifest. Restoring an unchanged manifest does not wait.
+        """Write the manifest. If it is a new one, and not just restored, stop the old pod first.
 
-        Anything that responds on the ports afterwards is then the new pod. The API server is no help with this, because
-        kubelet may report the change up to a minute later.
+        Anything that responds on the ports afterwards is then the new pod. The API server could not tell that,
+        because kubelet may report the change up to a minute later.
         """
-        manifest = self._stamped(host)
-        if (existing := self._existing_manifest(host)) and essence(existing) == essence(manifest):
+        manifest = self._stamped_manifest(host)
+        kubeadm_manifest = self._kubeadm_manifest(host)
+        if kubeadm_manifest and _are_equivalent(kubeadm_manifest, manifest):
             record_start(host, self.path.name, self._adoption_digest(host))
             return
         if static_pod_control.is_blocked(host, self.name, self.data) and host.path(self.path).read_bytes() == manifest:
@@ -111,7 +125,7 @@ class StaticPod(Resource):
         if host.path(self.path).exists() or started_with(host, self.path.name):
             await StopStaticPod(self.name, self.ports, self.data).run(host)
 
-    def _stamped(self, host: Host) -> bytes:
+    def _stamped_manifest(self, host: Host) -> bytes:
         if not self.read_at_start:
             return self.manifest
         return self.manifest.replace(self.STAMP.encode(), digest_of(host, self.read_at_start).encode())
@@ -120,21 +134,27 @@ class StaticPod(Resource):
         return (StopStaticPod(self.name, self.ports, self.data),)
 
 
-def essence(manifest: bytes) -> bytes:
+def _are_equivalent(manifest: bytes, other_manifest: bytes) -> bool:
+    return canonical_manifest(manifest) == canonical_manifest(other_manifest)
+
+
+def canonical_manifest(manifest: bytes) -> bytes:
     """Return the manifest in a canonical order, without the fields that do not affect a running pod.
 
     This makes kubeadm's manifests comparable with Kubefort's.
     """
     try:
-        return yaml.safe_dump(_essence(yaml.safe_load(manifest)), width=1_000_000).encode()
+        return yaml.safe_dump(_canonicalize(yaml.safe_load(manifest)), width=1_000_000).encode()
     except (yaml.YAMLError, *MALFORMED):
         return manifest
 
 
-def _essence(value: Any) -> Any:
+def _canonicalize(value: Any) -> Any:
+    """Sort all mappings and lists in a YAML value, and drop empty fields and the ignored fields and flags."""
     if isinstance(value, dict):
-        kept = {key: _essence(each) for key, each in value.items() if key not in _IGNORED_FIELDS}
-        return {key: each for key, each in sorted(kept.items(), key=str) if each not in (None, "", {}, [])}
+        fields = {key: _canonicalize(child) for key, child in value.items() if key not in _IGNORED_FIELDS}
+        return {key: child for key, child in sorted(fields.items(), key=str) if child not in (None, "", {}, [])}
     if isinstance(value, list):
-        return sorted((_essence(each) for each in value if not str(each).startswith(_IGNORED_FLAGS)), key=str)
+        items = [_canonicalize(item) for item in value if not str(item).startswith(_IGNORED_FLAGS)]
+        return sorted(items, key=str)
     return value

@@ -9,7 +9,7 @@ from kubefort.errors import KubefortError
 from kubefort.system import log
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.starts import RECORDS, record_start, started_with
+from kubefort_agent.core.resources.starts import RECORDS, read_record, write_record
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host
@@ -34,15 +34,15 @@ class StopBarrier(Resource):
         return f"stop-barrier-for-{self.name}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        recorded = started_with(host, self.key)
-        return (
-            () if recorded == self.value else (f"{self.name}: is {recorded or 'not recorded'}, expected {self.value}",)
-        )
+        recorded = read_record(host, self.key)
+        if recorded == self.value:
+            return ()
+        return (f"{self.name}: is {recorded or 'not recorded'}, expected {self.value}",)
 
     async def apply(self, host: Host) -> None:
-        if started_with(host, self.key):
+        if read_record(host, self.key):
             await stop_all(host, self.stopped)
-        record_start(host, self.key, self.value)
+        write_record(host, self.key, self.value)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (RestoreFile(str(RECORDS / self.key)),)
@@ -50,10 +50,10 @@ class StopBarrier(Resource):
 
 async def stop_all(host: Host, resources: tuple[Resource, ...]) -> None:
     """Stop the resources concurrently, until they are next applied."""
-    await asyncio.gather(*(_stop(host, resource) for resource in resources))
+    await asyncio.gather(*(_stop_or_warn(host, resource) for resource in resources))
 
 
-async def _stop(host: Host, resource: Resource) -> None:
+async def _stop_or_warn(host: Host, resource: Resource) -> None:
     """Stop a resource, and only log a failure: the kubelet that fails to stop it may be replaced next."""
     try:
         await resource.stop(host)

@@ -30,8 +30,17 @@ class NoSwap(Resource):
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         states = {unit: await host.systemd.show(unit) for unit in await swap.units(host.root, host.systemd)}
-        enabled = tuple(unit for unit, state in states.items() if state.file == "enabled")
-        # A unit without a file is only systemd's name for an area that is in use, and cannot be started.
-        active = tuple(unit for unit, state in states.items() if state.running and state.file and not state.masked)
-        unmask = (UnmaskUnit(unit) for unit, state in states.items() if not state.masked)
-        return (*unmask, SwapOn(tuple(swap.areas(host.root)), enabled, active))
+        steps: list[Undo] = []
+        enabled_units = []
+        active_units = []
+        for unit, state in states.items():
+            if state.file == "enabled":
+                enabled_units.append(unit)
+            if state.masked:
+                continue
+            steps.append(UnmaskUnit(unit))
+            # A unit without a file is only systemd's name for an area that is in use, and cannot be started.
+            if state.running and state.file:
+                active_units.append(unit)
+        steps.append(SwapOn(tuple(swap.areas(host.root)), enabled=tuple(enabled_units), active=tuple(active_units)))
+        return tuple(steps)

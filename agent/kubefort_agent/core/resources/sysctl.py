@@ -34,18 +34,24 @@ class Sysctl(Resource):
     def line(self) -> str:
         return f"{self.name} = {self.value}"
 
+    @property
+    def _normalized_value(self) -> str:
+        """The value with single spaces, as `kernel.read_sysctl` returns it."""
+        return " ".join(self.value.split())
+
     async def diff(self, host: Host) -> tuple[str, ...]:
         lines = []
-        found = kernel.read_sysctl(self.name, host.root)
-        if found != " ".join(self.value.split()):
-            lines.append(f"sysctl {self.name}: is {found if found is not None else 'unknown'}, expected {self.value}")
+        current = kernel.read_sysctl(self.name, host.root)
+        if current != self._normalized_value:
+            shown = "unknown" if current is None else current
+            lines.append(f"sysctl {self.name}: is {shown}, expected {self.value}")
         if not has_line(host.path(PATH), self.line):
             lines.append(f"{PATH}: + {self.line}")
         return tuple(lines)
 
     async def apply(self, host: Host) -> None:
-        files.write(host.path(PATH), with_line(host.path(PATH), self.line, self.name))
-        if kernel.read_sysctl(self.name, host.root) == " ".join(self.value.split()):
+        files.write(host.path(PATH), with_line(host.path(PATH), self.line, first_word=self.name))
+        if kernel.read_sysctl(self.name, host.root) == self._normalized_value:
             return
         try:
             kernel.write_sysctl(self.name, self.value, host.root)
@@ -56,9 +62,11 @@ class Sysctl(Resource):
             ) from error
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        found = kernel.read_sysctl(self.name, host.root)
-        line = RemoveLine(str(PATH), self.line)
-        return (line,) if found is None else (RestoreSysctl(self.name, found), line)
+        current = kernel.read_sysctl(self.name, host.root)
+        remove_line = RemoveLine(str(PATH), self.line)
+        if current is None:
+            return (remove_line,)
+        return RestoreSysctl(self.name, current), remove_line
 
 
 @dataclass(frozen=True)
@@ -73,24 +81,34 @@ class KernelLimit(Resource):
 
     name: str
     minimum: int
-    below: str = ""
+    below: str | None = None
 
     @property
     def key(self) -> str:
         return f"sysctl {self.name}"
 
+    @property
+    def _refused_key(self) -> str:
+        """The key in `Host.check_cache` that shows that the kernel has refused the value, so it is not tried again."""
+        return f"{self.key} refused"
+
     async def diff(self, host: Host) -> tuple[str, ...]:
-        found = kernel.read_sysctl(self.name, host.root) or ""
-        if not found.isdecimal() or int(found) >= self.minimum or f"{self.key} refused" in host.check_cache:
+        current = kernel.read_sysctl(self.name, host.root)
+        is_too_low = current is not None and current.isdecimal() and int(current) < self.minimum
+        if not is_too_low or self._refused_key in host.check_cache:
             return ()
-        is_set = any(overrides.sets_sysctl(host.root, each) for each in (self.name, self.below) if each)
-        if is_set or not os.access(kernel.sysctl_path(self.name, host.root), os.W_OK):
+        if self._is_set_by_owner(host) or not os.access(kernel.sysctl_path(self.name, host.root), os.W_OK):
             return ()
-        return (f"sysctl {self.name}: is {found}, expected at least {self.minimum}",)
+        return (f"sysctl {self.name}: is {current}, expected at least {self.minimum}",)
+
+    def _is_set_by_owner(self, host: Host) -> bool:
+        if overrides.sets_sysctl(host.root, self.name):
+            return True
+        return self.below is not None and overrides.sets_sysctl(host.root, self.below)
 
     async def apply(self, host: Host) -> None:
         try:
             kernel.write_sysctl(self.name, str(self.minimum), host.root)
         except OSError as error:  # the node works without it
-            host.check_cache[f"{self.key} refused"] = True
+            host.check_cache[self._refused_key] = True
             host.event("LimitNotRaised", f"cannot raise {self.name} to {self.minimum}: {error}", ())

@@ -39,6 +39,8 @@ from kubefort_agent.system.runtimes import docker, installations
 from kubefort_agent.system.runtimes.containerd_config import UNIT
 from kubefort_agent.system.systemd import RUNNING
 
+_COMMAND_NOT_FOUND = 127
+
 
 class RestoreSysctl(UndoStep, frozen=True):
     name: str
@@ -62,11 +64,12 @@ class RemoveUnit(UndoStep, frozen=True):
     original: RestoreFile | None = None
 
     async def run(self, host: Host) -> None:
-        path = host.path(f"/etc/systemd/system/{self.name}")
-        if path.exists():
+        path = f"/etc/systemd/system/{self.name}"
+        if host.path(path).exists():
             await host.systemd.stop(self.name)
             await host.systemd.disable(self.name)
-        await (self.original or RestoreFile(f"/etc/systemd/system/{self.name}")).run(host)
+        restore_or_remove_file = self.original or RestoreFile(path)
+        await restore_or_remove_file.run(host)
         await host.systemd.reload()
         if self.enabled and (await host.systemd.show(self.name)).exists:
             await host.systemd.enable(self.name)
@@ -101,11 +104,12 @@ class RemoveContainerdUnit(UndoStep, frozen=True):
 
     async def run(self, host: Host) -> None:
         name = Path(self.original.path).name
-        own = installations.own_binary("containerd") is not None
-        if own and self.running:
+        host_has_containerd = installations.own_binary("containerd") is not None
+        keeps_running = host_has_containerd and self.running
+        if keeps_running:
             files.write(host.path(RESTART_DUE), b"")
         if host.path(self.original.path).is_file():
-            if not (own and self.running):
+            if not keeps_running:
                 await containerd_data.mark_namespaces(host)
                 await host.systemd.stop(name)
             await host.systemd.disable(name)
@@ -150,17 +154,24 @@ class RemoveCoordinator(UndoStep, frozen=True):
     unit: str
 
     async def run(self, host: Host) -> None:
-        if not host.path(DATABASE).exists():
-            await host.systemd.stop(self.unit)
-        if not host.path(DATABASE).exists():
-            Disks(host.root).forget("coordinator")
-            _remove_shared_credentials(host)
-            for entry in host.path(COORDINATOR).glob("*"):
-                if not entry.name.startswith("retired-"):
-                    with contextlib.suppress(OSError):
-                        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+        if host.path(DATABASE).exists():
+            return
+        await host.systemd.stop(self.unit)
+        # Check again, because the replica may have become the only coordinator while it was being stopped.
+        if host.path(DATABASE).exists():
+            return
+        Disks(host.root).forget("coordinator")
+        _remove_shared_credentials(host)
+        for entry in host.path(COORDINATOR).glob("*"):
+            if entry.name.startswith("retired-"):
+                continue
             with contextlib.suppress(OSError):
-                host.path(COORDINATOR).rmdir()
+                if entry.is_dir():
+                    shutil.rmtree(entry)
+                else:
+                    entry.unlink()
+        with contextlib.suppress(OSError):
+            host.path(COORDINATOR).rmdir()
 
 
 def _remove_shared_credentials(host: Host) -> None:
@@ -169,8 +180,9 @@ def _remove_shared_credentials(host: Host) -> None:
         if json.loads(host.path(SPEC).read_bytes())["stage"] == "node":
             return
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        shared = host.path(COORDINATOR / LOCAL_OPERATOR / "tls.key").read_text()
-        if json.loads(host.path(OPERATOR_CONFIG).read_bytes())["identity"]["key"] == shared:
+        shared_key = host.path(COORDINATOR / LOCAL_OPERATOR / "tls.key").read_text()
+        kfctl_config = json.loads(host.path(OPERATOR_CONFIG).read_bytes())
+        if kfctl_config["identity"]["key"] == shared_key:
             files.remove(host.path(OPERATOR_CONFIG))
 
 
@@ -205,10 +217,12 @@ class RemoveImage(UndoStep, frozen=True):
         try:
             await host.containerd.remove_image(self.ref)
         except CommandFailed as error:
-            # 127: containerd was uninstalled, along with its images. The bundle's containerd may never have started.
-            bundled = "containerd" not in installations.installed(host.root).own
-            if error.code != 127 and not (bundled and (await host.systemd.show(UNIT)).active != "active"):
-                raise
+            is_bundled = "containerd" not in installations.installed(host.root).own
+            if error.code == _COMMAND_NOT_FOUND:  # containerd was uninstalled, along with its images
+                return
+            if is_bundled and (await host.systemd.show(UNIT)).active != "active":  # it may never have started
+                return
+            raise
 
 
 class RemoveRoute(UndoStep, frozen=True):
@@ -234,14 +248,18 @@ class ClosePorts(UndoStep, frozen=True):
     """Removes Kubefort's firewall rules. A coordinator that still serves other hosts from here keeps its ports."""
 
     async def run(self, host: Host) -> None:
-        stored = host.path(SPEC)
-        spec = decode(stored.read_bytes(), NodeSpec, str(SPEC)) if stored.exists() else None
-        has_others = spec is not None and (spec.peers or host.route_file.routes.keys() - spec.node.pod_cidrs)
-        if spec is not None and has_others and host.path(DATABASE).exists():
+        spec_file = host.path(SPEC)
+        spec = decode(spec_file.read_bytes(), NodeSpec, str(SPEC)) if spec_file.exists() else None
+        if spec is not None and _has_other_hosts(host, spec) and host.path(DATABASE).exists():
             await firewalls.apply(rules.for_coordinator(spec.node.address), host.root)
         else:
             await firewalls.remove(rules.COORDINATOR, host.root)
         await firewalls.remove(rules.HOST, host.root)
+
+
+def _has_other_hosts(host: Host, spec: NodeSpec) -> bool:
+    """Return whether the spec or the route table names any host besides this one."""
+    return bool(spec.peers) or any(cidr not in spec.node.pod_cidrs for cidr in host.route_file.routes)
 
 
 class ReloadUnit(UndoStep, frozen=True):

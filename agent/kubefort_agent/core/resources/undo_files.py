@@ -89,7 +89,7 @@ class RestoreLogin(UndoStep, frozen=True):
             config = read_logins(host, Path(self.path))
             put(config, ("auths", self.registry), self.entry)
             if config == {"auths": {}}:
-                await RestoreFile(self.path).run(host)
+                await RestoreFile(self.path, content=None).run(host)  # removes the file
             else:
                 write_logins(host, Path(self.path), config)
 
@@ -98,7 +98,8 @@ def read_logins(host: Host, path: Path) -> Data:
     """Return the content of a Docker config.json, which always has `auths`. Raises InvalidInput."""
     with contextlib.suppress(ValueError, TypeError, AttributeError):
         config: Data = json.loads(read(host.root, str(path)) or b"{}")
-        return config | {"auths": {**(config.get("auths") or {})}}
+        auths = config.get("auths") or {}
+        return config | {"auths": {**auths}}  # the unpacking raises TypeError unless `auths` is an object
     raise InvalidInput(f"cannot add registry credentials: {path} is not a JSON object", "fix or remove the file")
 
 
@@ -147,7 +148,11 @@ class RemoveLine(UndoStep, frozen=True):
 
     async def run(self, host: Host) -> None:
         path = host.path(self.path)
-        if path.exists():
-            rest = [line for line in path.read_text().splitlines() if line != self.line]
-            kept = any(line and not line.startswith("#") for line in rest)
-            files.write(path, "\n".join(rest) + "\n") if kept else files.remove(path)
+        if not path.exists():
+            return
+        remaining_lines = [line for line in path.read_text().splitlines() if line != self.line]
+        has_settings = any(line and not line.startswith("#") for line in remaining_lines)
+        if has_settings:
+            files.write(path, "\n".join(remaining_lines) + "\n")
+        else:
+            files.remove(path)

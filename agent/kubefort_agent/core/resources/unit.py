@@ -12,11 +12,13 @@ from kubefort.system import files
 
 from kubefort_agent.core.resources import static_pod_control
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import File, before, difference
+from kubefort_agent.core.resources.file import File, difference, restore_step
 from kubefort_agent.core.resources.starts import digest_of, record_start, started_with
 from kubefort_agent.core.resources.undo import ReloadSystemd, RemoveUnit, RestoreUnit, Undo
 from kubefort_agent.system import Host
 from kubefort_agent.system.systemd import UNITS, change_token, watched_paths
+
+_RECHECK_INTERVAL_S = 600
 
 
 @dataclass(frozen=True)
@@ -58,13 +60,13 @@ class Unit(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         """Query systemd, which costs a process, only if the change token differs and every ten minutes."""
         changes = change_token(self.name, host.root)
-        token = changes and (changes, self, self._started_as_wanted(host), time.monotonic() // 600)
+        token = None  # a stopped unit has no change token, and is queried every time
+        if changes is not None:
+            token = (changes, self, self._started_as_wanted(host), time.monotonic() // _RECHECK_INTERVAL_S)
         return await host.cached_check(self.key, token, lambda: self._check(host))
 
     async def _check(self, host: Host) -> tuple[str, ...]:
-        lines: list[str] = []
-        if self.content:
-            lines += difference(host.path(self.path), self.path, self.content.encode(), self.mode)
+        lines = list(self._unit_file_differences(host))
         state = await host.systemd.show(self.name)
         if self.content and state.needs_reload and not lines:
             lines.append(f"{self.name}: the unit file has changed, and systemd has not reloaded it")
@@ -76,22 +78,28 @@ class Unit(Resource):
             lines.append(f"{self.name}: was started with an older configuration")
         return tuple(lines)
 
+    def _unit_file_differences(self, host: Host) -> tuple[str, ...]:
+        if not self.content:
+            return ()
+        return difference(host.path(self.path), self.path, self.content.encode(), self.mode)
+
     def _started_as_wanted(self, host: Host) -> bool:
+        """Return whether the unit last started with the wanted configuration, or has none that Kubefort manages."""
         if not self.content and not self.restart_on:
             return True
-        return started_with(host, self.name) == self._digest(host)
+        return started_with(host, self.name) == self._digest_with_files(host)
 
-    def _digest(self, host: Host) -> str:
+    def _digest_with_files(self, host: Host) -> str:
         if not self.read_at_start:
             return self.digest
         return hashlib.sha256(f"{self.digest}{digest_of(host, self.read_at_start)}".encode()).hexdigest()
 
     async def apply(self, host: Host) -> None:
         systemd = host.systemd
-        changed = bool(self.content and difference(host.path(self.path), self.path, self.content.encode(), self.mode))
-        if changed:
+        if self._unit_file_differences(host):
             files.write(host.path(self.path), self.content, self.mode)
-        if changed or await self._needs_reload(host):
+            await systemd.reload()
+        elif await self._needs_reload(host):
             await systemd.reload()
         state = await systemd.show(self.name)
         if not self.content and not state.exists:
@@ -104,23 +112,26 @@ class Unit(Resource):
             await systemd.enable(self.name)
         if not self._started_as_wanted(host):
             await systemd.restart(self.name)
-            record_start(host, self.name, self._digest(host))
+            record_start(host, self.name, self._digest_with_files(host))
         elif not state.running:
             await systemd.start(self.name)
 
     async def _needs_reload(self, host: Host) -> bool:
-        """Before version 257, systemd may not notice a new drop-in directory (systemd#31752).
-
-        So any drop-in causes a reload before a restart, except an empty one that systemd has loaded, such as kubelet's.
-        """
+        """Return whether systemd must reload its configuration before the unit is started or restarted."""
         state = await host.systemd.show(self.name)
-        if state.needs_reload or self._started_as_wanted(host):
-            return state.needs_reload
+        if state.needs_reload:
+            return True
+        if self._started_as_wanted(host):
+            return False
+        # A restart follows. Before version 257, systemd may not notice a new drop-in directory (systemd#31752), so any
+        # drop-in causes a reload. The exception is an empty one that systemd has loaded, such as kubelet's.
         directory = UNITS / f"{self.name}.d"
-        return any(
-            str(directory / each.name) not in state.drop_ins or not each.is_file() or each.stat().st_size
-            for each in host.path(directory).glob("*.conf")
-        )
+        for drop_in in host.path(directory).glob("*.conf"):
+            is_loaded = str(directory / drop_in.name) in state.drop_ins
+            is_loaded_and_empty = is_loaded and drop_in.is_file() and drop_in.stat().st_size == 0
+            if not is_loaded_and_empty:
+                return True
+        return False
 
     async def stop(self, host: Host) -> None:
         if (await host.systemd.show(self.name)).exists:
@@ -128,11 +139,12 @@ class Unit(Resource):
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         state = await host.systemd.show(self.name)
-        if self.content:
-            original = before(host, self.path)
-            enabled = state.exists and state.enabled
-            return (RemoveUnit(self.name, enabled, original if original.content is not None else None),)
-        return (RestoreUnit(self.name, state.enabled, state.running),)
+        if not self.content:
+            return (RestoreUnit(self.name, enabled=state.enabled, running=state.running),)
+        restore_file = restore_step(host, self.path)
+        had_unit_file = restore_file.content is not None
+        was_enabled = state.exists and state.enabled
+        return (RemoveUnit(self.name, enabled=was_enabled, original=restore_file if had_unit_file else None),)
 
 
 @dataclass(frozen=True)

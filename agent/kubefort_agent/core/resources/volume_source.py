@@ -43,6 +43,10 @@ class VolumeSource(Resource):
 
 def volume_source(volume: Volume) -> VolumeSource | None:
     """Return the resource that creates the volume's host path, or None if the operator provides the path."""
-    if volume.path_type in ("DirectoryOrCreate", "FileOrCreate") or not (volume.path_type or volume.read_only):
-        return VolumeSource(Path(volume.host_path), volume.path_type == "FileOrCreate")
+    path = Path(volume.host_path)
+    if volume.path_type == "FileOrCreate":
+        return VolumeSource(path, is_file=True)
+    is_writable_without_type = not volume.path_type and not volume.read_only
+    if volume.path_type == "DirectoryOrCreate" or is_writable_without_type:
+        return VolumeSource(path)
     return None

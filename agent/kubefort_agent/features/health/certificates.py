@@ -17,7 +17,7 @@ from kubefort.model.hosts.status import CertificateState
 from kubefort.system import tls
 from kubefort.system.paths import PKI
 
-from kubefort_agent.core.resources.kubeconfig import parsed
+from kubefort_agent.core.resources.kubeconfig import parse_kubeconfig
 from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 
 INTERVAL_S = 60.0
@@ -97,7 +97,7 @@ class CertificateWatcher(HostWatcher):
 
     def _read(self, certificate: Certificate) -> bytes:
         if certificate.path is None and certificate.kubeconfig is not None:
-            return parsed(self._host.path(certificate.kubeconfig).read_bytes())[1]
+            return parse_kubeconfig(self._host.path(certificate.kubeconfig).read_bytes())[1]
         return self._host.resolve(certificate.path or Path()).read_bytes()
 
     def _served(self, address: str, port: int) -> bytes | None:

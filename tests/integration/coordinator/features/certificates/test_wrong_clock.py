@@ -22,7 +22,7 @@ from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
 from kubefort.system.retry import within
-from kubefort_agent.core.resources.kubeconfig import parsed
+from kubefort_agent.core.resources.kubeconfig import parse_kubeconfig
 from kubefort_agent.system import Host
 
 from tests.support.agent.certificates import CA
@@ -159,7 +159,7 @@ def validity(host: Host) -> list[tuple[float, float]]:
     for each in CERTIFICATES:
         with contextlib.suppress(FileNotFoundError):
             file = host.resolve(each.path or each.kubeconfig or Path()).read_bytes()
-            loaded = identity.load_certificate((file if each.path else parsed(file)[1]).decode())
+            loaded = identity.load_certificate((file if each.path else parse_kubeconfig(file)[1]).decode())
             found.append((loaded.not_valid_before_utc.timestamp(), loaded.not_valid_after_utc.timestamp()))
     return found
 

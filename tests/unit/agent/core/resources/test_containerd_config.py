@@ -13,7 +13,7 @@ from kubefort.errors import InvalidInput, Unavailable
 from kubefort.system import files
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.containerd_config import ContainerdConfig, CrictlConfig
-from kubefort_agent.core.resources.containerd_merge import ContainerdRequirements
+from kubefort_agent.core.resources.containerd_merge import ContainerdRequirements, MirrorLogin
 from kubefort_agent.features.preflight.containerd import other_networks
 from kubefort_agent.system import Host, facts
 from kubefort_agent.system.runtimes.containerd_config import CONFIG, CRI, UNIT, locations
@@ -222,7 +222,9 @@ async def test_cni_configuration_that_would_win_is_refused(host: Host, place: Pl
     assert [(each.name, each.severity) for each in await other_networks(host, spec)] == [("CNIConfig", "error")]
 
 
-MIRROR = ContainerdConfig(dataclasses.replace(RESOURCE.needs, mirror_logins=(("m.example", "robot", "/password"),)))
+MIRROR = ContainerdConfig(
+    dataclasses.replace(RESOURCE.needs, mirror_logins=(MirrorLogin("m.example", "robot", "/password"),))
+)
 
 
 async def test_a_mirrors_password_stays_private_if_the_owner_has_typed_it_in(host: Host, place: Place) -> None:

@@ -74,7 +74,7 @@ async def test_shutdown_delay_is_raised_and_restored(
     steps = await delay.undo(host)
     await delay.apply(host)
     assert (logind.inhibit_delay(host.root), await delay.diff(host)) == (after, ())
-    place(str(shutdown_delay.KUBELETS), "[Login]\nInhibitDelayMaxSec=60\n")
+    place(str(shutdown_delay.KUBELET_DROP_IN), "[Login]\nInhibitDelayMaxSec=60\n")
     for step in steps:
         await step.run(host)
     assert logind.inhibit_delay(host.root) == before

@@ -162,7 +162,7 @@ def test_container_has_the_pod_image_and_arguments(name: str) -> None:
 @pytest.mark.parametrize("restricted", [False, True])
 def test_oom_score_is_not_set_if_the_host_cannot_lower_it(restricted: bool) -> None:
     facts = HostFacts(containerd_version="1.7.24", oom_restricted=restricted)
-    assert container("etcd", facts).score == (None if restricted else -997)
+    assert container("etcd", facts).oom_score_adj == (None if restricted else -997)
     assert ("OOMScoreAdjust" in unit("etcd", facts)["Service"]) is not restricted
 
 
