@@ -179,8 +179,8 @@ class Agent:
             loop.add_signal_handler(signal_number, self._stop.set)
         local_tasks = [
             # A shutdown of the cluster ends these two, so that they do not restart what it stops.
-            asyncio.ensure_future(self._shutdown.ending(self._reconciler.run())),
-            asyncio.ensure_future(self._shutdown.ending(self.watchers.run())),
+            asyncio.ensure_future(self._shutdown.run_until_shutdown(self._reconciler.run())),
+            asyncio.ensure_future(self._shutdown.run_until_shutdown(self.watchers.run())),
             asyncio.ensure_future(self._shutdown.run()),
             asyncio.ensure_future(watchdog(self._status_line)),
         ]

@@ -13,7 +13,7 @@ from typing import Any
 
 from kubefort import findings
 from kubefort.kubeadm.adopted import flags_in, other_server
-from kubefort.kubeadm.certificates import CA_FILES, ETCD_CLIENT, SERVED_AT, certificates
+from kubefort.kubeadm.certificates import CA_FILES, ETCD_CLIENT, SERVED_AT, Certificate, certificates
 from kubefort.kubeadm.kubelet import keeps_swap
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.hosts.spec import NodeSpec
@@ -37,13 +37,22 @@ from kubefort_agent.system.runtimes import containerd_config
 Checker = Callable[[Host, NodeSpec], Awaitable[Iterable[Check]]]
 
 START_TOLERANCE_S = 1.0
-_OWN_DROP_IN = kubelet.KUBEADM_DROP_IN.with_name("20-local.conf")
+_SYSTEMD_SPECIFIER = "%"
+_POD_VARIABLE = "$"
+"""A flag's value with these is expanded before the process gets it: %H by systemd, and $(NAME) by the kubelet."""
+_OWNERS_DROP_IN = kubelet.KUBEADM_DROP_IN.with_name("20-local.conf")
 _COMPARED_ELSEWHERE = ("Environment", "EnvironmentFile", "ExecStart", "Description", "Documentation", "WantedBy")
-_PACKAGED = {
-    # The other settings in the units of the Kubernetes packages. Kubefort's unit has its own, or needs none.
-    *((key, each) for key in ("After", "Wants") for each in ("network-online.target", "containerd.service")),
-    *(("RestartSec", "10"), ("StartLimitInterval", "0"), ("CPUAccounting", "true"), ("MemoryAccounting", "true")),
+_PACKAGED_SETTINGS = {
+    ("After", "network-online.target"),
+    ("After", "containerd.service"),
+    ("Wants", "network-online.target"),
+    ("Wants", "containerd.service"),
+    ("RestartSec", "10"),
+    ("StartLimitInterval", "0"),
+    ("CPUAccounting", "true"),
+    ("MemoryAccounting", "true"),
 }
+"""The other settings in the units of the Kubernetes packages. Kubefort's unit has its own, or needs none."""
 
 
 def _before_adoption(checker: Checker) -> Checker:
@@ -51,8 +60,12 @@ def _before_adoption(checker: Checker) -> Checker:
 
     @functools.wraps(checker)
     async def check(host: Host, spec: NodeSpec) -> Iterable[Check]:
-        waits = spec.adopted and (spec.stage == "enrolled" or spec.paused_until > time.time())
-        return await checker(host, spec) if waits and not started_with(host, kubelet.UNIT) else ()
+        awaits_adoption = spec.adopted and (spec.stage == "enrolled" or spec.paused_until > time.time())
+        if not awaits_adoption:
+            return ()
+        if started_with(host, kubelet.UNIT):  # the agent has already started the kubelet with Kubefort's unit
+            return ()
+        return await checker(host, spec)
 
     return check
 
@@ -68,186 +81,298 @@ async def duplicate_manifests(host: Host, spec: NodeSpec) -> list[Check]:
 @_before_adoption
 async def kubelet_unit(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the kubelet's unit loses no setting, and that no drop-in that stays overrides Kubefort's."""
-    now = running_kubelet.present(host.root)
-    then = running_kubelet.planned(host.root, spec)
-    own = running_kubelet.planned(host.root, spec, drop_ins=False)
-    return [Check("KubeletUnit", "error", *each) for each in (*_overrides(then, own), *_dropped(now, then))]
+    current = running_kubelet.present(host.root)
+    planned = running_kubelet.planned(host.root, spec)
+    planned_without_drop_ins = running_kubelet.planned(host.root, spec, drop_ins=False)
+    return [*_check_overrides(planned, planned_without_drop_ins), *_check_lost_settings(current, planned)]
 
 
-def _overrides(then: RunningKubeletUnit, own: RunningKubeletUnit) -> Iterator[tuple[str, str]]:
-    start = [RunningKubeletUnit(each.lines, each.variables | {EXTRA: EXTRA}).command for each in (then, own)]
-    if start[0] != start[1]:
-        keys = ("ExecStart", "Environment", "EnvironmentFile")
-        paths = ", ".join(dict.fromkeys(line.path for line in then.lines if line.path and line.key in keys))
-        yield (
+def _unit_error(message: str, hint: str) -> Check:
+    return Check("KubeletUnit", "error", message, hint)
+
+
+def _command_without_extra_args(unit: RunningKubeletUnit) -> list[str]:
+    """Return the unit's command, with the name KUBELET_EXTRA_ARGS as one word in place of that variable's value."""
+    return RunningKubeletUnit(unit.lines, unit.variables | {EXTRA: EXTRA}).command
+
+
+def _check_overrides(planned: RunningKubeletUnit, without_drop_ins: RunningKubeletUnit) -> Iterator[Check]:
+    """Yield an error for each way in which the owner's files would override Kubefort's kubelet command."""
+    planned_command = _command_without_extra_args(planned)
+    kubefort_command = _command_without_extra_args(without_drop_ins)
+    if planned_command != kubefort_command:
+        command_keys = ("ExecStart", "Environment", "EnvironmentFile")
+        # The lines of Kubefort's own unit have no path.
+        drop_ins = [line.path for line in planned.lines if line.path and line.key in command_keys]
+        paths = ", ".join(dict.fromkeys(drop_ins))
+        yield _unit_error(
             f"a drop-in would override the kubelet's binary, configuration file or flags from Kubefort: see {paths}",
             f"remove ExecStart and other KUBELET_ variables there, put your flags in {EXTRA}, and restart the kubelet",
         )
-    extra = flags_in(then.extra)
-    ours = flags_in(start[1][1:-1])
+    extra_flags = flags_in(planned.extra)
+    kubefort_flags = flags_in(kubefort_command[1:-1])  # without the binary and the word KUBELET_EXTRA_ARGS
     for flag in ("config", "kubeconfig"):
-        if extra.get(flag, ours[flag]) != ours[flag]:
-            yield (
-                f"{EXTRA} sets --{flag}={extra[flag]}, so the kubelet would ignore Kubefort's {ours[flag]}",
-                f"copy the file to {ours[flag]}, remove the flag, and restart the kubelet",
+        kubefort_path = kubefort_flags[flag]
+        if flag in extra_flags and extra_flags[flag] != kubefort_path:
+            yield _unit_error(
+                f"{EXTRA} sets --{flag}={extra_flags[flag]}, so the kubelet would ignore Kubefort's {kubefort_path}",
+                f"copy the file to {kubefort_path}, remove the flag, and restart the kubelet",
             )
 
 
-def _dropped(now: RunningKubeletUnit, then: RunningKubeletUnit) -> Iterator[tuple[str, str]]:
-    """Name settings and variables without their values, which can be passwords."""
-    move = f"copy these settings to {_OWN_DROP_IN}, which stays"
-    if now.command and os.path.basename(now.command[0]) != "kubelet":
-        yield f"{kubelet.UNIT} starts {now.command[0]} (expected kubelet)", "start the kubelet directly in ExecStart"
-    staying = _PACKAGED | {pair for line in then.lines for pair in _items(line)}
-    lost: dict[str, dict[str, None]] = {}
-    for each in now.lines:
-        if each.key not in _COMPARED_ELSEWHERE and not staying >= set(_items(each)):
-            lost.setdefault(each.path, {})[each.key] = None
-    for path, keys in lost.items():
-        yield f"{path} will be replaced, and the kubelet would lose {', '.join(keys)}", move
-    flags = {name for line in now.lines if line.key == "ExecStart" for name in re.findall(r"\$\{?(\w+)", line.value)}
-    names = (name for name in now.variables | then.variables if name not in flags and not name.endswith("_ARGS"))
-    if changed := [name for name in names if now.variables.get(name) != then.variables.get(name)]:
-        yield f"the kubelet's environment would change in {', '.join(changed)}", move
+def _check_lost_settings(current: RunningKubeletUnit, planned: RunningKubeletUnit) -> Iterator[Check]:
+    """Yield an error for what the unit has now and would lose. Values are left out, because they can be passwords."""
+    if current.command and os.path.basename(current.command[0]) != "kubelet":
+        yield _unit_error(
+            f"{kubelet.UNIT} starts {current.command[0]} (expected kubelet)", "start the kubelet directly in ExecStart"
+        )
+    hint = f"copy these settings to {_OWNERS_DROP_IN}, which stays"
+    for path, keys in _lost_keys_by_file(current, planned).items():
+        yield _unit_error(f"{path} will be replaced, and the kubelet would lose {', '.join(keys)}", hint)
+    if variables := _changed_variables(current, planned):
+        yield _unit_error(f"the kubelet's environment would change in {', '.join(variables)}", hint)
 
 
-def _items(line: unit_files.Line) -> list[tuple[str, str]]:
-    return [(line.key, each) for each in (line.value.split() if line.key in ("After", "Wants") else [line.value])]
+def _lost_keys_by_file(current: RunningKubeletUnit, planned: RunningKubeletUnit) -> dict[str, list[str]]:
+    """Return the path of each unit file → the keys of its settings that the planned unit does not have."""
+    staying_settings = set(_PACKAGED_SETTINGS)
+    for line in planned.lines:
+        staying_settings |= _settings_in(line)
+    keys_by_file: dict[str, list[str]] = {}
+    for line in current.lines:
+        if line.key in _COMPARED_ELSEWHERE or _settings_in(line) <= staying_settings:
+            continue
+        keys = keys_by_file.setdefault(line.path, [])
+        if line.key not in keys:
+            keys.append(line.key)
+    return keys_by_file
+
+
+def _changed_variables(current: RunningKubeletUnit, planned: RunningKubeletUnit) -> list[str]:
+    """Return the environment variables whose values would change, except those that hold the kubelet's flags."""
+    used_in_command: set[str] = set()
+    for line in current.lines:
+        if line.key == "ExecStart":
+            used_in_command.update(re.findall(r"\$\{?(\w+)", line.value))
+    changed = []
+    for name in current.variables | planned.variables:
+        holds_flags = name in used_in_command or name.endswith("_ARGS")
+        if not holds_flags and current.variables.get(name) != planned.variables.get(name):
+            changed.append(name)
+    return changed
+
+
+def _settings_in(line: unit_files.Line) -> set[tuple[str, str]]:
+    """Return the (key, value) pairs of a line. After= and Wants= have one for each unit that they list."""
+    if line.key in ("After", "Wants"):
+        return {(line.key, unit) for unit in line.value.split()}
+    return {(line.key, line.value)}
 
 
 @_before_adoption
 async def not_in_force(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the processes run with what their files say. Otherwise adoption would apply or discard an edit."""
     config = containerd_config.current(host.root, "")
-    pids = processes.masters("containerd", "", host.root)
-    found = list(_edited(host, "containerd", pids, [document.path for document in config.documents]))
-    return [*_kubelet_edits(host, spec), *found, *_manifest_edits(host, spec)]
+    containerd_pids = processes.masters("containerd", "", host.root)
+    config_paths = [document.path for document in config.documents]
+    containerd_checks = list(_check_modified_since_start(host, "containerd", containerd_pids, config_paths))
+    return [*_check_kubelet_edits(host, spec), *containerd_checks, *_check_manifest_edits(host, spec)]
 
 
-def _kubelet_edits(host: Host, spec: NodeSpec) -> Iterator[Check]:
+def _check_kubelet_edits(host: Host, spec: NodeSpec) -> Iterator[Check]:
+    """Compare the running kubelet with the files of its unit and with its configuration files."""
     pid, arguments = kubelet_process(host.root)
     if not pid:
         yield Check("NotInForce", "error", "the kubelet is not running", "systemctl start kubelet")
         return
-    running = flags_in(arguments)
-    command = running_kubelet.present(host.root).command
-    written = flags_in(command[1:]) if command and os.path.basename(command[0]) == "kubelet" else running
-    names = (name for name in running | written if "%" not in str(written.get(name)))  # systemd expands specifiers
-    extra = flags_in(running_kubelet.planned(host.root, spec).extra)
-    if changed := [name for name in names if running.get(name) != written.get(name)]:
-        message = f"the running kubelet and its unit's files differ in --{', --'.join(changed)}"
+    running_flags = flags_in(arguments)
+    unit_command = running_kubelet.present(host.root).command
+    changed_flags = []
+    # If the unit starts something else, such as a wrapper, `kubelet_unit` reports that.
+    if unit_command and os.path.basename(unit_command[0]) == "kubelet":
+        changed_flags = _differing_flags(running_flags, flags_in(unit_command[1:]), placeholder=_SYSTEMD_SPECIFIER)
+    extra_flags = flags_in(running_kubelet.planned(host.root, spec).extra)
+    if changed_flags:
+        message = f"the running kubelet and its unit's files differ in --{', --'.join(changed_flags)}"
         hint = "undo the edit, or run `systemctl daemon-reload && systemctl restart kubelet`; pods keep running"
         yield Check("NotInForce", "error", message, hint)
-    elif unused := [
-        name
-        for name, value in extra.items()
-        if "%" not in str(value) and not set(flag_values(value)) <= set(flag_values(running.get(name)))
-    ]:
+    elif unused := _unused_flags(running_flags, extra_flags):
         message = f"the kubelet runs without --{', --'.join(unused)} of {EXTRA}, but Kubefort's unit would use that"
         yield Check("NotInForce", "error", message, "remove these flags from /etc/default/kubelet or the drop-in")
-    yield from _edited(host, "kubelet", [pid], filter(None, kubelet_files(host.root, arguments)))
+    config_paths = [path for path in kubelet_files(host.root, arguments) if path]
+    yield from _check_modified_since_start(host, "kubelet", [pid], config_paths)
 
 
-def _edited(host: Host, name: str, pids: list[int], paths: Iterable[str]) -> Iterator[Check]:
-    """Judge by the time alone: neither process tells what its files said when it read them."""
+def _unused_flags(running: dict[str, Any], written: dict[str, Any]) -> list[str]:
+    """Return the flags in the unit's files that have a value which the running process does not have."""
+    names = []
+    for name, value in written.items():
+        if _SYSTEMD_SPECIFIER in str(value):
+            continue
+        if not set(flag_values(value)) <= set(flag_values(running.get(name))):
+            names.append(name)
+    return names
+
+
+def _check_modified_since_start(host: Host, name: str, pids: list[int], paths: Iterable[str]) -> Iterator[Check]:
+    """Yield an error for each file that was modified after the newest of the processes started.
+
+    Only the times are compared, because neither kubelet nor containerd tells what its files said when it read them.
+    """
+    if not pids:
+        return
     hint = (
         f"review the file and run `systemctl restart {name}`, even if the file was only touched or the edit was "
         "undone; pods keep running"
     )
-    for path in paths if pids else ():
+    for path in paths:
         with contextlib.suppress(OSError):
-            age = min(processes.age(pid, host.root) for pid in pids)
-            if 0 <= time.time() - host.path(path).stat().st_mtime < age - START_TOLERANCE_S:
+            process_age = min(processes.age(pid, host.root) for pid in pids)
+            file_age = time.time() - host.path(path).stat().st_mtime
+            # A modification time in the future says nothing.
+            if 0 <= file_age < process_age - START_TOLERANCE_S:
                 message = f"{path} was modified after {name} started, so {name} may run with other settings"
                 yield Check("NotInForce", "error", message, hint)
 
 
-def _manifest_edits(host: Host, spec: NodeSpec) -> Iterator[Check]:
+def _check_manifest_edits(host: Host, spec: NodeSpec) -> Iterator[Check]:
+    """Compare the flags of each running control-plane component with those in its manifest."""
     hint = "run `journalctl -u kubelet` to see why, and correct or restore the manifest"
-    for name in filter(CONTROL_PLANE_COMPONENTS.__contains__, manifests.own_pods(spec)):
+    for name in manifests.own_pods(spec):
+        if name not in CONTROL_PLANE_COMPONENTS:
+            continue
         path = MANIFESTS / f"{name}.yaml"
-        running = []
-        for pid in processes.masters(name, "", host.root):
-            with contextlib.suppress(OSError):
-                running.append(flags_in(processes.command_line(pid, host.root)[1:]))
-        written = manifests.arguments(host.root, name)
-        if written is None:
+        flags_of_processes = _flags_of_processes(host, name)
+        arguments = manifests.arguments(host.root, name)
+        if arguments is None:
             yield Check("NotInForce", "error", f"{path} is missing or does not define the pod {name}", hint)
-        elif not running:
+        elif not flags_of_processes:
             yield Check("NotInForce", "warning", f"{name} is not running, so it was not compared with {path}", hint)
-        elif changed := min((_differing(each, flags_in(written)) for each in running), key=len):
-            yield Check(
-                "NotInForce", "error", f"the running {name} and {path} differ in --{', --'.join(changed)}", hint
-            )
+        elif changed := _closest_difference(flags_of_processes, flags_in(arguments)):
+            message = f"the running {name} and {path} differ in --{', --'.join(changed)}"
+            yield Check("NotInForce", "error", message, hint)
 
 
-def _differing(running: dict[str, Any], written: dict[str, Any]) -> list[str]:
-    names = (name for name in running | written if "$" not in str(written.get(name)))  # the kubelet expands $(NAME)
-    return [name for name in names if running.get(name) != written.get(name)]
+def _flags_of_processes(host: Host, name: str) -> list[dict[str, Any]]:
+    """Return the flags of each process that runs the binary `name`."""
+    flags = []
+    for pid in processes.masters(name, "", host.root):
+        with contextlib.suppress(OSError):
+            flags.append(flags_in(processes.command_line(pid, host.root)[1:]))
+    return flags
+
+
+def _closest_difference(flags_of_processes: list[dict[str, Any]], manifest_flags: dict[str, Any]) -> list[str]:
+    """Return the differing flags of the process that matches the manifest best."""
+    differences = [_differing_flags(flags, manifest_flags, placeholder=_POD_VARIABLE) for flags in flags_of_processes]
+    return min(differences, key=len)
+
+
+def _differing_flags(running: dict[str, Any], written: dict[str, Any], *, placeholder: str) -> list[str]:
+    """Return the flags whose values differ. A written value that contains `placeholder` cannot be compared."""
+    comparable = [name for name in running | written if placeholder not in str(written.get(name))]
+    return [name for name in comparable if running.get(name) != written.get(name)]
 
 
 @_before_adoption
 async def kubelet_server(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check that a worker's kubelet keeps its way to the API. That of a control-plane host gets the local server."""
-    flags = flags_in(kubelet_process(host.root)[1])
-    path = (f"{KUBERNETES}/kubelet.conf", *flag_values(flags.get("kubeconfig")))[-1]
+    """Check that a worker's kubelet would keep its API server address. A control-plane host uses its own server."""
     if spec.is_control_plane:
         return []
-    wanted = kubelet.api_server(Context(spec, facts.HostFacts()))
-    if other := other_server(unit_files.read(host.root, path), wanted):
-        hint = "use the same address as controlPlaneEndpoint in the kubeadm-config ConfigMap and in that file"
-        return [Check("KubeletServer", "error", f"{path} has {other}, but the kubelet would use only {wanted}", hint)]
-    return []
+    _, arguments = kubelet_process(host.root)
+    kubeconfig_paths = flag_values(flags_in(arguments).get("kubeconfig"))
+    # If a flag is repeated, the last value counts.
+    path = kubeconfig_paths[-1] if kubeconfig_paths else f"{KUBERNETES}/kubelet.conf"
+    wanted_server = kubelet.api_server(Context(spec, facts.HostFacts()))
+    current_server = other_server(unit_files.read(host.root, path), wanted_server)
+    if not current_server:
+        return []
+    message = f"{path} has {current_server}, but the kubelet would use only {wanted_server}"
+    hint = "use the same address as controlPlaneEndpoint in the kubeadm-config ConfigMap and in that file"
+    return [Check("KubeletServer", "error", message, hint)]
 
 
 @_before_adoption
 async def served_certificates(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that new certificates of the API server and etcd would have the same CA, and every name that they have."""
-    found = []
+    checks = []
     for wanted in certificates(spec.cluster, spec.node, spec.peers):
-        if wanted.name not in SERVED_AT or not (pem := unit_files.read(host.root, wanted.path or "")):
-            continue
-        ca = unit_files.read(host.root, CA_FILES[wanted.ca])
-        port = SERVED_AT[wanted.name]
-        client = host.path(ETCD_CLIENT) if wanted.ca == "etcd" else None
-        served = await asyncio.to_thread(tls.served_certificate, spec.node.address, port, client)
-        on_disk = await host.pki.issued_names(pem, ca)
-        if on_disk is None:
-            message = f"{wanted.path} is not signed by {CA_FILES[wanted.ca]}, so it would be replaced"
-            hint = "use one from that CA; the API server can serve yours in addition, with --tls-sni-cert-key"
-            found.append(Check("ServedCertificate", "error", message, hint))
-        names = {*(on_disk or ()), *(await host.pki.issued_names((served or b"").decode(), ca) or ())}
-        if lost := sorted(names - {each.lower() for each in (*wanted.dns_names, *wanted.ip_addresses)}):
-            hint = f"add them to {'etcdCertSans' if client else 'certSans'} in the file for `kfctl adopt --config`"
-            message = f"the certificate {wanted.name} would lose the names {', '.join(lost)}"
-            found.append(Check("ServedCertificate", "error", message, hint))
-    return found
+        if wanted.name in SERVED_AT:
+            checks += await _check_served_certificate(host, spec, wanted)
+    return checks
+
+
+async def _check_served_certificate(host: Host, spec: NodeSpec, wanted: Certificate) -> list[Check]:
+    """Compare the certificate that Kubefort would issue with the one on disk and the one that is being served."""
+    pem_on_disk = unit_files.read(host.root, wanted.path or "")
+    if not pem_on_disk:
+        return []
+    ca = unit_files.read(host.root, CA_FILES[wanted.ca])
+    is_etcd = wanted.ca == "etcd"
+    client_certificate = host.path(ETCD_CLIENT) if is_etcd else None
+    port = SERVED_AT[wanted.name]
+    served_pem = await asyncio.to_thread(tls.served_certificate, spec.node.address, port, client_certificate)
+    # The names are None for a certificate that the CA has not signed.
+    names_on_disk = await host.pki.issued_names(pem_on_disk, ca)
+    served_names = await host.pki.issued_names((served_pem or b"").decode(), ca)
+
+    checks = []
+    if names_on_disk is None:
+        message = f"{wanted.path} is not signed by {CA_FILES[wanted.ca]}, so it would be replaced"
+        hint = "use one from that CA; the API server can serve yours in addition, with --tls-sni-cert-key"
+        checks.append(Check("ServedCertificate", "error", message, hint))
+    current_names = set(names_on_disk or ()) | set(served_names or ())
+    wanted_names = {name.lower() for name in (*wanted.dns_names, *wanted.ip_addresses)}
+    if lost_names := sorted(current_names - wanted_names):
+        message = f"the certificate {wanted.name} would lose the names {', '.join(lost_names)}"
+        hint = f"add them to {'etcdCertSans' if is_etcd else 'certSans'} in the file for `kfctl adopt --config`"
+        checks.append(Check("ServedCertificate", "error", message, hint))
+    return checks
 
 
 @_before_adoption
 async def host_settings(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that swap, the kernel parameters and containerd's cgroup driver would stay as they are."""
-    found = []
-    if not keeps_swap(spec.cluster) and (areas := swap.areas(host.root)):
-        message = f"swap is active on {', '.join(areas)}, and would be turned off"
-        hint = "to keep it, set failSwapOn: false in the kubelet's configuration, and restart the kubelet"
-        found.append(Check("HostSetting-swap", "error", message, hint))
-    for each in kernel_settings.sysctls(spec):
-        if (value := kernel.read_sysctl(each.name, host.root)) not in (None, each.value):
-            message = f"{each.name} is {value}, and would be set to {each.value}"
-            found.append(Check(f"HostSetting-{each.name}", "error", message, f"sysctl -w {each.name}={each.value}"))
-    known = await facts.gather(host.root)
-    config = containerd_config.current(host.root, known.containerd_version)
-    wanted = cgroup_driver(Context(spec, known))
-    runtime = (*RUNTIMES, str(config.value(("containerd", "default_runtime_name")) or "runc"))
-    systemd = config.value((*runtime, "options", "SystemdCgroup"))
-    uses_runc = "runc" in str(config.value((*runtime, "runtime_type")) or "runc")
-    # Without the option, containerd 2 chooses the driver itself.
-    if uses_runc and (systemd is not None or config.release < (2, 0)) and bool(systemd) != (wanted == "systemd"):
-        message = f"containerd would switch to the kubelet's cgroup driver {wanted}, which can break running pods"
-        hint = "drain the node, and make containerd's SystemdCgroup and the kubelet's cgroupDriver agree"
-        found.append(Check("HostSetting-SystemdCgroup", "error", message, hint))
-    return found
+    return [*_check_swap(host, spec), *_check_sysctls(host, spec), *await _check_cgroup_driver(host, spec)]
+
+
+def _check_swap(host: Host, spec: NodeSpec) -> list[Check]:
+    if keeps_swap(spec.cluster):
+        return []
+    areas = swap.areas(host.root)
+    if not areas:
+        return []
+    message = f"swap is active on {', '.join(areas)}, and would be turned off"
+    hint = "to keep it, set failSwapOn: false in the kubelet's configuration, and restart the kubelet"
+    return [Check("HostSetting-swap", "error", message, hint)]
+
+
+def _check_sysctls(host: Host, spec: NodeSpec) -> Iterator[Check]:
+    for sysctl in kernel_settings.sysctls(spec):
+        current = kernel.read_sysctl(sysctl.name, host.root)
+        if current is not None and current != sysctl.value:
+            message = f"{sysctl.name} is {current}, and would be set to {sysctl.value}"
+            yield Check(f"HostSetting-{sysctl.name}", "error", message, f"sysctl -w {sysctl.name}={sysctl.value}")
+
+
+async def _check_cgroup_driver(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that containerd's default runtime, if it is runc, already has the kubelet's cgroup driver."""
+    host_facts = await facts.gather(host.root)
+    config = containerd_config.current(host.root, host_facts.containerd_version)
+    kubelet_driver = cgroup_driver(Context(spec, host_facts))
+    default_runtime = str(config.value(("containerd", "default_runtime_name")) or "runc")
+    runtime_type = str(config.value((*RUNTIMES, default_runtime, "runtime_type")) or "runc")
+    systemd_cgroup = config.value((*RUNTIMES, default_runtime, "options", "SystemdCgroup"))
+    if "runc" not in runtime_type:
+        return []
+    if systemd_cgroup is None and config.release >= (2, 0):  # without the option, containerd 2 chooses the driver
+        return []
+    kubelet_uses_systemd = kubelet_driver == "systemd"
+    if bool(systemd_cgroup) == kubelet_uses_systemd:
+        return []
+    message = f"containerd would switch to the kubelet's cgroup driver {kubelet_driver}, which can break running pods"
+    hint = "drain the node, and make containerd's SystemdCgroup and the kubelet's cgroupDriver agree"
+    return [Check("HostSetting-SystemdCgroup", "error", message, hint)]
 
 
 CHECKS = {

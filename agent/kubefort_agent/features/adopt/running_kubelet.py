@@ -38,6 +38,7 @@ class RunningKubeletUnit:
 
     @property
     def extra(self) -> list[str]:
+        """The arguments in KUBELET_EXTRA_ARGS."""
         return unit_files.split(self.variables.get(EXTRA, ""))
 
 
@@ -49,10 +50,10 @@ def present(root: Path) -> RunningKubeletUnit:
 
 def planned_unit(root: Path, spec: NodeSpec) -> str:
     """Return the text of the unit file that the agent writes on this host."""
-    known = facts.HostFacts(
+    host_facts = facts.HostFacts(
         os_family=facts.os_family(facts.os_release(root)), cgroup_version=facts.cgroup_version(root)
     )
-    return kubelet.unit(Context(spec, known))
+    return kubelet.unit(Context(spec, host_facts))
 
 
 def planned(root: Path, spec: NodeSpec, *, drop_ins: bool = True) -> RunningKubeletUnit:
@@ -63,14 +64,23 @@ def planned(root: Path, spec: NodeSpec, *, drop_ins: bool = True) -> RunningKube
 
 def files(root: Path, spec: NodeSpec) -> KubeletFiles:
     """Return the settings of the running kubelet. Variables are left out: they can hold proxy passwords."""
-    arguments = kubelet_process(root)[1]
-    config, *drop_ins = (unit_files.read(root, path) if path else "" for path in kubelet_files(root, arguments))
-    lasting = planned(root, spec).extra
-    pods = {name: _static_pods(root, name) for name in manifests.own_pods(spec)}
-    return KubeletFiles(config, shlex.join(arguments), shlex.join(lasting), tuple(drop_ins), pods)
+    _, arguments = kubelet_process(root)
+    config_path, *drop_in_paths = kubelet_files(root, arguments)
+    config = unit_files.read(root, config_path) if config_path else ""
+    drop_ins = tuple(unit_files.read(root, path) for path in drop_in_paths)
+    return KubeletFiles(
+        config=config,
+        drop_ins=drop_ins,
+        flags=shlex.join(arguments),
+        lasting=shlex.join(planned(root, spec).extra),
+        pods={name: _static_pod_uids(root, name) for name in manifests.own_pods(spec)},
+    )
 
 
-def _static_pods(root: Path, name: str) -> tuple[str, ...]:
+def _static_pod_uids(root: Path, name: str) -> tuple[str, ...]:
     """Return the UIDs of the static pods that run this binary. The name of a pod's cgroup has its UID."""
-    cgroups = (unit_files.read(root, f"/proc/{pid}/cgroup") for pid in processes.masters(name, "", root))
-    return tuple(sorted({uid for cgroup in cgroups for uid in re.findall(r"pod([0-9a-f]{32})\b", cgroup)}))
+    uids: set[str] = set()
+    for pid in processes.masters(name, "", root):
+        cgroups = unit_files.read(root, f"/proc/{pid}/cgroup")
+        uids.update(re.findall(r"pod([0-9a-f]{32})\b", cgroups))
+    return tuple(sorted(uids))

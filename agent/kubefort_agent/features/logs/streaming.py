@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2 import SendLogResponse
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
-Read = Callable[[LogQuery], Log]
+LogReader = Callable[[LogQuery], Log]
+
+_MAX_ERROR_LENGTH = 500
 
 _log = log.get("logs")
 
@@ -50,18 +52,19 @@ async def support_files(query: LogQuery, root: Path) -> Log:
             async for line in lines:
                 yield (LogLine(0.0, line.decode()),)
         except CommandFailed as error:
-            raise KubefortError(f"`kubefort-agent support` failed: {error.stderr.strip()[-500:]}") from error
+            detail = error.stderr.strip()[-_MAX_ERROR_LENGTH:]
+            raise KubefortError(f"`kubefort-agent support` failed: {detail}") from error
 
 
-async def answer(stub: FleetServiceAsyncStub, request: ReadLog, read: Read) -> None:
+async def answer(stub: FleetServiceAsyncStub, request: ReadLog, read: LogReader) -> None:
     """Send the requested log until it ends or the coordinator closes the call because the reader has gone."""
     call = stub.SendLog()
-    sending = asyncio.ensure_future(_send(call, request, read))
+    sending = asyncio.ensure_future(_send_log(call, request, read))
 
-    def ended(_: object) -> None:
+    def stop_sending(_: object) -> None:
         sending.cancel()
 
-    call.add_done_callback(ended)
+    call.add_done_callback(stop_sending)
     try:
         await asyncio.wait({sending})
     finally:
@@ -69,12 +72,14 @@ async def answer(stub: FleetServiceAsyncStub, request: ReadLog, read: Read) -> N
         call.cancel()
 
 
-async def _send(call: StreamUnaryCall[SendLogRequest, SendLogResponse], request: ReadLog, read: Read) -> None:
+async def _send_log(call: StreamUnaryCall[SendLogRequest, SendLogResponse], request: ReadLog, read: LogReader) -> None:
+    """Send the request's ID, the lines and the final message, and wait for the coordinator to end the call."""
     from grpc.aio import AioRpcError
 
     try:
         await call.write(SendLogRequest(id=request.id))
-        await call.write(await _send_lines(call, request, read))
+        final_message = await _send_lines(call, request, read)
+        await call.write(final_message)
         await call.done_writing()
         await call
     except (AioRpcError, asyncio.InvalidStateError):
@@ -84,11 +89,12 @@ async def _send(call: StreamUnaryCall[SendLogRequest, SendLogResponse], request:
 
 
 async def _send_lines(
-    call: StreamUnaryCall[SendLogRequest, SendLogResponse], request: ReadLog, read: Read
+    call: StreamUnaryCall[SendLogRequest, SendLogResponse], request: ReadLog, read: LogReader
 ) -> SendLogRequest:
     """Send all lines and return the final message, which carries the error, if any."""
     try:
-        async with contextlib.aclosing(read(decode(request.query, LogQuery, "the log request"))) as batches:
+        query = decode(request.query, LogQuery, "the log request")
+        async with contextlib.aclosing(read(query)) as batches:
             async for batch in batches:
                 await call.write(SendLogRequest(lines=encode(batch)))
     except KubefortError as error:

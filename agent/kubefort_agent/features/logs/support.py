@@ -14,6 +14,7 @@ import sys
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from kubefort import __version__
@@ -39,9 +40,13 @@ from kubefort_agent.system.kubelet import pod_logs
 from kubefort_agent.system.log_lines import Log
 from kubefort_agent.system.runtimes.containerd_config import locations
 
-AT_ONCE = 4
+MAX_CONCURRENT_STEPS = 4
 STEP_TIMEOUT_S = 15.0
+_COMMAND_SHARE = 2 / 3
+"""The part of STEP_TIMEOUT_S that one command gets, so that the output of the others is kept if it hangs."""
 PART_LENGTH = 1 << 15
+_MAX_PROBLEM_LENGTH = 1000
+_TIMESTAMP_LENGTH = len("2026-01-31T12:00:00.000Z ")
 
 _UNITS = "kubefort-agent kubefort-coordinator kubefort-vip kubefort-bird kubelet containerd"
 _PROPERTIES = (
@@ -79,46 +84,63 @@ CONFIG_FILES = {
     **{f"{name}.yaml": paths.MANIFESTS / f"{name}.yaml" for name in CONTROL_PLANE_COMPONENTS},
 }
 
-Content = tuple[list[str], str]
-"""The redacted lines of a file, and why it is incomplete."""
+_SPEC_FIELDS = ("generation", "stage", "node", "etcd", "artifacts", "upgrade", "balancer", "restarts", "paused_until")
+
+
+class _FileContent(NamedTuple):
+    """The lines of a file in the bundle. `problem` says why they are incomplete, and is None if they are complete."""
+
+    lines: Sequence[str]
+    problem: str | None = None
 
 
 async def collect(root: Path, since: float, tail: int) -> AsyncIterator[SupportPart]:
     """Yield the files as they become ready. Raises OSError if a secret cannot be read, and so cannot be hidden."""
-    host = _HostCollector(root, since, tail)
-    slots = asyncio.Semaphore(AT_ONCE)
-    steps: dict[str, Callable[[], Awaitable[Content]]] = {
-        "spec.json": host.spec,
-        **{f"logs/{name}.log": functools.partial(host.log, name) for name in LOGS},
-        **{f"config/{name}": functools.partial(host.config, path) for name, path in CONFIG_FILES.items()},
-        **{f"facts/{name}.txt": functools.partial(host.facts, name) for name in COMMANDS},
-        "health.json": host.health,
-        "facts/bgp.txt": host.bgp,
-        "facts/plan.txt": host.plan,
-    }
+    collector = _HostCollector(root, since, tail)
+    steps = collector.steps()
+    slots = asyncio.Semaphore(MAX_CONCURRENT_STEPS)
 
-    async def attempt(name: str) -> tuple[str, Content]:
+    async def collect_file(name: str) -> tuple[str, _FileContent]:
         try:
             async with slots, asyncio.timeout(STEP_TIMEOUT_S):
                 return name, await steps[name]()
         except (KubefortError, OSError, ValueError) as error:
-            return name, ([], host.known.text(str(error)) or f"timed out after {STEP_TIMEOUT_S:.0f} s")
+            # A TimeoutError is an OSError without a message.
+            problem = collector.redactor.text(str(error)) or f"timed out after {STEP_TIMEOUT_S:.0f} s"
+            return name, _FileContent([], problem)
 
-    for finished in asyncio.as_completed([asyncio.ensure_future(attempt(name)) for name in steps]):
-        name, (lines, problem) = await finished
-        text = "".join(f"{line}\n" for line in lines)
+    tasks = [asyncio.ensure_future(collect_file(name)) for name in steps]
+    for finished in asyncio.as_completed(tasks):
+        name, content = await finished
+        text = "".join(f"{line}\n" for line in content.lines)
         for start in range(0, len(text), PART_LENGTH):
             yield SupportPart(name, text[start : start + PART_LENGTH])
-        if problem:
-            yield SupportPart(name, problem=problem[:1000])
+        if content.problem:
+            yield SupportPart(name, problem=content.problem[:_MAX_PROBLEM_LENGTH])
 
 
 class _HostCollector:
+    """Produces the content of each file in the bundle, with the host's secrets redacted."""
+
     def __init__(self, root: Path, since: float, tail: int) -> None:
         self._root = root
         self._since = since
         self._tail = tail
-        self.known = KnownValues(sources.of_host(root), patterns=True)
+        self.redactor = KnownValues(sources.of_host(root), patterns=True)
+
+    def steps(self) -> dict[str, Callable[[], Awaitable[_FileContent]]]:
+        """Return the name of each file in the bundle → the function that produces its content."""
+        steps: dict[str, Callable[[], Awaitable[_FileContent]]] = {"spec.json": self.spec}
+        for name in LOGS:
+            steps[f"logs/{name}.log"] = functools.partial(self.log, name)
+        for name, path in CONFIG_FILES.items():
+            steps[f"config/{name}"] = functools.partial(self.config, path)
+        for name in COMMANDS:
+            steps[f"facts/{name}.txt"] = functools.partial(self.facts, name)
+        steps["health.json"] = self.health
+        steps["facts/bgp.txt"] = self.bgp
+        steps["facts/plan.txt"] = self.plan
+        return steps
 
     def _path(self, path: Path) -> Path:
         return self._root / path.relative_to("/")
@@ -126,53 +148,64 @@ class _HostCollector:
     def _spec(self) -> NodeSpec:
         return document.decode(self._path(paths.SPEC).read_bytes(), NodeSpec, str(paths.SPEC))
 
-    def _json(self, value: object) -> Content:
-        return json.dumps(self.known.data(msgspec.to_builtins(value)), indent=1).split("\n"), ""
+    def _redacted_json(self, value: object) -> _FileContent:
+        redacted = self.redactor.data(msgspec.to_builtins(value))
+        return _FileContent(json.dumps(redacted, indent=1).split("\n"))
 
-    async def spec(self) -> Content:
+    async def spec(self) -> _FileContent:
         spec = self._spec()
-        names = ("generation", "stage", "node", "etcd", "artifacts", "upgrade", "balancer", "restarts", "paused_until")
-        chosen = {name: getattr(spec, name) for name in names}
-        return self._json({**chosen, "controlPlanes": spec.control_planes(), "cluster": outline(spec.cluster)})
+        fields = {name: getattr(spec, name) for name in _SPEC_FIELDS}
+        fields["controlPlanes"] = spec.control_planes()
+        fields["cluster"] = outline(spec.cluster)
+        return self._redacted_json(fields)
 
-    async def _agent(self, command: str) -> str:
+    async def _run_agent_command(self, command: str) -> str:
         output = await run(*command_line("kubefort_agent.main"), "--root", str(self._root), command, check=False)
         if not output.stdout:
             raise KubefortError(f"`kubefort-agent {command}` failed: {output.stderr.strip()}")
         return output.stdout
 
-    async def health(self) -> Content:
-        return self._json(json.loads(await self._agent("health")))
+    async def health(self) -> _FileContent:
+        return self._redacted_json(json.loads(await self._run_agent_command("health")))
 
-    async def plan(self) -> Content:
-        return self.known.lines((await self._agent("plan")).splitlines()), ""
+    async def plan(self) -> _FileContent:
+        output = await self._run_agent_command("plan")
+        return _FileContent(self.redactor.lines(output.splitlines()))
 
-    async def bgp(self) -> Content:
+    async def bgp(self) -> _FileContent:
         """Ask BIRD, whose replies have no passwords. Its configuration file has them, and is left out."""
-        path = self._path(bgp.CONTROL_SOCKET)
-        commands = ("show status", "show protocols all", "show bfd sessions")
-        replies = [f"$ {command}\n{await bird_socket.ask(path, command)}" for command in commands if path.exists()]
-        lines, problem = _whole_lines("\n".join(replies))
-        return self.known.lines(lines), problem
+        socket_path = self._path(bgp.CONTROL_SOCKET)
+        replies = []
+        for command in ("show status", "show protocols all", "show bfd sessions"):
+            if socket_path.exists():
+                reply = await bird_socket.ask(socket_path, command)
+                replies.append(f"$ {command}\n{reply}")
+        lines, problem = _lines_within_limit("\n".join(replies))
+        return _FileContent(self.redactor.lines(lines), problem)
 
-    async def config(self, path: Path) -> Content:
+    async def config(self, path: Path) -> _FileContent:
         if not self._path(path).is_file():
-            return [], ""
+            return _FileContent([])
         with self._path(path).open(errors="replace") as file:
-            lines, problem = _whole_lines(file.read(MAX_FILE_BYTES + 1))
-        return self.known.lines(list(config_lines.redact(lines))), problem
+            lines, problem = _lines_within_limit(file.read(MAX_FILE_BYTES + 1))
+        without_credentials = list(config_lines.redact(lines))
+        return _FileContent(self.redactor.lines(without_credentials), problem)
 
-    async def facts(self, name: str) -> Content:
-        """Run commands side by side. A command that fails or hangs says so in the file, and the others remain."""
-        outputs = await asyncio.gather(*map(self._output, COMMANDS[name]))
-        lines, problem = _whole_lines((f"Kubefort {__version__}\n" if name == "versions" else "") + "\n".join(outputs))
-        return self.known.lines(lines), problem
+    async def facts(self, name: str) -> _FileContent:
+        """Run a group of COMMANDS concurrently. One that fails or hangs says so in the file, and the others remain."""
+        outputs = await asyncio.gather(*(self._run_command(command) for command in COMMANDS[name]))
+        text = "\n".join(outputs)
+        if name == "versions":
+            text = f"Kubefort {__version__}\n{text}"
+        lines, problem = _lines_within_limit(text)
+        return _FileContent(self.redactor.lines(lines), problem)
 
-    async def _output(self, command: str) -> str:
+    async def _run_command(self, command: str) -> str:
+        """Return a command, its output and any error as text. The word SOCKET stands for containerd's socket."""
         argv = [locations(self._root).socket if word == "SOCKET" else word for word in command.split()]
         data = bytearray(f"$ {' '.join(argv)}\n".encode())
         try:
-            async with asyncio.timeout(STEP_TIMEOUT_S * 2 / 3), contextlib.aclosing(stream(*argv)) as chunks:
+            async with asyncio.timeout(STEP_TIMEOUT_S * _COMMAND_SHARE), contextlib.aclosing(stream(*argv)) as chunks:
                 async for chunk in chunks:
                     data += chunk
                     if len(data) > MAX_FILE_BYTES:
@@ -181,24 +214,31 @@ class _HostCollector:
             data += f"{describe(error)}\n".encode()
         return data.decode(errors="replace")
 
-    async def log(self, name: str) -> Content:
+    async def log(self, name: str) -> _FileContent:
         """Return the end of a log. It is redacted before it gets timestamps, so a secret may span its lines."""
-        kept = deque[LogLine]()
+        query = LogQuery(name, tail=self._tail, since=self._since)
+        newest_lines: deque[LogLine] = deque()
         size = 0
-        problem = ""
-        async with contextlib.aclosing(self._log(name, LogQuery(name, tail=self._tail, since=self._since))) as batches:
+        problem = None
+        async with contextlib.aclosing(self._open_log(name, query)) as batches:
             async for batch in batches:
-                kept += batch
-                size += sum(len(line.text) + 25 for line in batch)
+                newest_lines += batch
+                size += sum(len(line.text) + _TIMESTAMP_LENGTH for line in batch)
                 while size > MAX_FILE_BYTES:
-                    size = size - len(kept.popleft().text) - 25
+                    oldest = newest_lines.popleft()
+                    size -= len(oldest.text) + _TIMESTAMP_LENGTH
                     problem = "older lines were left out"
-        texts = await asyncio.to_thread(self.known.lines, [line.text for line in kept])
-        return [f"{_stamp(line.time)} {text}" for line, text in zip(kept, texts, strict=True)], problem
+        redacted_texts = await asyncio.to_thread(self.redactor.lines, [line.text for line in newest_lines])
+        lines = [
+            f"{_format_timestamp(line.time)} {text}" for line, text in zip(newest_lines, redacted_texts, strict=True)
+        ]
+        return _FileContent(lines, problem)
 
-    def _log(self, name: str, query: LogQuery) -> Log:
+    def _open_log(self, name: str, query: LogQuery) -> Log:
+        """Return a component's log according to its run mode, or else from its pod or from the journal."""
         with contextlib.suppress(KubefortError, OSError):
-            if name in run_modes(spec := self._spec()):
+            spec = self._spec()
+            if name in run_modes(spec):
                 return runmodes.log(spec, query, self._root)
         if name == "kernel":
             return journal.read(journal.KERNEL, query)
@@ -207,14 +247,16 @@ class _HostCollector:
         return journal.read(f"{unit_name(name)}.service", query)
 
 
-def _whole_lines(text: str) -> tuple[Sequence[str], str]:
+def _lines_within_limit(text: str) -> _FileContent:
+    """Split a text into lines, which are not redacted yet. Keep only the whole lines within MAX_FILE_BYTES."""
     if len(text) <= MAX_FILE_BYTES:
-        return text.splitlines(), ""
-    return text[:MAX_FILE_BYTES].splitlines()[:-1], "the end was left out"
+        return _FileContent(text.splitlines())
+    return _FileContent(text[:MAX_FILE_BYTES].splitlines()[:-1], "the end was left out")
 
 
-def _stamp(time: float) -> str:
-    return datetime.datetime.fromtimestamp(time, datetime.UTC).isoformat(timespec="milliseconds")[:23] + "Z"
+def _format_timestamp(time: float) -> str:
+    moment = datetime.datetime.fromtimestamp(time, datetime.UTC)
+    return moment.isoformat(timespec="milliseconds").removesuffix("+00:00") + "Z"
 
 
 async def write(root: Path, since: float, tail: int) -> None:

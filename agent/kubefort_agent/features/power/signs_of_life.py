@@ -7,7 +7,7 @@ import errno
 import math
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Literal
 
 from kubefort.model.reports.health import Life
@@ -25,6 +25,8 @@ TICK_S = 0.1
 """A host has this many turns of the event loop to answer, so a pause of this process does not use up its time."""
 STALLED_S = 1.0
 """If the turns take this much longer in total, this host is too busy to tell silence from its own delay."""
+_RETRY_TICKS = 5
+_PING_BYTES = 64
 ROUND_S = 0.25
 MAX_KERNEL_S = 60.0
 CONTROL_ROUNDS = 3
@@ -34,16 +36,22 @@ _REQUEST = b"GET /healthz HTTP/1.0\r\n\r\n"
 _NO_ANSWER = (errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT)
 
 
-class _Port:
-    """Tries to get a response from one TCP port. `error` is a failure that says nothing about the other host."""
+class _PortProbe:
+    """Tries to get a response from one TCP port, in a task that starts at once.
+
+    Attributes:
+        state: "accepted" and "refused" come from the host's kernel. "answered" means that a process has replied, or
+            has closed the connection.
+        error: A failure that says nothing about the other host, if there was one.
+    """
 
     def __init__(self, address: str, number: int) -> None:
         self.state: Literal["silent", "refused", "accepted", "answered"] = "silent"
         self.number = number
-        self.error = ""
-        self.task = asyncio.create_task(self._ask(address))
+        self.error: str | None = None
+        self.task = asyncio.create_task(self._probe_until_answer(address))
 
-    async def _ask(self, address: str) -> None:
+    async def _probe_until_answer(self, address: str) -> None:
         while self.state == "silent":
             try:
                 reader, writer = await asyncio.open_connection(address, self.number)
@@ -61,15 +69,22 @@ class _Port:
             except OSError as error:
                 if error.errno not in _NO_ANSWER:
                     self.error = os.strerror(error.errno) if error.errno else str(error)
-                await asyncio.sleep(5 * TICK_S)
+                await asyncio.sleep(_RETRY_TICKS * TICK_S)
 
 
-def _sign(ports: Sequence[_Port]) -> str:
-    """Describe a sign of life, or return "". A frozen host's kernel still accepts and refuses connections."""
+def _sign_of_life(ports: Sequence[_PortProbe]) -> str | None:
+    """Describe a sign of life on a host's ports, the kubelet's first. Return None if there is no sign.
+
+    A frozen host's kernel still accepts connections, and refuses those to unused ports, so neither is a sign. A refusal
+    on the kubelet's port is one: a frozen kubelet would still hold its port.
+    """
     for port in ports:
         if port.state == "answered":
             return f"port {port.number} answers"
-    return f"port {ports[0].number} refuses connections" if ports[0].state == "refused" else ""
+    kubelet = ports[0]
+    if kubelet.state == "refused":
+        return f"port {kubelet.number} refuses connections"
+    return None
 
 
 async def probe(address: str, ports: Sequence[int], controls: Sequence[str]) -> tuple[Life, str]:
@@ -80,24 +95,36 @@ async def probe(address: str, ports: Sequence[int], controls: Sequence[str]) -> 
         controls: The addresses of running hosts. If none of them shows a sign of life either, a firewall or this
             host's network may hide the host.
     """
-    target, *others = hosts = [[_Port(each, port) for port in ports] for each in (address, *controls)]
-    started = time.monotonic()
+    target = [_PortProbe(address, port) for port in ports]
+    control_hosts = []
+    for control in controls:
+        control_hosts.append([_PortProbe(control, port) for port in ports])
+    started_at = time.monotonic()
     try:
         for _ in range(TICKS):
             await asyncio.sleep(TICK_S)
-            if sign := _sign(target):
+            if sign := _sign_of_life(target):
                 return "alive", sign
     finally:
-        for host in hosts:
-            for port in host:
-                port.task.cancel()
-    kubelet = target[0]
-    if (late := time.monotonic() - started - TICKS * TICK_S) > STALLED_S:
-        return "unknown", f"the probe itself was delayed by {late:.0f} s"
-    if error := next((port.error for port in target if port.error), ""):
-        return "unknown", f"cannot connect: {error}"
-    if not any(map(_sign, others)):
+        for host in (target, *control_hosts):
+            for port_probe in host:
+                port_probe.task.cancel()
+    delay_s = time.monotonic() - started_at - TICKS * TICK_S
+    return _judge_silence(target, control_hosts, delay_s)
+
+
+def _judge_silence(
+    target: Sequence[_PortProbe], control_hosts: Sequence[Sequence[_PortProbe]], delay_s: float
+) -> tuple[Life, str]:
+    """Decide whether a host without a sign of life is gone. `delay_s` is by how much the probe ran late."""
+    if delay_s > STALLED_S:
+        return "unknown", f"the probe itself was delayed by {delay_s:.0f} s"
+    for port in target:
+        if port.error:
+            return "unknown", f"cannot connect: {port.error}"
+    if not any(_sign_of_life(host) for host in control_hosts):
         return "unknown", "running hosts do not answer either"
+    kubelet = target[0]
     if kubelet.state == "accepted":
         return "gone", f"port {kubelet.number} accepts connections, but no process answers"
     if any(port.state == "refused" for port in target):
@@ -112,30 +139,45 @@ def probe_kernel(address: str, port: int, controls: Sequence[str], seconds: floa
     this process only gives the host more time.
     """
     rounds = math.ceil(min(seconds, MAX_KERNEL_S) / ROUND_S)
-    works = False
+    control_has_answered = False
     try:
-        with Pinger(ipv6=":" in address) as prober:
-            for left in reversed(range(rounds)):
-                others = controls if left < CONTROL_ROUNDS and not works else ()
-                for each in (address, *others):
-                    prober.echo(each, 64)
-                    prober.connect(each, port, again=True)
+        with Pinger(ipv6=":" in address) as pinger:
+            for rounds_left in reversed(range(rounds)):
+                addresses = [address]
+                if rounds_left < CONTROL_ROUNDS and not control_has_answered:
+                    addresses += controls
+                for probed_address in addresses:
+                    pinger.echo(probed_address, _PING_BYTES)
+                    pinger.connect(probed_address, port, again=True)
                 time.sleep(ROUND_S)
-                if prober.has_answered(address):
+                if pinger.has_answered(address):
                     return "alive", "its kernel answers"
-                works = works or any(map(prober.has_answered, controls))
-            if error := next((handshake for handshake in prober.handshakes(address) if handshake not in _NO_ANSWER), 0):
-                return "unknown", f"cannot connect: {os.strerror(error)}"
+                if not control_has_answered:
+                    control_has_answered = any(pinger.has_answered(control) for control in controls)
+            error_code = _first_definite_result(pinger.handshakes(address))
     except OSError as error:
         return "unknown", f"cannot probe: {error.strerror}"
-    return ("gone", f"no answer for {seconds:g} s") if works else ("unknown", "running hosts do not answer either")
+    if error_code:
+        return "unknown", f"cannot connect: {os.strerror(error_code)}"
+    if not control_has_answered:
+        return "unknown", "running hosts do not answer either"
+    return "gone", f"no answer for {seconds:g} s"
 
 
-async def answer(stub: FleetServiceAsyncStub, asked: fleet_pb2.ProbeHost) -> None:
+def _first_definite_result(results: Iterable[int]) -> int | None:
+    """Return the first result of a TCP handshake that does not mean "no answer": an errno, or 0 if it was accepted."""
+    for code in results:
+        if code not in _NO_ANSWER:
+            return code
+    return None
+
+
+async def answer(stub: FleetServiceAsyncStub, request: fleet_pb2.ProbeHost) -> None:
     """Probe the host that the coordinator names, and report the result."""
-    if asked.kernel_s:
-        question = asked.address, asked.ports[0], list(asked.controls), asked.kernel_s
-        life, detail = await asyncio.to_thread(probe_kernel, *question)
+    if request.kernel_s:
+        life, detail = await asyncio.to_thread(
+            probe_kernel, request.address, request.ports[0], list(request.controls), request.kernel_s
+        )
     else:
-        life, detail = await probe(asked.address, asked.ports, asked.controls)
-    await stub.ReportProbe(fleet_pb2.ReportProbeRequest(id=asked.id, life=life, detail=detail), timeout=CALL_TIMEOUT)
+        life, detail = await probe(request.address, request.ports, request.controls)
+    await stub.ReportProbe(fleet_pb2.ReportProbeRequest(id=request.id, life=life, detail=detail), timeout=CALL_TIMEOUT)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from kubefort.system import files
@@ -57,14 +58,16 @@ mv .result result
 """
 
 FAMILIES = ("debian", "el", "suse")
+_LAST_OUTPUT_BYTES = 1200
+_LAST_OUTPUT_LINES = 8
 
 
 async def start(directory: Path, family: str, id: int) -> None:
     """Start the update with this ID. Raises CommandFailed, also if an update is running."""
     files.make_directory(directory, 0o700)
     files.write(directory / "update", SCRIPT, 0o600)
-    unit = ("systemd-run", "--quiet", "--collect", f"--unit={UNIT}", f"--property=WorkingDirectory={directory}")
-    await run(*unit, "/bin/sh", "update", family, str(id))
+    systemd_run = ("systemd-run", "--quiet", "--collect", f"--unit={UNIT}", f"--property=WorkingDirectory={directory}")
+    await run(*systemd_run, "/bin/sh", "update", family, str(id))
 
 
 async def is_running() -> bool:
@@ -75,15 +78,17 @@ async def is_running() -> bool:
 def exit_code(directory: Path, id: int) -> int | None:
     """Return the package manager's exit code, or None if the update with this ID has not finished in this boot."""
     try:
-        finished, _, code = (directory / "result").read_text().strip().partition(" ")
+        finished_id, _, code = (directory / "result").read_text().strip().partition(" ")
     except FileNotFoundError:
         return None
-    return int(code) if finished == str(id) else None
+    return int(code) if finished_id == str(id) else None
 
 
 def last_output(directory: Path) -> str:
     """Return the last lines that the package manager printed, as one line."""
     with (directory / "output").open("rb") as output:
-        output.seek(max(0, output.seek(0, 2) - 1200))
-        lines = output.read().decode(errors="replace").splitlines()
-    return " | ".join([line.strip() for line in lines if line.strip()][-8:])
+        size = output.seek(0, os.SEEK_END)
+        output.seek(max(0, size - _LAST_OUTPUT_BYTES))
+        text = output.read().decode(errors="replace")
+    lines = [line.strip() for line in text.splitlines() if line.strip()]
+    return " | ".join(lines[-_LAST_OUTPUT_LINES:])

@@ -6,7 +6,7 @@ from kubefort_agent.core.watchers.watcher import HostWatcher
 
 
 class RebootWatcher(HostWatcher):
-    """The result becomes unknown by itself when packages or kernels change, so there is nothing to forget."""
+    """Refreshes the reboot status. The status becomes unknown by itself when packages or kernels change."""
 
     name = "reboot-required"
     interval_s = 10.0

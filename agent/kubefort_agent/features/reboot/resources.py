@@ -26,6 +26,7 @@ SHUTDOWN_WAIT_S = 600.0
 
 
 def _is_requested(host: Host, request: RebootSpec) -> bool:
+    """Return whether the connected coordinator still asks for this reboot, and the host is not paused."""
     spec = host.current_spec()
     return spec is not None and spec.reboot == request and spec.paused_until <= time.time()
 
@@ -43,12 +44,15 @@ class UpdatedPackages(Resource):
         if self.family not in os_update.FAMILIES:
             raise ResourceError(reasons.PACKAGE_INSTALL_FAILED, "the distribution does not use apt, dnf or zypper")
         code = os_update.exit_code(directory, self.request.id)
-        if code:
-            why = f"the package manager exited with code {code}: {os_update.last_output(directory)}"
-            raise ResourceError(reasons.PACKAGE_INSTALL_FAILED, why)
-        return ("the packages are being updated",) if code is None else ()
+        if code is None:
+            return ("the packages are being updated",)
+        if code != 0:
+            message = f"the package manager exited with code {code}: {os_update.last_output(directory)}"
+            raise ResourceError(reasons.PACKAGE_INSTALL_FAILED, message)
+        return ()
 
     async def apply(self, host: Host) -> None:
+        """Start the update unless one is running, and wait up to UPDATE_WAIT_S for it to finish."""
         running = await os_update.is_running()
         if not running and await self.diff(host) and _is_requested(host, self.request):
             await os_update.start(host.path(os_update.DIRECTORY), self.family, self.request.id)
@@ -60,10 +64,10 @@ class UpdatedPackages(Resource):
 
 @dataclass(frozen=True)
 class Rebooted(Resource):
-    """A boot other than the one in the request, so that the host reboots only once, whichever process dies.
+    """In sync once the host's boot ID differs from the request's, so the host reboots once, whichever process dies.
 
-    The groups in `stopped` are stopped in order before the shutdown, while etcd and the network still work, so that
-    their clients can finish their requests. The agent starts them again after the boot.
+    The groups in `stopped` are stopped in order before the shutdown, while etcd and the network still work, so
+    that their clients can finish their requests. The agent starts them again after the boot.
     """
 
     request: RebootSpec
@@ -89,8 +93,10 @@ class Rebooted(Resource):
                 raise ResourceError(reasons.REBOOT_FAILED, error.message) from error
         await asyncio.sleep(SHUTDOWN_WAIT_S)
 
-    async def _blocker(self) -> str:
+    async def _blocker(self) -> str | None:
+        """Return why the host must not reboot now, or None if it may."""
         if await os_update.is_running():
             return "a package update is still running"
-        blocked = await boot.is_shutdown_blocked()
-        return "a process inhibits the shutdown; see `systemd-inhibit --list`" if blocked else ""
+        if await boot.is_shutdown_blocked():
+            return "a process inhibits the shutdown; see `systemd-inhibit --list`"
+        return None

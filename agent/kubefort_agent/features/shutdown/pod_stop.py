@@ -47,7 +47,8 @@ class StopOrder(Document, frozen=True):
 
 def stop_order(spec: Object) -> StopOrder:
     """Return the order for a PodSpec."""
-    sidecars = (each["name"] for each in spec.get("initContainers", ()) if each.get("restartPolicy") == "Always")
+    init_containers = spec.get("initContainers", ())
+    sidecars = [container["name"] for container in init_containers if container.get("restartPolicy") == "Always"]
     return StopOrder(spec.get("priority", 0), tuple(sidecars))
 
 
@@ -91,68 +92,93 @@ def pods_of(containers: Iterable[api_pb2.Container], orders: Mapping[str, StopOr
     `orders` is by UID. A pod without one has no sidecars, and stops last if it is in kube-system, or else first.
     """
     by_uid: dict[str, list[api_pb2.Container]] = {}
-    for each in containers:
-        if uid := each.labels.get("io.kubernetes.pod.uid"):
-            by_uid.setdefault(uid, []).append(each)
-    return [_pod(uid, found, orders.get(uid)) for uid, found in by_uid.items()]
+    for container in containers:
+        if uid := container.labels.get("io.kubernetes.pod.uid"):
+            by_uid.setdefault(uid, []).append(container)
+    return [_build_pod(uid, pod_containers, orders.get(uid)) for uid, pod_containers in by_uid.items()]
 
 
-def _pod(uid: str, found: Sequence[api_pb2.Container], order: StopOrder | None) -> RunningPod:
-    labels = found[0].labels
-    containers = list(map(_container, found))
+def _build_pod(uid: str, cri_containers: Sequence[api_pb2.Container], order: StopOrder | None) -> RunningPod:
+    # Every container of a pod has the pod's labels and annotations.
+    labels = cri_containers[0].labels
+    grace_period = cri_containers[0].annotations.get("io.kubernetes.pod.terminationGracePeriod", "")
     namespace = labels.get("io.kubernetes.pod.namespace", "")
-    grace = found[0].annotations.get("io.kubernetes.pod.terminationGracePeriod", "")
-    order = order or StopOrder(NODE_CRITICAL_PRIORITY if namespace == "kube-system" else 0)
-    place = {name: -index for index, name in enumerate(order.sidecars)}
+    if order is None:
+        order = StopOrder(priority=NODE_CRITICAL_PRIORITY if namespace == "kube-system" else 0)
+    containers = [_build_container(container) for container in cri_containers]
+    start_position = {name: position for position, name in enumerate(order.sidecars)}
+    sidecars = [container for container in containers if container.name in start_position]
+    # Sidecars stop in the reverse order of their start.
+    sidecars.sort(key=lambda sidecar: start_position[sidecar.name], reverse=True)
     return RunningPod(
-        uid,
-        namespace,
-        labels.get("io.kubernetes.pod.name", ""),
-        tier_of(order.priority),
-        float(grace) if grace.isdecimal() else DEFAULT_GRACE_S,
-        tuple(container for container in containers if container.name not in place),
-        tuple(
-            sorted(
-                (container for container in containers if container.name in place), key=lambda each: place[each.name]
-            )
-        ),
+        uid=uid,
+        namespace=namespace,
+        name=labels.get("io.kubernetes.pod.name", ""),
+        tier=tier_of(order.priority),
+        grace_s=float(grace_period) if grace_period.isdecimal() else DEFAULT_GRACE_S,
+        containers=tuple(container for container in containers if container.name not in start_position),
+        sidecars=tuple(sidecars),
     )
 
 
-def _container(found: api_pb2.Container) -> RunningContainer:
-    def annotation(name: str, kind: Any) -> Any:
-        with contextlib.suppress(ValueError, RecursionError):
-            return msgspec.json.decode(found.annotations.get(f"io.kubernetes.container.{name}", ""), type=kind)
-        return kind()
+def _build_container(container: api_pb2.Container) -> RunningContainer:
+    ports = _decode_annotation(container, "ports", list[dict[str, Any]]) or []
+    return RunningContainer(
+        id=container.id,
+        sandbox=container.pod_sandbox_id,
+        name=container.labels.get("io.kubernetes.container.name", ""),
+        pre_stop=_decode_annotation(container, "preStopHandler", dict) or {},
+        ports={str(port.get("name")): port.get("containerPort") for port in ports},
+    )
 
-    ports = {str(each.get("name")): each.get("containerPort") for each in annotation("ports", list[dict[str, Any]])}
-    name = found.labels.get("io.kubernetes.container.name", "")
-    return RunningContainer(found.id, found.pod_sandbox_id, name, annotation("preStopHandler", dict), ports)
+
+def _decode_annotation(container: api_pb2.Container, name: str, expected_type: Any) -> Any:
+    """Return the JSON value of one of the kubelet's container annotations, or None if it is missing or invalid."""
+    text = container.annotations.get(f"io.kubernetes.container.{name}", "")
+    try:
+        return msgspec.json.decode(text, type=expected_type)
+    except (ValueError, RecursionError):
+        return None
 
 
 async def stop(runtime: RuntimeServiceAsyncStub, pod: RunningPod, limit: float, host_address: str) -> bool:
     """Stop a pod within its grace period, and by `limit` (monotonic seconds). Return whether `limit` cut it short."""
-    from kubefort.cri import api_pb2
-
-    due = time.monotonic() + pod.grace_s
-    end = min(due, limit)
-    killed = False
-
-    async def stop_one(container: RunningContainer) -> None:
-        nonlocal killed
-        if container.pre_stop:
-            await _run_hook(runtime, container, min(end, limit - MIN_GRACE_S) - time.monotonic(), host_address)
-        now = time.monotonic()
-        seconds = max(0, min(math.ceil(max(end - now, MIN_GRACE_S)), math.floor(limit - now)))
-        request = api_pb2.StopContainerRequest(container_id=container.id, timeout=seconds)
-        await runtime.StopContainer(request, timeout=seconds + CALL_S)
-        killed |= limit < due and time.monotonic() - now >= seconds
-
-    for group in (pod.containers, *((sidecar,) for sidecar in pod.sidecars)):
-        for result in await asyncio.gather(*map(stop_one, group), return_exceptions=True):
+    grace_end = time.monotonic() + pod.grace_s
+    groups = [pod.containers]
+    groups += [(sidecar,) for sidecar in pod.sidecars]
+    was_cut_short = False
+    for group in groups:
+        stops = [
+            _stop_container(runtime, container, grace_end=grace_end, limit=limit, host_address=host_address)
+            for container in group
+        ]
+        for result in await asyncio.gather(*stops, return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result
-    return killed
+            if result:
+                was_cut_short = True
+    return was_cut_short
+
+
+async def _stop_container(
+    runtime: RuntimeServiceAsyncStub, container: RunningContainer, *, grace_end: float, limit: float, host_address: str
+) -> bool:
+    """Run the preStop hook, then stop the container. Return whether `limit` had it killed before `grace_end`."""
+    from kubefort.cri import api_pb2
+
+    if container.pre_stop:
+        # The hook must leave the container MIN_GRACE_S before the limit.
+        hook_end = min(grace_end, limit - MIN_GRACE_S)
+        await _run_hook(runtime, container, hook_end - time.monotonic(), host_address)
+    signaled_at = time.monotonic()
+    # The container gets the rest of the grace period, at least MIN_GRACE_S, but never time beyond the limit.
+    grace_left_s = math.ceil(max(grace_end - signaled_at, MIN_GRACE_S))
+    limit_left_s = math.floor(limit - signaled_at)
+    timeout_s = max(0, min(grace_left_s, limit_left_s))
+    request = api_pb2.StopContainerRequest(container_id=container.id, timeout=timeout_s)
+    await runtime.StopContainer(request, timeout=timeout_s + CALL_S)
+    used_all_its_time = time.monotonic() - signaled_at >= timeout_s
+    return limit < grace_end and used_all_its_time
 
 
 async def _run_hook(
@@ -172,21 +198,22 @@ async def _run_hook(
             elif "sleep" in hook:
                 await asyncio.sleep(hook["sleep"]["seconds"])
             elif "httpGet" in hook:
-                found = await runtime.PodSandboxStatus(
-                    api_pb2.PodSandboxStatusRequest(pod_sandbox_id=container.sandbox)
-                )
-                address = hook["httpGet"].get("host") or found.status.network.ip or host_address
-                # A thread of its own, because a pod may answer so slowly that the call never ends.
-                await asyncio.wrap_future(
-                    DaemonThreads().submit(_get, address, hook["httpGet"], container.ports, seconds)
-                )
+                action = hook["httpGet"]
+                request = api_pb2.PodSandboxStatusRequest(pod_sandbox_id=container.sandbox)
+                sandbox = await runtime.PodSandboxStatus(request)
+                pod_address = sandbox.status.network.ip or host_address  # a pod in the host's network has none
+                address = action.get("host") or pod_address
+                # Use a thread of its own, because a pod may answer so slowly that the call never ends.
+                response = DaemonThreads().submit(_send_http_get, address, action, container.ports, seconds)
+                await asyncio.wrap_future(response)
     except (AioRpcError, OSError, http.client.HTTPException, LookupError, TypeError, ValueError) as error:
         _log.warning("a preStop hook failed", container=container.name, error=str(error) or "timeout")
 
 
-def _get(address: str, action: Object, ports: Mapping[str, int], timeout: float) -> None:
+def _send_http_get(address: str, action: Object, ports: Mapping[str, int], timeout: float) -> None:
     """Send the request of an HTTPGetAction. Blocks. Like the kubelet, it does not verify the pod's certificate."""
-    port = int(ports.get(action["port"], action["port"]))
+    port_name_or_number = action["port"]
+    port = int(ports.get(port_name_or_number, port_name_or_number))
     connection = http.client.HTTPConnection(address, port, timeout=timeout)
     if action.get("scheme") == "HTTPS":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -194,6 +221,6 @@ def _get(address: str, action: Object, ports: Mapping[str, int], timeout: float)
         context.verify_mode = ssl.CERT_NONE
         connection = http.client.HTTPSConnection(address, port, timeout=timeout, context=context)
     with contextlib.closing(connection):
-        headers = {each["name"]: each["value"] for each in action.get("httpHeaders", ())}
+        headers = {header["name"]: header["value"] for header in action.get("httpHeaders", ())}
         connection.request("GET", "/" + action.get("path", "").removeprefix("/"), headers=headers)
         connection.getresponse()

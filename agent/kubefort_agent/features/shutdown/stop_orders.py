@@ -30,16 +30,20 @@ class StopOrderWatcher(HostWatcher):
 
     name = "stop-orders"
     interval_s = 10.0
-    _seen: object = None
+    _last_token: object = None
 
     async def check(self) -> None:
         spec = self._spec()
         tasks = self._host.containerd.tasks()
-        seen = (tasks, self._clock() // RETRY_S)
-        if spec is not None and spec.reaches("node") and tasks and seen != self._seen:
-            with contextlib.suppress(Unavailable):  # the probes of containerd and of the API server report that
-                await learn(self._host, spec)
-                self._seen = seen
+        if spec is None or not spec.reaches("node") or not tasks:
+            return
+        # The token changes when a container starts or ends, and every RETRY_S.
+        token = (tasks, self._clock() // RETRY_S)
+        if token == self._last_token:
+            return
+        with contextlib.suppress(Unavailable):  # the probes of containerd and of the API server report that
+            await learn(self._host, spec)
+            self._last_token = token
 
 
 def load(host: Host) -> dict[str, pod_stop.StopOrder]:
@@ -55,17 +59,22 @@ async def learn(host: Host, spec: NodeSpec) -> None:
 
     Raises Unavailable if containerd or the API server does not answer, and OSError.
     """
-    saved = load(host)
-    running = await pod_stop.running(host, saved)
-    existing = {*files.visible(host.path(paths.KUBELET / "pods")), *(each.uid for each in running)}
-    orders = {uid: order for uid, order in saved.items() if uid in existing}
+    saved_orders = load(host)
+    running_pods = await pod_stop.running(host, saved_orders)
+    # A pod that has no running container at the moment keeps its order while the kubelet has a directory for it.
+    existing_uids = set(files.visible(host.path(paths.KUBELET / "pods")))
+    existing_uids.update(pod.uid for pod in running_pods)
+    orders = {uid: order for uid, order in saved_orders.items() if uid in existing_uids}
     try:
-        for each in (each for each in running if each.uid not in orders):
+        for pod in running_pods:
+            if pod.uid in orders:
+                continue
+            # Look the pod up by name, because a static pod has another UID in the API.
+            path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}?resourceVersion=0"
             with contextlib.suppress(InvalidInput):
-                # By name, because a static pod has another UID in the API.
-                path = f"/api/v1/namespaces/{each.namespace}/pods/{each.name}?resourceVersion=0"
-                if "spec" in (pod := await kubelet_api.read(host, spec, path, MAX_POD_BYTES)):
-                    orders[each.uid] = pod_stop.stop_order(pod["spec"])
+                pod_object = await kubelet_api.read(host, spec, path, MAX_POD_BYTES)
+                if "spec" in pod_object:
+                    orders[pod.uid] = pod_stop.stop_order(pod_object["spec"])
     finally:
-        if orders != saved:
+        if orders != saved_orders:
             files.write(host.path(FILE), encode(orders))

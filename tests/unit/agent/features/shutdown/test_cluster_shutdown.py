@@ -163,7 +163,7 @@ async def test_each_order_stops_one_more_group(host: Host, runtime: Runtime, bin
     expected: tuple[list[str], ...] = ([], FIRST_TIER, ["queue"], ["engine"], ["dns"], ["osd"], ["kube-apiserver"])
     async with agent(host) as (shutdown, report):
         reconciler = asyncio.create_task(asyncio.sleep(3600))
-        managing = asyncio.create_task(shutdown.ending(within(3600, reconciler)))
+        managing = asyncio.create_task(shutdown.run_until_shutdown(within(3600, reconciler)))
         await asyncio.sleep(0.01)
         for index, step in enumerate(STEPS[:-1]):
             assert await take(shutdown, report, step) == ShutdownStatus(step)
