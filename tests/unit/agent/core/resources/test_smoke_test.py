@@ -135,7 +135,7 @@ def test_smoke_test_of_a_component_does_not_replace_its_running_binary() -> None
     assert tuple(each for each in after if each in before) == before
     assert isinstance(binary, Binary)
     assert isinstance(run, SmokeTest)
-    assert replace(run, flags=(), unit="") == replace(KUBELET, command=(str(binary.path), "--version"))
+    assert replace(run, flags=(), unit=None) == replace(KUBELET, command=(str(binary.path), "--version"))
 
 
 @pytest.mark.parametrize(("flag", "fails"), [("--good=1", False), ("--gone=1", True)])
