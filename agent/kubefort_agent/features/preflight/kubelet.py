@@ -21,7 +21,7 @@ from kubefort.model.settings.removed_flags import REMOVED_FLAGS
 from kubefort.model.versions import parse
 
 from kubefort_agent.core.resources import binary
-from kubefort_agent.core.resources.smoke_test import SmokeTest
+from kubefort_agent.core.resources.smoke_test import SmokeTest, SmokeTestVerdict
 from kubefort_agent.features.adopt.running_kubelet import planned_unit
 from kubefort_agent.system.host import Host
 from kubefort_agent.system.kubelet import own_flags
@@ -52,7 +52,7 @@ async def flags(host: Host, spec: NodeSpec) -> list[Check]:
     version = parse(spec.cluster.kubernetes_version)
     given = tuple(f"--{flag}={value}" for flag, value in arguments(spec.cluster.component("kubelet").extra_args))
     removed = (each for each in flags_in(own.words) if REMOVED_FLAGS["kubelet"].get(each, 1000) <= version.minor)
-    failure = ", ".join(f"no longer has {own.locate(f'--{each}')}" for each in removed)
+    failure: str | None = ", ".join(f"no longer has {own.locate(f'--{each}')}" for each in removed)
     artifact = next((each for each in spec.artifacts if (each.kind, each.name) == ("binary", "kubelet")), None)
     unchecked = list(own.unchecked)
     if artifact and (own.words or given) and not (failure or spec.adopted or spec.reaches("prepared")):
@@ -66,7 +66,7 @@ async def flags(host: Host, spec: NodeSpec) -> list[Check]:
     return [error_check, *found] if failure else found
 
 
-async def _try_kubelet(host: Host, artifact: Artifact, given: tuple[str, ...], unit: str) -> tuple[str, list[str]]:
+async def _try_kubelet(host: Host, artifact: Artifact, given: tuple[str, ...], unit: str) -> SmokeTestVerdict:
     """Run the smoke test in the directory for binaries, and leave nothing there."""
     source = await host.source.artifact(artifact)
     path = binary.Binary(artifact, "smoke-test").path
