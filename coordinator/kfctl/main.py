@@ -1,4 +1,8 @@
-"""The entry point of kfctl and the list of its commands."""
+"""The entry point of kfctl and the list of its commands.
+
+The options and help of a command NAME are in kfctl.commands.NAME, which is imported only when it is needed. Commands
+with several steps have them in kfctl.actions.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +99,10 @@ def cli(ctx: click.Context, kfctl_config: Path) -> None:
 
 def main() -> None:
     """Run kfctl."""
-    gc.set_threshold(100_000)  # Imports create no garbage, but would cause dozens of collections.
-    atexit.register(gc.freeze)  # Skip the garbage collection at exit, which takes 50 ms.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # kfctl reports connection errors itself.
+    # Imports create no garbage, but would cause dozens of collections.
+    gc.set_threshold(100_000)
+    # Skip the garbage collection at exit, which takes 50 ms.
+    atexit.register(gc.freeze)
+    # kfctl reports connection errors itself.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     cli(prog_name="kfctl")

@@ -18,29 +18,29 @@ from kfctl.output import losses
 from kfctl.output.formatting import echo_json
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
-_CANDIDATES = {
-    "pause": (("running",),),
-    "abort": (("running",), ("failed", "paused")),
-    "resume": (("failed", "paused"), ("aborted",)),
+_CANDIDATE_STATUSES = {
+    "pause": [{"running"}],
+    "abort": [{"running"}, {"failed", "paused"}],
+    "resume": [{"failed", "paused"}, {"aborted"}],
 }
-"""The statuses of the operations that a command without an ID can mean, the most likely first."""
+"""Verb -> the statuses of the operations that a command without an ID can mean, the most likely set first."""
 
 
 def only_candidate(operations: Sequence[OperationState], verb: str) -> str:
     """Return the ID of the operation to pause, abort or resume. Raises Refused if there is none, or several."""
-    current = [
+    unfinished = [
         operation
         for operation in operations
         if operation.status == "running" or (operation.resumable and not operation.superseded_by)
     ]
-    for statuses in _CANDIDATES[verb]:
-        found = [each for each in current if each.status in statuses]
-        if len(found) == 1:
-            return found[0].id
-        if found:
+    for statuses in _CANDIDATE_STATUSES[verb]:
+        candidates = [operation for operation in unfinished if operation.status in statuses]
+        if len(candidates) == 1:
+            return candidates[0].id
+        if candidates:
             raise Refused(
-                f"found {len(found)} operations to {verb}, expected one",
-                "\n".join(f"kfctl operation {verb} {each.id}    # {each.title}" for each in found),
+                f"found {len(candidates)} operations to {verb}, expected one",
+                "\n".join(f"kfctl operation {verb} {operation.id}    # {operation.title}" for operation in candidates),
             )
     raise Refused(f"found no operation to {verb}", "run `kfctl operation list` to see all operations")
 
@@ -57,11 +57,12 @@ async def watch_operation(config: Path, id: str | None, timeout: float, output: 
 
 
 async def resume_operation(
-    config: Path, id: str, ignored: tuple[str, ...], workloads: tuple[str, ...], timeout: float, output: Output
+    config: Path, id: str, timeout: float, output: Output, *, ignored: tuple[str, ...], workloads: tuple[str, ...]
 ) -> None:
-    """Resume a stopped operation and follow it."""
+    """Resume a stopped operation, ignoring these preflight checks and workloads, and follow it."""
     async with connect(config) as client:
         operation = await client.resume(id, ignored, workloads)
+        # An operation without phases is still queued, so its warnings have never been printed.
         await follow_queue(client, operation.id, timeout, output, warn_first=not operation.phases)
 
 
@@ -70,52 +71,67 @@ async def perform(
     kind: str,
     arguments: Document,
     timeout: float,
-    dry_run: bool,
     output: Output,
+    *,
+    dry_run: bool = False,
     ask: Callable[[str], None] | None = None,
-    shown: Collection[str] = (),
+    printed_warnings: Collection[str] = (),
 ) -> None:
     """Start an operation and follow it. With `dry_run`, only print its phases.
 
     `ask` prompts for confirmation after the warnings are printed, and raises if the operator declines. The answer
-    also confirms the drains of a reboot. The warnings in `shown` were printed already.
+    also confirms the drains of a reboot. `printed_warnings` are not printed again.
     """
     async with connect(config) as client:
-        operation = await client.start(kind, arguments, dry_run or ask is not None)
+        # If there is a question, the first request only plans the operation.
+        operation = await client.start(kind, arguments, dry_run=dry_run or ask is not None)
         if not operation.id:
             reporter(output).result(f"{operation.title}: nothing to change.", status="unchanged")
-        elif not dry_run:
-            for warning in operation.warnings if ask is not None or output == "text" else ():
-                if warning not in shown:
-                    click.echo(f"Warning: {warning}.", err=True)
-            if ask is not None:
-                drains = kind == "reboot"  # the other commands that drain use `ask_once`
-                ask(losses.question(f"{operation.title}?", operation.losses, drains=drains))
-                if drains:
-                    arguments = with_confirmation(arguments, operation.losses, answered=True)
-                confirmed = operation
-                operation = await client.start(kind, arguments)
-                for warning in operation.warnings:
-                    if warning not in confirmed.warnings:  # for example, a host failed during the prompt
-                        click.echo(f"Warning: {warning}.", err=True)
-            await follow_queue(client, operation.id, timeout, output)
-        else:
+            return
+        if dry_run:
             print_dry_run(operation, output)
+            return
+        if ask is not None or output == "text":
+            _print_warnings(operation.warnings, skip=printed_warnings)
+        if ask is not None:
+            operation = await _confirm_and_start(client, kind, arguments, operation, ask)
+        await follow_queue(client, operation.id, timeout, output)
+
+
+async def _confirm_and_start(
+    client: Client, kind: str, arguments: Document, planned: OperationState, ask: Callable[[str], None]
+) -> OperationState:
+    """Ask about the result of a dry run, and then start the operation."""
+    drains = kind == "reboot"  # the other commands that drain use `ask_once`
+    ask(losses.question(f"{planned.title}?", planned.losses, drains=drains))
+    if drains:
+        arguments = with_confirmation(arguments, planned.losses, answered=True)
+    operation = await client.start(kind, arguments)
+    # There can be new warnings, for example if a host failed during the prompt.
+    _print_warnings(operation.warnings, skip=planned.warnings)
+    return operation
+
+
+def _print_warnings(warnings: Sequence[str], skip: Collection[str] = ()) -> None:
+    for warning in warnings:
+        if warning not in skip:
+            click.echo(f"Warning: {warning}.", err=True)
 
 
 async def try_dry_run(dry_run: Awaitable[Plan], *, yes: bool) -> Plan | None:
     """Return the plan of a dry run, or None if it is refused. With `yes`, also return None if it fails.
 
-    Without a plan, the request consents to no downtime.
+    The caller sends the real request in any case. Without a plan, that request consents to no downtime.
     """
     try:
         return await dry_run
-    except Refused:  # the request itself is refused too, unless it follows or resumes an operation
+    except Refused:
+        # The real request is refused too and says why, unless it follows or resumes an existing operation.
         return None
     except KubefortError as error:
         if not yes:
             raise
-        if not isinstance(error, InvalidInput):  # the request itself reports that
+        if not isinstance(error, InvalidInput):  # the real request reports invalid input
             click.echo(f"Warning: cannot list what the operation will lose: {error.message}.", err=True)
         return None
 
@@ -124,18 +140,18 @@ async def preview(client: Client, kind: str, arguments: Document, *, yes: bool) 
     """Return the result of a dry run, and print its warnings. The plan is empty if `try_dry_run` has none."""
 
     async def dry_run() -> Plan:
-        operation = await client.start(kind, arguments, True)
+        operation = await client.start(kind, arguments, dry_run=True)
         return Plan((operation,), warnings=operation.warnings)
 
     plan = await try_dry_run(dry_run(), yes=yes) or Plan()
-    for warning in plan.warnings:
-        click.echo(f"Warning: {warning}.", err=True)
+    _print_warnings(plan.warnings)
     return plan
 
 
 def ask_once(arguments: D, question: str, lost: Sequence[Loss]) -> D:
     """List the losses and ask. Return the request with its drains confirmed. Raises Refused if the answer is no."""
-    confirm(losses.question(question, lost, drains=getattr(arguments, "drain", None) is not None))
+    drains = getattr(arguments, "drain", None) is not None
+    confirm(losses.question(question, lost, drains=drains))
     return with_confirmation(arguments, lost, answered=True)
 
 
@@ -160,7 +176,7 @@ def print_dry_run(operation: OperationState, output: Output) -> None:
         click.echo(section)
 
 
-def _done(operation: OperationState) -> str:
+def _done_message(operation: OperationState) -> str:
     return f"{operation.title}: done."
 
 
@@ -169,7 +185,7 @@ async def follow_queue(
     id: str,
     timeout: float,
     output: Output,
-    result: Callable[[OperationState], str] = _done,
+    result: Callable[[OperationState], str] = _done_message,
     *,
     warn_first: bool = False,
 ) -> None:
@@ -178,23 +194,26 @@ async def follow_queue(
     `result` returns the sentence to print for the last one. The warnings of the first one are printed only with
     `warn_first`, because most callers have printed them already.
     """
+    already_warned: set[str] = set() if warn_first else {id}
 
-    async def states(id: str, report: Reporter) -> AsyncIterator[OperationState]:
-        async for state in client.states(id):
-            if state.phases and state.id not in warned:  # a queued operation gets its warnings when it starts
-                warned.add(state.id)
+    async def states(operation_id: str, report: Reporter) -> AsyncIterator[OperationState]:
+        async for state in client.states(operation_id):
+            # A queued operation gets its phases and its warnings when it starts.
+            if state.phases and state.id not in already_warned:
+                already_warned.add(state.id)
                 for warning in state.warnings:
                     report.note(f"warning: {warning}")
             yield state
 
-    warned = set() if warn_first else {id}
-    while id:
+    next_id = id
+    while next_id:
         report = reporter(output)
         try:
-            operation = await follow(partial(states, id, report), report, timeout)
+            operation = await follow(partial(states, next_id, report), report, timeout)
             raise_unless_succeeded(operation)
-            text = _done(operation) if operation.next else result(operation)
+            is_last = not operation.next
+            text = result(operation) if is_last else _done_message(operation)
             report.result(text, id=operation.id, status=operation.status)
         finally:
             report.close()
-        id = operation.next
+        next_id = operation.next

@@ -41,13 +41,14 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 30.0
-START_S = 90.0
+START_TIMEOUT_S = 90.0
 """Before an etcd restore, the coordinator checks for up to 60 s which hosts are alive."""
 COPY_TIMEOUT_S = 900.0
 TRUST_TIMEOUT_S = 5.0
 FLEET_CA_ROTATION = "rotate-fleet-ca"
-_NAMES = 1000
-_BATCH = bounds.Limit(items=1 << 16)
+_MAX_NAMES_PER_REQUEST = 1000
+_MAX_AUDIT_ENTRIES_PER_PAGE = 1000
+_LOG_BATCH_LIMIT = bounds.Limit(items=1 << 16)
 
 
 class UntrustedServer(Unavailable):
@@ -57,30 +58,44 @@ class UntrustedServer(Unavailable):
 def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
     """Convert a gRPC error to the server's own error or, if the connection failed, to Unavailable with a hint."""
     details = error.details() or ""
-    if error.code() is grpc.StatusCode.UNAVAILABLE and "\n" not in details:
-        why = details.rpartition(": ")[2]  # gRPC puts the system's reason last
-        if "CERTIFICATE_VERIFY" in details:
-            if "has expired" not in details and "not yet valid" not in details:
-                return UntrustedServer(
-                    f"cannot verify the coordinator at {address}: its certificate is not signed by the expected CA",
-                    "if the fleet CA was rotated or the cluster was recreated, get new credentials: run `kfctl init` "
-                    "on the coordinator's host, or `kfctl operator request` with a new KUBEFORT_CONFIG elsewhere; "
-                    "for an agent, run `kfctl node readmit HOST`",
-                )
-            why = "its certificate is expired or not yet valid; check this host's clock with `date`"
-        if "," in address:
-            return Unavailable(
-                f"cannot reach any of the coordinators at {address}",
-                "run `kfctl doctor` as root on a control-plane host, which works without a leader",
-            )
-        return Unavailable(
-            f"cannot reach the coordinator at {address}" + (f" ({why})" if why else ""),
-            "run `systemctl status kubefort-coordinator` and `date` on its host, and check for a firewall in between; "
-            "to check a host without the coordinator, run `kfctl doctor` on that host",
-        )
+    is_from_server = "\n" in details  # the server puts a newline between its message and its hint
+    if error.code() is grpc.StatusCode.UNAVAILABLE and not is_from_server:
+        return _connection_error(details, address)
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return Unavailable(f"the request to the coordinator at {address} timed out", "re-run the command")
     return identity.as_error(error)
+
+
+def _connection_error(details: str, address: str) -> Unavailable:
+    """Return the error for a failed connection, of which gRPC has reported `details`."""
+    reason = details.rpartition(": ")[2]  # gRPC puts the system's reason last
+    if "CERTIFICATE_VERIFY" in details:
+        is_outside_validity = "has expired" in details or "not yet valid" in details
+        if not is_outside_validity:
+            return UntrustedServer(
+                f"cannot verify the coordinator at {address}: its certificate is not signed by the expected CA",
+                "if the fleet CA was rotated or the cluster was recreated, get new credentials: run `kfctl init` "
+                "on the coordinator's host, or `kfctl operator request` with a new KUBEFORT_CONFIG elsewhere; "
+                "for an agent, run `kfctl node readmit HOST`",
+            )
+        reason = "its certificate is expired or not yet valid; check this host's clock with `date`"
+    if _lists_several_coordinators(address):
+        return Unavailable(
+            f"cannot reach any of the coordinators at {address}",
+            "run `kfctl doctor` as root on a control-plane host, which works without a leader",
+        )
+    message = f"cannot reach the coordinator at {address}"
+    if reason:
+        message += f" ({reason})"
+    return Unavailable(
+        message,
+        "run `systemctl status kubefort-coordinator` and `date` on its host, and check for a firewall in between; "
+        "to check a host without the coordinator, run `kfctl doctor` on that host",
+    )
+
+
+def _lists_several_coordinators(address: str) -> bool:
+    return "," in address
 
 
 class Client:
@@ -119,21 +134,24 @@ class Client:
     async def wait_for_leader(self, seconds: float) -> None:
         """With several coordinators, wait until one of them accepts the connection, or for `seconds`."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds if "," in self.address else 0):
+            async with asyncio.timeout(seconds if _lists_several_coordinators(self.address) else 0):
                 await self._channel.channel_ready()
 
     async def follow_fleet_ca(self) -> None:
         """Update the configuration file if the fleet CA is rotated or has more coordinators, and reconnect with it."""
-        if self._config is None or (answer := await self._trust()) is None:
+        if self._config is None:
+            return
+        answer = await self._fetch_trust()
+        if answer is None:
             return
         updated = credentials.with_coordinators(self.operator, answer.coordinators, self._config)
-        updated = await renewal.follow(updated, answer.trust, self.renew, self._config)
+        updated = await renewal.follow_rotation(updated, answer.trust, self.renew, self._config)
         if updated != self.operator:
             await self._channel.close()
             self._open(updated)
-            await self._trust()  # tells the coordinator that the new key is saved
+            await self._fetch_trust()  # tells the coordinator that the new key is saved
 
-    async def _trust(self) -> fleet_pb2.GetTrustResponse | None:
+    async def _fetch_trust(self) -> fleet_pb2.GetTrustResponse | None:
         try:
             answer: fleet_pb2.GetTrustResponse = await FleetServiceStub(self._channel).GetTrust(
                 fleet_pb2.GetTrustRequest(), timeout=TRUST_TIMEOUT_S
@@ -147,18 +165,24 @@ class Client:
         return await self._overview(query, wire.GetOverviewRequest())
 
     async def _overview(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> Overview:
-        overview, remaining = await self._page(query, request)
-        hosts = {host.name: host for host in (*overview.other_hosts, *overview.hosts)}
-        order = [*(host.name for host in overview.hosts), *remaining]
-        while remaining:
-            names = fleet.HostQuery(names=tuple(remaining[:_NAMES]), brief=query.brief)
-            more, left = await self._page(names, wire.GetOverviewRequest())
-            hosts = {host.name: host for host in more.hosts} | hosts
-            remaining = [*left, *remaining[_NAMES:]]
-        found = tuple(hosts[name] for name in order if name in hosts)  # a host may have been removed meanwhile
-        return host_rows.with_states(msgspec.structs.replace(overview, hosts=found))
+        """Return the overview with all selected hosts, and ask by name for those that one response leaves out."""
+        overview, remaining_names = await self._overview_page(query, request)
+        hosts_by_name = {host.name: host for host in (*overview.other_hosts, *overview.hosts)}
+        ordered_names = [host.name for host in overview.hosts] + remaining_names
+        while remaining_names:
+            next_query = fleet.HostQuery(names=tuple(remaining_names[:_MAX_NAMES_PER_REQUEST]), brief=query.brief)
+            page, omitted_names = await self._overview_page(next_query, wire.GetOverviewRequest())
+            for host in page.hosts:
+                hosts_by_name.setdefault(host.name, host)
+            remaining_names = omitted_names + remaining_names[_MAX_NAMES_PER_REQUEST:]
+        # A host may have been removed between two requests.
+        hosts = tuple(hosts_by_name[name] for name in ordered_names if name in hosts_by_name)
+        return host_rows.with_states(msgspec.structs.replace(overview, hosts=hosts))
 
-    async def _page(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> tuple[Overview, list[str]]:
+    async def _overview_page(
+        self, query: fleet.HostQuery, request: wire.GetOverviewRequest
+    ) -> tuple[Overview, list[str]]:
+        """Return one response, and the names of the selected hosts that it leaves out."""
         request.query = document.encode(query)
         answer = await self._call(self._stub.GetOverview, request, metadata=self._metadata)
         return document.decode_response(answer.overview, Overview, "the coordinator's overview"), list(answer.remaining)
@@ -175,65 +199,68 @@ class Client:
         return document.decode_response(answer.status, EtcdStatus, "the status of etcd")
 
     async def power(self, host: str) -> PowerReading:
-        answer = await self._call(self._stub.GetPower, wire.GetPowerRequest(name=host), timeout=START_S)
+        answer = await self._call(self._stub.GetPower, wire.GetPowerRequest(name=host), timeout=START_TIMEOUT_S)
         return document.decode_response(answer.reading, PowerReading, "the power state")
 
-    async def start(self, kind: str, arguments: Document, dry_run: bool = False) -> OperationState:
+    async def start(self, kind: str, arguments: Document, *, dry_run: bool = False) -> OperationState:
+        """Start an operation or, with `dry_run`, only plan it."""
         request = wire.StartOperationRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
-        answer = await self._call(self._stub.StartOperation, request, timeout=START_S)
-        return _operation(answer.operation)
+        answer = await self._call(self._stub.StartOperation, request, timeout=START_TIMEOUT_S)
+        return _decode_operation(answer.operation)
 
-    async def start_plan(self, kind: str, arguments: Document, dry_run: bool = False) -> Plan:
+    async def start_plan(self, kind: str, arguments: Document, *, dry_run: bool = False) -> Plan:
         """Ask the coordinator to plan a request that needs several operations and, unless `dry_run`, to queue them."""
         request = wire.StartPlanRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
-        answer = await self._call(self._stub.StartPlan, request, timeout=START_S)
+        answer = await self._call(self._stub.StartPlan, request, timeout=START_TIMEOUT_S)
         return document.decode_response(answer.plan, Plan, "the coordinator's plan")
 
     async def abort(self, id: str) -> OperationState:
         answer = await self._call(self._stub.AbortOperation, wire.AbortOperationRequest(id=id))
-        return _operation(answer.operation)
+        return _decode_operation(answer.operation)
 
     async def pause(self, id: str) -> OperationState:
         """Pause an operation after its current phase."""
         request = wire.AbortOperationRequest(id=id, pause=True)
-        return _operation((await self._call(self._stub.AbortOperation, request)).operation)
+        return _decode_operation((await self._call(self._stub.AbortOperation, request)).operation)
 
     async def resume(self, id: str, ignored: tuple[str, ...] = (), workloads: tuple[str, ...] = ()) -> OperationState:
         """Resume an operation. If `ignored` is not empty, it replaces the list of ignored preflight checks."""
         request = wire.ResumeOperationRequest(id=id, ignored_checks=ignored, ignored_workloads=workloads)
         answer = await self._call(self._stub.ResumeOperation, request)
-        return _operation(answer.operation)
+        return _decode_operation(answer.operation)
 
     async def operation(self, id: str) -> OperationState:
         """Return an operation with all its phases. The overview has only a summary of one that has many."""
         request = wire.WatchOperationRequest(id=id, once=True)
         with self._user_errors():
-            (answer,) = [each async for each in self._stub.WatchOperation(request, timeout=REQUEST_TIMEOUT_S)]
-        return _operation(answer.operation)
+            answers = self._stub.WatchOperation(request, timeout=REQUEST_TIMEOUT_S)
+            (answer,) = [answer async for answer in answers]
+        return _decode_operation(answer.operation)
 
-    async def whole(self, state: OperationState) -> OperationState:
+    async def with_all_phases(self, state: OperationState) -> OperationState:
         """Return an operation of the overview with all its phases."""
-        return await self.operation(state.id) if state.earlier_phases or state.later_phases else state
+        is_summary = state.earlier_phases or state.later_phases
+        return await self.operation(state.id) if is_summary else state
 
     async def states(self, id: str) -> AsyncIterator[OperationState]:
-        """Yield the states of an operation until it finishes."""
+        """Yield the states of an operation until it finishes. During a rotation of the fleet CA, this reconnects."""
+        request = wire.WatchOperationRequest(id=id, differences=True)
         with self._user_errors():
-            while True:
-                channel = self._channel
-                phases: tuple[PhaseState, ...] = ()
-                async for answer in self._stub.WatchOperation(wire.WatchOperationRequest(id=id, differences=True)):
-                    state = _operation(answer.operation)
-                    if answer.positions:
-                        changes = zip(answer.positions, state.phases, strict=True)
-                        state = with_phases(msgspec.structs.replace(state, phases=phases), changes)
-                    phases = state.phases
+            must_watch = True
+            while must_watch:
+                must_watch = False
+                watched_channel = self._channel
+                previous_phases: tuple[PhaseState, ...] = ()
+                async for answer in self._stub.WatchOperation(request):
+                    state = _decode_update(answer, previous_phases)
+                    previous_phases = state.phases
                     if state.kind == FLEET_CA_ROTATION:
                         await self.follow_fleet_ca()
-                    if self._channel is not channel:
+                    if self._channel is not watched_channel:
+                        # New credentials have closed this stream's channel. Watch again on the new one.
+                        must_watch = True
                         break
                     yield state
-                else:
-                    return
 
     async def shut_down(
         self, total_s: float, left_s: float, *, dry_run: bool = False
@@ -242,13 +269,13 @@ class Client:
         request = wire.ShutDownClusterRequest(seconds=total_s, left_s=left_s, dry_run=dry_run)
         with self._user_errors():
             async for answer in self._stub.ShutDownCluster(request, timeout=total_s):
-                yield _operation(answer.operation)
+                yield _decode_operation(answer.operation)
 
-    async def events(self, host: str, follow: bool) -> AsyncIterator[Event]:
+    async def events(self, host: str, *, follow: bool) -> AsyncIterator[Event]:
+        """Yield the events of `host`, or of all hosts if it is empty. With `follow`, go on with new events."""
+        request = wire.WatchEventsRequest(host=host, follow=follow)
         with self._user_errors():
-            async for answer in self._stub.WatchEvents(
-                wire.WatchEventsRequest(host=host, follow=follow), metadata=self._metadata
-            ):
+            async for answer in self._stub.WatchEvents(request, metadata=self._metadata):
                 yield document.decode_response(answer.event, Event, "an event")
 
     async def log(self, host: str, query: LogQuery) -> AsyncIterator[tuple[LogLine, ...]]:
@@ -256,8 +283,10 @@ class Client:
         request = wire.ReadLogRequest(host=host, query=document.encode(query))
         with self._user_errors():
             async for answer in self._stub.ReadLog(request):
-                what = f"the log from {host}"
-                if lines := bounds.decode(answer.lines, tuple[LogLine, ...], bounds.MAX_LOG_BYTES, what, _BATCH):
+                lines = bounds.decode(
+                    answer.lines, tuple[LogLine, ...], bounds.MAX_LOG_BYTES, f"the log from {host}", _LOG_BATCH_LIMIT
+                )
+                if lines:
                     yield lines
 
     async def create_token(
@@ -265,12 +294,14 @@ class Client:
         role: str,
         lifetime_s: float,
         uses: int,
-        host: str = "",
+        host: str | None = None,
+        *,
         labels: Mapping[str, str] | None = None,
-        taints: bytes = b"",
+        taints: bytes | None = None,
     ) -> wire.CreateTokenResponse:
+        """Create a join token. With `host`, only the host of that name can use it. `taints` is an encoded list."""
         request = wire.CreateTokenRequest(
-            role=role, lifetime_s=lifetime_s, uses=uses, host=host, labels=labels, taints=taints
+            role=role, lifetime_s=lifetime_s, uses=uses, host=host or "", labels=labels, taints=taints or b""
         )
         return await self._call(self._stub.CreateToken, request)
 
@@ -298,7 +329,7 @@ class Client:
         answer = await self._call(self._stub.GetClusterFile, wire.GetClusterFileRequest())
         return document.decode_response(answer.file, document.Object, "the coordinator's cluster.yaml")
 
-    async def store_files(self, contents: Mapping[str, bytes], dry_run: bool = False) -> dict[str, str]:
+    async def store_files(self, contents: Mapping[str, bytes], *, dry_run: bool = False) -> dict[str, str]:
         """Store the files that cluster.yaml names. Return name → reference (see kubefort.model.settings.host_files)."""
         stored = {}
         for name, content in contents.items():
@@ -313,32 +344,35 @@ class Client:
         request = wire.ListOperatorsRequest()
         return list((await self._call(self._stub.ListOperators, request)).operators)
 
-    async def create_operator(self, name: str, role: str, csr: str, dry_run: bool) -> str:
+    async def create_operator(self, name: str, role: str, csr: str, *, dry_run: bool) -> str:
         """Create an operator, and return the client certificate (PEM)."""
         request = wire.CreateOperatorRequest(name=name, role=role, csr=csr, dry_run=dry_run)
         return (await self._call(self._stub.CreateOperator, request)).certificate
 
-    async def set_operator_role(self, name: str, role: str, force: bool, dry_run: bool) -> list[str]:
+    async def set_operator_role(self, name: str, role: str, *, force: bool, dry_run: bool) -> list[str]:
         """Change an operator's role, and return the IDs of the tokens that this deletes."""
         request = wire.SetOperatorRoleRequest(name=name, role=role, force=force, dry_run=dry_run)
         return list((await self._call(self._stub.SetOperatorRole, request)).deleted_tokens)
 
-    async def revoke_operator(self, name: str, force: bool, dry_run: bool) -> wire.RevokeOperatorResponse:
+    async def revoke_operator(self, name: str, *, force: bool, dry_run: bool) -> wire.RevokeOperatorResponse:
         request = wire.RevokeOperatorRequest(name=name, force=force, dry_run=dry_run)
         return await self._call(self._stub.RevokeOperator, request)
 
     async def audit(self, user: str, since: float, limit: int) -> tuple[list[AuditEntry], bool]:
         """Return the newest `limit` audit entries (0 for all), oldest first, and whether older ones exist."""
-        entries = list[AuditEntry]()
-        page = b""
+        newest_first: list[AuditEntry] = []
+        page_token = b""
         while True:
-            wanted = min(limit - len(entries), 1000) if limit else 0
-            request = wire.ReadAuditRequest(user=user, since=since, limit=wanted, page=page)
+            # A page size of 0 lets the coordinator choose.
+            page_size = min(limit - len(newest_first), _MAX_AUDIT_ENTRIES_PER_PAGE) if limit else 0
+            request = wire.ReadAuditRequest(user=user, since=since, limit=page_size, page=page_token)
             answer = await self._call(self._stub.ReadAudit, request, metadata=self._metadata)
-            entries += document.decode_response(answer.entries, list[AuditEntry], "the audit log")
-            page = answer.next_page
-            if not page or 0 < limit <= len(entries):
-                return entries[::-1], bool(page)
+            newest_first += document.decode_response(answer.entries, list[AuditEntry], "the audit log")
+            page_token = answer.next_page
+            has_older_entries = bool(page_token)
+            has_enough = limit > 0 and len(newest_first) >= limit
+            if has_enough or not has_older_entries:
+                return list(reversed(newest_first)), has_older_entries
 
     async def revoke_host(self, name: str) -> None:
         await self._call(self._stub.RevokeHost, wire.RevokeHostRequest(name=name))
@@ -361,8 +395,17 @@ class Client:
         return await self._call(self._stub.IssueKubeconfig, request)
 
 
-def _operation(data: bytes) -> OperationState:
+def _decode_operation(data: bytes) -> OperationState:
     return document.decode_response(data, OperationState, "the coordinator's operation")
+
+
+def _decode_update(answer: wire.WatchOperationResponse, previous_phases: tuple[PhaseState, ...]) -> OperationState:
+    """Return the state with all its phases. An answer with `positions` has only the phases that changed there."""
+    state = _decode_operation(answer.operation)
+    if not answer.positions:
+        return state
+    changes = zip(answer.positions, state.phases, strict=True)
+    return with_phases(msgspec.structs.replace(state, phases=previous_phases), changes)
 
 
 @contextlib.asynccontextmanager

@@ -36,9 +36,9 @@ class Operator(Document, frozen=True):
     renew_from: float = 0.0
 
 
-def admitted(address: str, who: Identity) -> Operator:
+def admitted(address: str, issued: Identity) -> Operator:
     """Return the configuration for a newly issued certificate, with its renewal time."""
-    return Operator(address, who, identity.not_after(who.certificate) - RENEW_BEFORE_S)
+    return Operator(address, issued, renew_from=identity.not_after(issued.certificate) - RENEW_BEFORE_S)
 
 
 def load(path: Path) -> Operator:
@@ -48,56 +48,73 @@ def load(path: Path) -> Operator:
     """
     if path != paths.OPERATOR_CONFIG:
         return read(path)
-    own = paths.COORDINATOR / paths.LOCAL_OPERATOR
-    if not os.path.exists(path) and os.path.exists(own):
-        who = admitted(host_port("127.0.0.1", paths.FLEET_PORT), Identity.load(own))
+    root_credentials = paths.COORDINATOR / paths.LOCAL_OPERATOR
+    if not os.path.exists(path) and os.path.exists(root_credentials):
+        stored = admitted(host_port("127.0.0.1", paths.FLEET_PORT), Identity.load(root_credentials))
     else:
-        who = read(path)
-    current = _after_missed_rotation(who, own)
-    if known := coordinators.load(paths.COORDINATORS):
-        address = ",".join(host_port(each, paths.FLEET_PORT) for each in known.addresses)
-        current = msgspec.structs.replace(current, address=address)
-        if current != who:
-            with contextlib.suppress(OSError):  # needed after a return to one coordinator, and in copies of the file
+        stored = read(path)
+    current = _after_missed_rotation(stored, root_credentials)
+    known_coordinators = coordinators.load(paths.COORDINATORS)
+    if known_coordinators:
+        addresses = [host_port(address, paths.FLEET_PORT) for address in known_coordinators.addresses]
+        current = msgspec.structs.replace(current, address=",".join(addresses))
+        if current != stored:
+            # The saved addresses are needed after a return to one coordinator, and in copies of the file.
+            with contextlib.suppress(OSError):
                 save(path, current)
     return _through_loopback(current)
 
 
-def with_coordinators(who: Operator, addresses: Sequence[str], path: Path) -> Operator:
-    """Save the addresses (host:port) of all coordinators, unless `who` has another route to them, such as a tunnel."""
-    known = set(who.address.split(","))
-    if known >= set(addresses) or known.isdisjoint(addresses):
-        return who
-    who = msgspec.structs.replace(who, address=",".join(addresses))
+def with_coordinators(operator: Operator, addresses: Sequence[str], path: Path) -> Operator:
+    """Return `operator` with the addresses (host:port) of all coordinators, and save that to `path` if possible."""
+    configured_addresses = set(operator.address.split(","))
+    if configured_addresses.issuperset(addresses):
+        return operator
+    if configured_addresses.isdisjoint(addresses):  # the operator has another route, such as a tunnel
+        return operator
+    updated = msgspec.structs.replace(operator, address=",".join(addresses))
     with contextlib.suppress(OSError):
-        save(path, who)
-    return _through_loopback(who) if path == paths.OPERATOR_CONFIG else who
+        save(path, updated)
+    return _through_loopback(updated) if path == paths.OPERATOR_CONFIG else updated
 
 
-def _through_loopback(who: Operator) -> Operator:
-    """Replace this host's own address if the host no longer has it, so that an operator can repair that."""
+def _through_loopback(operator: Operator) -> Operator:
+    """Use loopback instead of this host's address if the host has lost it, so that an operator can repair that."""
+    lost_address = _lost_node_address()
+    if lost_address is None:
+        return operator
+    unreachable = host_port(lost_address, paths.FLEET_PORT)
+    loopback = host_port("::1" if ":" in lost_address else "127.0.0.1", paths.FLEET_PORT)
+    addresses = [loopback if address == unreachable else address for address in operator.address.split(",")]
+    return msgspec.structs.replace(operator, address=",".join(addresses))
+
+
+def _lost_node_address() -> str | None:
+    """Return the address in this host's spec if the host can no longer bind to it, otherwise None."""
     try:
-        own = str(msgspec.json.decode(paths.SPEC.read_bytes())["node"]["address"])  # importing NodeSpec is slow
-        socket.create_server((own, 0), family=socket.AF_INET6 if ":" in own else socket.AF_INET).close()
+        spec = msgspec.json.decode(paths.SPEC.read_bytes())  # untyped, because importing NodeSpec is slow
+        address = str(spec["node"]["address"])
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        socket.create_server((address, 0), family=family).close()
     except (msgspec.MsgspecError, LookupError, TypeError):
-        pass
+        return None
     except OSError as error:
         if error.errno == errno.EADDRNOTAVAIL:
-            moved = {
-                host_port(own, paths.FLEET_PORT): host_port("::1" if ":" in own else "127.0.0.1", paths.FLEET_PORT)
-            }
-            return msgspec.structs.replace(who, address=",".join(moved.get(a, a) for a in who.address.split(",")))
-    return who
+            return address
+    return None
 
 
-def _after_missed_rotation(who: Operator, own: Path) -> Operator:
-    """Return root's credentials in the directory `own` if `who` missed a rotation of the fleet CA, otherwise `who`."""
-    if not os.path.exists(own / "ca.crt") or (own / "ca.crt").read_text() in who.identity.ca:
-        return who
-    local = Identity.load(own)
-    if who.identity.ca in local.ca or identity.not_after(local.ca) < identity.not_after(who.identity.ca):
-        return who  # the rotation is in progress, or it is this host that missed it
-    return admitted(who.address, local)
+def _after_missed_rotation(operator: Operator, root_credentials: Path) -> Operator:
+    """Return `operator` or, if it missed a rotation of the fleet CA, root's credentials from that directory."""
+    ca_file = root_credentials / "ca.crt"
+    if not os.path.exists(ca_file) or ca_file.read_text() in operator.identity.ca:
+        return operator
+    root_identity = Identity.load(root_credentials)
+    if operator.identity.ca in root_identity.ca:  # the rotation is in progress
+        return operator
+    if identity.not_after(root_identity.ca) < identity.not_after(operator.identity.ca):  # this host missed it
+        return operator
+    return admitted(operator.address, root_identity)
 
 
 def read(path: Path) -> Operator:

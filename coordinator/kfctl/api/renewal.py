@@ -20,20 +20,24 @@ async def renew(operator: Operator, sign: Callable[[str], Awaitable[str]], confi
 
     `sign` takes a CSR and returns the certificate. The key is reused, so existing copies of the file stay valid.
     """
-    old = operator.identity
+    current = operator.identity
     try:
-        certificate = await sign(identity.new_csr(old.key, old.common_name))
-        credentials.save(
-            config, credentials.admitted(operator.address, dataclasses.replace(old, certificate=certificate))
-        )
+        certificate = await sign(identity.new_csr(current.key, current.common_name))
+        renewed = dataclasses.replace(current, certificate=certificate)
+        credentials.save(config, credentials.admitted(operator.address, renewed))
     except Unavailable:
         return  # the command itself reports that the coordinator is unavailable
     except (KubefortError, OSError) as error:
         _warn(error, config)
 
 
-async def follow(operator: Operator, trust: Trust, sign: Callable[[str], Awaitable[str]], config: Path) -> Operator:
-    """Save the CAs in `trust`, and a certificate for a new key if it asks for one. A failure is only a warning."""
+async def follow_rotation(
+    operator: Operator, trust: Trust, sign: Callable[[str], Awaitable[str]], config: Path
+) -> Operator:
+    """Save the CAs in `trust` and, if it asks for a new key, a certificate for one. Return the updated operator.
+
+    A failure is only a warning. `sign` takes a CSR and returns the certificate.
+    """
     if operator.identity.ca == trust.ca and not trust.new_key:
         return operator
     try:
@@ -54,5 +58,5 @@ async def follow(operator: Operator, trust: Trust, sign: Callable[[str], Awaitab
 
 
 def _warn(error: KubefortError | OSError, config: Path) -> None:
-    why = error.message if isinstance(error, KubefortError) else f"{config}: {error.strerror}"
-    click.echo(f"warning: cannot renew the operator certificate: {why}", err=True)
+    reason = error.message if isinstance(error, KubefortError) else f"{config}: {error.strerror}"
+    click.echo(f"warning: cannot renew the operator certificate: {reason}", err=True)

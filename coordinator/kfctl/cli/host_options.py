@@ -29,14 +29,18 @@ STATES = (
 
 def host_selectors(command: F) -> F:
     """Add the parameters `names`, `selector` and `role`."""
-    selector = "Select hosts by the labels set with Kubefort, such as 'disk=ssd,zone in (a,b)'."
-    for add in (
-        click.option("--role", type=click.Choice(["control-plane", "worker"]), help="Select hosts with this role."),
-        click.option("--selector", "-l", default="", metavar="SELECTOR", help=selector),
-        click.argument("names", metavar="[HOST]...", nargs=-1),
-    ):
-        command = add(command)
-    return command
+    role_option = click.option(
+        "--role", type=click.Choice(["control-plane", "worker"]), help="Select hosts with this role."
+    )
+    selector_option = click.option(
+        "--selector",
+        "-l",
+        default="",
+        metavar="SELECTOR",
+        help="Select hosts by the labels set with Kubefort, such as 'disk=ssd,zone in (a,b)'.",
+    )
+    names_argument = click.argument("names", metavar="[HOST]...", nargs=-1)
+    return names_argument(selector_option(role_option(command)))
 
 
 state_option = click.option(

@@ -14,6 +14,7 @@ from kubefort.model.text import printable_lines
 from kfctl.cli.exit_codes import FAILED, INTERRUPTED, UNREACHABLE
 
 _WATCH_HINT = "; an operation that has started keeps running. To follow it, run `kfctl operation watch`"
+# Command -> the text that follows "interrupted" after Ctrl-C, for the commands that do not follow the usual rule.
 _INTERRUPT_HINTS = {
     "init": f"{_WATCH_HINT} or run `kfctl init` again",
     "support-bundle": "",
@@ -24,9 +25,11 @@ _INTERRUPT_HINTS = {
 
 def _waits_for_operation(command: click.Command | None) -> bool:
     """Return whether the command or one of its subcommands waits for an operation, that is, has --timeout."""
+    if command is None:
+        return False
     if isinstance(command, click.Group):
-        return any(map(_waits_for_operation, command.commands.values()))
-    return command is not None and any(parameter.name == "timeout" for parameter in command.params)
+        return any(_waits_for_operation(subcommand) for subcommand in command.commands.values())
+    return any(parameter.name == "timeout" for parameter in command.params)
 
 
 class LazyGroup(click.Group):
@@ -38,7 +41,9 @@ class LazyGroup(click.Group):
     def __init__(self, *args: Any, sections: Mapping[str, Mapping[str, str]], **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.sections = sections
-        self.summaries = {name: summary for section in sections.values() for name, summary in section.items()}
+        self.summaries: dict[str, str] = {}
+        for section in sections.values():
+            self.summaries.update(section)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.summaries)
@@ -46,7 +51,8 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in self.summaries:
             return None
-        command = importlib.import_module(f"kfctl.commands.{cmd_name.replace('-', '_')}").command
+        module_name = cmd_name.replace("-", "_")
+        command = importlib.import_module(f"kfctl.commands.{module_name}").command
         assert isinstance(command, click.Command)
         return command
 
@@ -59,10 +65,17 @@ class LazyGroup(click.Group):
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
         from click.shell_completion import CompletionItem
 
-        names = [CompletionItem(n, help=text) for n, text in self.summaries.items() if n.startswith(incomplete)]
-        return names + click.Command.shell_complete(self, ctx, incomplete)
+        commands = [
+            CompletionItem(name, help=summary)
+            for name, summary in self.summaries.items()
+            if name.startswith(incomplete)
+        ]
+        # Skip click.Group's method, which would import each of these commands.
+        options = click.Command.shell_complete(self, ctx, incomplete)
+        return commands + options
 
     def invoke(self, ctx: click.Context) -> Any:
+        """Run the subcommand, and turn an error or Ctrl-C into a message and an exit code."""
         try:
             return super().invoke(ctx)
         except KubefortError as error:
@@ -76,7 +89,14 @@ class LazyGroup(click.Group):
             click.echo(f"error: {error.filename or ctx.invoked_subcommand}: {error.strerror or error}", err=True)
             ctx.exit(FAILED)
         except KeyboardInterrupt:
-            name = ctx.invoked_subcommand or ""
-            hint = _INTERRUPT_HINTS.get(name, _WATCH_HINT if _waits_for_operation(self.get_command(ctx, name)) else "")
-            click.echo(f"\ninterrupted{hint}", err=True)
+            click.echo(f"\ninterrupted{self._interrupt_hint(ctx)}", err=True)
             ctx.exit(INTERRUPTED)
+
+    def _interrupt_hint(self, ctx: click.Context) -> str:
+        """Return the text to append to "interrupted". It is empty if the command leaves nothing running."""
+        name = ctx.invoked_subcommand
+        if name is None:
+            return ""
+        if name in _INTERRUPT_HINTS:
+            return _INTERRUPT_HINTS[name]
+        return _WATCH_HINT if _waits_for_operation(self.get_command(ctx, name)) else ""

@@ -15,7 +15,7 @@ T = TypeVar("T")
 Output = Literal["text", "json"]
 
 SKIP_PROMPT = "Skip the confirmation prompt."
-_UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_SECONDS_PER_UNIT = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 if TYPE_CHECKING:  # ParamType is generic only since click 8.4, and only for type checkers.
@@ -33,13 +33,17 @@ class Duration(Parameter):
         self._allow_zero = allow_zero
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        if isinstance(value, float):
+        if isinstance(value, float):  # click also passes values that are already converted
             return value
-        if self._allow_zero and re.fullmatch("0[smhd]?", str(value)):
+        text = str(value)
+        if self._allow_zero and re.fullmatch("0[smhd]?", text):
             return 0.0
-        if not re.fullmatch(r"(\d{1,9}[smhd])+", str(value)) or not re.search("[1-9]", str(value)):
+        is_well_formed = re.fullmatch(r"(\d{1,9}[smhd])+", text)
+        is_positive = re.search("[1-9]", text)
+        if not is_well_formed or not is_positive:
             self.fail(f'"{value}" is not a valid duration; use a value such as 90s, 30m, 24h or 7d', param, ctx)
-        return sum(int(number) * _UNITS[unit] for number, unit in re.findall(r"(\d+)([smhd])", str(value)))
+        parts = re.findall(r"(\d+)([smhd])", text)
+        return sum(int(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
 
 
 DURATION = Duration()
@@ -58,13 +62,14 @@ class Names(Parameter):
 
 def output_option(function: F) -> F:
     """Add -o/--output, the output format."""
-    choice = click.Choice(["text", "json"])
-    text = "Output format."
-    return click.option("-o", "--output", type=choice, default="text", show_default=True, help=text)(function)
+    option = click.option(
+        "-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True, help="Output format."
+    )
+    return option(function)
 
 
 def mutating(
-    *, yes: str = "", dry_run: str = "Print what would be done, without changing anything."
+    *, yes: str | None = None, dry_run: str = "Print what would be done, without changing anything."
 ) -> Callable[[F], F]:
     """Add --dry-run and -y/--yes, which every command that changes something accepts.
 
@@ -72,7 +77,7 @@ def mutating(
     as a parameter. The other commands accept and ignore it, so that scripts can pass it everywhere.
     """
     yes_help = yes or "Accepted for use in scripts. This command does not ask for confirmation."
-    yes_option = click.option("-y", "--yes", is_flag=True, expose_value=bool(yes), help=yes_help)
+    yes_option = click.option("-y", "--yes", is_flag=True, expose_value=yes is not None, help=yes_help)
     dry_run_option = click.option("--dry-run", is_flag=True, help=dry_run)
     return lambda function: dry_run_option(yes_option(function))
 
@@ -85,15 +90,22 @@ def timeout_option(default: str) -> Callable[[F], F]:
 
 def operation_options(timeout: str, **help_texts: str) -> Callable[[F], F]:
     """Add the flags of a command that runs an operation: --timeout with this default, those of `mutating`, and -o."""
-    return lambda function: timeout_option(timeout)(mutating(**help_texts)(output_option(function)))
+    add_timeout = timeout_option(timeout)
+    add_dry_run_and_yes = mutating(**help_texts)
+    return lambda function: add_timeout(add_dry_run_and_yes(output_option(function)))
 
 
 def ignore_option(function: F) -> F:
     """Add --ignore-preflight-errors. The command receives the names as `ignored`."""
-    text = 'Preflight checks whose errors are shown as warnings, such as "NumCPU,Mem". Use "all" for every check.'
-    return click.option(
-        "--ignore-preflight-errors", "ignored", type=Names(), default="", metavar="NAME,...", help=text
-    )(function)
+    option = click.option(
+        "--ignore-preflight-errors",
+        "ignored",
+        type=Names(),
+        default="",
+        metavar="NAME,...",
+        help='Preflight checks whose errors are shown as warnings, such as "NumCPU,Mem". Use "all" for every check.',
+    )
+    return option(function)
 
 
 def confirm(question: str) -> None:

@@ -20,13 +20,22 @@ from kfctl.cli.options import DURATION, Duration, Names
 Command = Callable[..., Any]
 
 
+def _in_largest_unit(seconds: float) -> str:
+    """Format a whole number of seconds in the largest unit that divides it, such as 2h, 90m or 45s."""
+    if seconds % 3600 == 0:
+        return f"{seconds / 3600:.0f}h"
+    if seconds % 60 == 0:
+        return f"{seconds / 60:.0f}m"
+    return f"{seconds:.0f}s"
+
+
 def duration_option(
     name: str, default_s: float, help: str, *, allow_zero: bool = False
 ) -> Callable[[Command], Command]:
     """Return an option for a duration whose default is given in seconds."""
-    unit, size = next(each for each in (("h", 3600), ("m", 60), ("s", 1)) if default_s % each[1] == 0)
-    default = f"{default_s / size:.0f}{unit}"
-    return click.option(name, type=Duration(allow_zero=allow_zero), default=default, show_default=True, help=help)
+    return click.option(
+        name, type=Duration(allow_zero=allow_zero), default=_in_largest_unit(default_s), show_default=True, help=help
+    )
 
 
 ignore_workloads_option = click.option(
@@ -121,59 +130,65 @@ def rollout_options(function: Command) -> Command:
     def wrapper(*args: Any, **values: Any) -> Any:
         from kubefort.model.operations.operation import GateSettings, RolloutOptions
 
-        take = values.pop
-        command = tuple(take("gate_command"))
+        gate_command = tuple(values.pop("gate_command"))
+        ignored_gates = values.pop("ignore_gates")
+        _require_known_gates(ignored_gates)
+        script = _read_script(gate_command[0]) if gate_command else None
+        gate = GateSettings(
+            settle_s=values.pop("min_healthy_time"),
+            soak_s=values.pop("soak"),
+            timeout_s=values.pop("gate_timeout"),
+            ignored=ignored_gates,
+            windows=values.pop("window"),
+            command=gate_command,
+            script=script or "",
+            ignored_workloads=values.pop("ignore_workloads"),
+            min_pod_uptime_s=values.pop("min_pod_uptime"),
+        )
+        groups = (values.pop("canary"), *values.pop("group"))
         rollout = RolloutOptions(
-            max_unavailable=take("max_unavailable"),
-            groups=tuple(filter(None, (take("canary"), *take("group")))),
-            gate=GateSettings(
-                settle_s=take("min_healthy_time"),
-                soak_s=take("soak"),
-                timeout_s=take("gate_timeout"),
-                ignored=_gates(take("ignore_gates")),
-                windows=take("window"),
-                command=command,
-                script=_script(command[0]) if command else "",
-                ignored_workloads=take("ignore_workloads"),
-                min_pod_uptime_s=take("min_pod_uptime"),
-            ),
-            skip_unreachable=take("on_unreachable") == "skip",
+            max_unavailable=values.pop("max_unavailable"),
+            groups=tuple(group for group in groups if group),
+            gate=gate,
+            skip_unreachable=values.pop("on_unreachable") == "skip",
         )
         return function(*args, rollout=rollout, **values)
 
     return wrapper
 
 
-def _script(path: str) -> str:
-    """Return the content of an executable script, or "" for any other command."""
-    if "/" not in path or not os.path.isfile(path) or not os.access(path, os.R_OK | os.X_OK):
-        return ""
+def _read_script(path: str) -> str | None:
+    """Return the content of a small executable script, or None if `path` is any other command."""
+    is_local_executable = "/" in path and os.path.isfile(path) and os.access(path, os.R_OK | os.X_OK)
+    if not is_local_executable:
+        return None
     with open(path, "rb") as file:
         content = file.read(defaults.MAX_GATE_SCRIPT + 1)
-    with contextlib.suppress(UnicodeDecodeError):
-        if content.startswith(b"#!") and len(content) <= defaults.MAX_GATE_SCRIPT:
+    if content.startswith(b"#!") and len(content) <= defaults.MAX_GATE_SCRIPT:
+        with contextlib.suppress(UnicodeDecodeError):
             return content.decode()
     click.echo(
         f"Warning: {path} is not a small script, so it is not copied; install it on all control-plane hosts.", err=True
     )
-    return ""
+    return None
 
 
-def _gates(names: tuple[str, ...]) -> Any:
+def _require_known_gates(names: tuple[str, ...]) -> None:
     from kubefort.errors import InvalidInput
 
-    if unknown := [name for name in names if name not in get_args(defaults.GateName)]:
+    valid_names = get_args(defaults.GateName)
+    unknown_names = [name for name in names if name not in valid_names]
+    if unknown_names:
         raise InvalidInput(
-            f"unknown health check in --ignore-gates: {', '.join(unknown)}",
-            f"choose from: {', '.join(get_args(defaults.GateName))}",
+            f"unknown health check in --ignore-gates: {', '.join(unknown_names)}",
+            f"choose from: {', '.join(valid_names)}",
         )
-    return names
 
 
 def drain_options(function: Command) -> Command:
     """Add the flags that control how a node is drained, and pass them to `function` as `drain`, a DrainSettings.
 
-    It is confirmed if the command was given --yes.
+    The drain counts as confirmed if the command was given --yes.
     """
 
     @duration_option("--drain-timeout", defaults.DRAIN_TIMEOUT_S, "How long to wait for the next pod to leave a node.")

@@ -19,20 +19,27 @@ class Sources(NamedTuple):
     mirrors: tuple[tuple[str, str], ...] = ()
 
 
-def _url(context: click.Context, option: click.Parameter, value: str) -> str:
+def _parse_url(context: click.Context, option: click.Parameter, value: str) -> str:
     if not value.startswith(("https://", "http://")) or "@" in value:
         raise click.BadParameter("expected an http or https URL without a user name or password")
     return value.rstrip("/")
 
 
-def _mirrors(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
-    return tuple((each.partition("=")[0], _url(context, option, each.partition("=")[2])) for each in values)
+def _parse_mirrors(
+    context: click.Context, option: click.Parameter, values: tuple[str, ...]
+) -> tuple[tuple[str, str], ...]:
+    """Parse each HOST=URL into (registry, URL)."""
+    mirrors = []
+    for value in values:
+        registry, _, url = value.partition("=")
+        mirrors.append((registry, _parse_url(context, option, url)))
+    return tuple(mirrors)
 
 
 def source_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options for mirrors, and pass them to `function` as one `sources` argument."""
     official = Sources()
-    url_option = functools.partial(click.option, show_default=True, metavar="URL", callback=_url)
+    url_option = functools.partial(click.option, show_default=True, metavar="URL", callback=_parse_url)
 
     @url_option("--registry", default=official.registry, help="Registry to pull the Kubernetes images from.")
     @url_option("--binaries-url", default=official.binaries, help="Site to download the Kubernetes binaries from.")
@@ -46,12 +53,18 @@ def source_options(function: Callable[..., Any]) -> Callable[..., Any]:
         "--registry-mirror",
         multiple=True,
         metavar="HOST=URL",
-        callback=_mirrors,
+        callback=_parse_mirrors,
         help="Mirror to download the images of another registry from, such as docker.io. Can be repeated.",
     )
     @functools.wraps(function)
     def wrapper(*args: Any, **values: Any) -> Any:
-        sources = Sources(*map(values.pop, ("registry", "binaries_url", "github_url", "helm_url", "registry_mirror")))
+        sources = Sources(
+            registry=values.pop("registry"),
+            binaries=values.pop("binaries_url"),
+            github=values.pop("github_url"),
+            helm=values.pop("helm_url"),
+            mirrors=values.pop("registry_mirror"),
+        )
         return function(*args, sources=sources, **values)
 
     return wrapper

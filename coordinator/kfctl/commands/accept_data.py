@@ -54,6 +54,6 @@ def command(
 
     ask = None if yes or dry_run else confirm
     if host:
-        run(accept_disks(config, host, timeout, dry_run, output, ask))
+        run(accept_disks(config, host, timeout, output, dry_run=dry_run, ask=ask))
     else:
-        run(perform(config, "accept-etcd-data", AcceptEtcdDataArguments(), timeout, dry_run, output, ask))
+        run(perform(config, "accept-etcd-data", AcceptEtcdDataArguments(), timeout, output, dry_run=dry_run, ask=ask))

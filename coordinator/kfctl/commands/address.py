@@ -59,7 +59,7 @@ def set_address(
     from kfctl.actions.operation import perform
 
     arguments = rollout.applied_to(SetAddressArguments({host: address}))
-    run(perform(config, "set-address", arguments, timeout, dry_run, output))
+    run(perform(config, "set-address", arguments, timeout, output, dry_run=dry_run))
 
 
 def _pairs(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
@@ -138,7 +138,7 @@ def relocate(
     from kfctl.actions.hosts.relocate import relocate
 
     arguments = RelocateArguments(advertise_address, vip, endpoint, service_addresses, host_address, skip)
-    run(relocate(config, arguments, timeout, dry_run, output, None if yes else confirm))
+    run(relocate(config, arguments, timeout, output, dry_run=dry_run, ask=None if yes else confirm))
 
 
 @command.command()
@@ -169,4 +169,4 @@ def reconnect(config: Path, address: str, wait: float | None, dry_run: bool, out
     """
     from kfctl.actions.hosts.reconnect import reconnect
 
-    run(reconnect(config, address, wait or 0.0, dry_run, output))
+    run(reconnect(config, address, wait or 0.0, output, dry_run=dry_run))

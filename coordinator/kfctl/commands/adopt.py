@@ -70,4 +70,4 @@ def command(
     """
     from kfctl.actions.adoption.adopt import AdoptOptions, adopt
 
-    run(adopt(AdoptOptions(context.obj, config, bundle, ignored, yes), timeout, dry_run, output))
+    run(adopt(AdoptOptions(context.obj, config, bundle, ignored, yes), timeout, output, dry_run=dry_run))

@@ -61,9 +61,9 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
         def apply_file(file: Path, output: Output) -> bool:
             if dry_run:
-                show(config, file, sources, output, options.applied_to(flags), bundles)
+                show(config, file, sources, output, flags=options.applied_to(flags), directories=bundles)
             else:
-                apply(config, file, sources, timeout, output, options.applied_to(flags), bundles)
+                apply(config, file, sources, timeout, output, flags=options.applied_to(flags), directories=bundles)
             return not dry_run
 
         return function(apply_file=apply_file, **values)

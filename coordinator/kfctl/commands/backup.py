@@ -42,4 +42,4 @@ def command(config: Path, file: Path, recipient: tuple[str, ...], dry_run: bool,
     """
     from kfctl.actions.recovery.backup import save
 
-    run(save(config, file, recipient, dry_run, output))
+    run(save(config, file, recipient, output, dry_run=dry_run))

@@ -114,7 +114,7 @@ def renew(
     from kfctl.actions.operation import perform
 
     arguments = rollout.applied_to(RenewArguments(hosts=hosts))
-    run(perform(config, "renew", arguments, timeout, dry_run, output))
+    run(perform(config, "renew", arguments, timeout, output, dry_run=dry_run))
 
 
 @command.command()
@@ -180,7 +180,7 @@ def import_(config: Path, paths: tuple[Path, ...], dry_run: bool, output: Output
     from kfctl.output.certificates import read
 
     arguments = ImportArguments({str(path): read(path) for path in paths})
-    run(perform(config, "import-certificates", arguments, 60.0, dry_run, output))
+    run(perform(config, "import-certificates", arguments, 60.0, output, dry_run=dry_run))
 
 
 @command.command()

@@ -45,4 +45,4 @@ def take_over(config: Path, without: tuple[tuple[str, ...], ...], yes: bool, dry
     """
     from kfctl.actions.recovery.leaderless import ask_and_take_over
 
-    run(ask_and_take_over(config, [name for each in without for name in each], yes, dry_run, output))
+    run(ask_and_take_over(config, [name for each in without for name in each], output, yes=yes, dry_run=dry_run))

@@ -48,7 +48,7 @@ def rebuild(config: Path, host: str, force: bool, timeout: float, dry_run: bool,
 
     from kfctl.actions.operation import perform
 
-    run(perform(config, "rebuild-etcd", RebuildEtcdArguments(host, force), timeout, dry_run, output))
+    run(perform(config, "rebuild-etcd", RebuildEtcdArguments(host, force), timeout, output, dry_run=dry_run))
 
 
 @command.command()
@@ -70,7 +70,7 @@ def defrag(config: Path, timeout: float, dry_run: bool, output: Output) -> None:
     """
     from kfctl.actions.recovery.leaderless import defragment
 
-    run(defragment(config, timeout, dry_run, output))
+    run(defragment(config, timeout, output, dry_run=dry_run))
 
 
 @command.group()
@@ -107,7 +107,7 @@ def save(config: Path, name: str, timeout: float, dry_run: bool, output: Output)
 
     from kfctl.actions.operation import perform
 
-    run(perform(config, "etcd-snapshot", SnapshotArguments(name), timeout, dry_run, output))
+    run(perform(config, "etcd-snapshot", SnapshotArguments(name), timeout, output, dry_run=dry_run))
 
 
 @snapshot.command()
@@ -146,7 +146,7 @@ def add(config: Path, source: str, name: str, from_s3: bool, timeout: float, dry
         raise click.UsageError("specify either FILE or --from-s3")
     file = Path(source).resolve()
     if from_s3:  # the only argument is the name
-        run(perform(config, "etcd-snapshot-fetch", FetchSnapshotArguments(source), timeout, dry_run, output))
+        run(perform(config, "etcd-snapshot-fetch", FetchSnapshotArguments(source), timeout, output, dry_run=dry_run))
         return
 
     async def send() -> None:
@@ -155,7 +155,7 @@ def add(config: Path, source: str, name: str, from_s3: bool, timeout: float, dry
             staging.readable(client, file.parent, [file.name], keep_on_error=not dry_run) as directory,
         ):
             arguments = SnapshotArguments(name, str(directory / file.name))
-            await perform(config, "etcd-snapshot", arguments, timeout, dry_run, output)
+            await perform(config, "etcd-snapshot", arguments, timeout, output, dry_run=dry_run)
 
     run(send())
 
@@ -218,7 +218,7 @@ def verify(config: Path, name: str, timeout: float, dry_run: bool, output: Outpu
 
     from kfctl.actions.operation import perform
 
-    run(perform(config, "etcd-snapshot-verify", VerifySnapshotArguments(name), timeout, dry_run, output))
+    run(perform(config, "etcd-snapshot-verify", VerifySnapshotArguments(name), timeout, output, dry_run=dry_run))
 
 
 @snapshot.command()
@@ -241,4 +241,4 @@ def delete(config: Path, name: str, yes: bool, timeout: float, dry_run: bool, ou
 
     if not yes and not dry_run:
         confirm(f"Permanently delete all copies of snapshot {name}?")
-    run(perform(config, "etcd-snapshot-delete", DeleteSnapshotArguments(name), timeout, dry_run, output))
+    run(perform(config, "etcd-snapshot-delete", DeleteSnapshotArguments(name), timeout, output, dry_run=dry_run))

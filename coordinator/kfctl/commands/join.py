@@ -93,5 +93,5 @@ def command(
 
     token = read_token(token, token_file)
     target, *others = (JoinTarget.parse(each, token, ca_cert_hash) for each in address.split(","))
-    options = JoinOptions(target, advertise_address or "", ignored, wait or 0.0, tuple(others))
+    options = JoinOptions(target, advertise_address, ignored, wait or 0.0, tuple(others))
     run(dry_join(options, output) if dry_run else join(options, timeout, output))

@@ -277,7 +277,7 @@ def readmit(config: Path, host: str, dry_run: bool, output: Output) -> None:
     """
     from kfctl.actions.hosts.membership import readmit
 
-    run(readmit(config, host, dry_run, output))
+    run(readmit(config, host, output, dry_run=dry_run))
 
 
 @command.command()
@@ -371,7 +371,7 @@ def on(config: Path, host: str, force: bool, timeout: float, dry_run: bool, outp
     """
     from kfctl.actions.hosts.power import power_on
 
-    run(power_on(config, PowerArguments(host, "on", force), timeout, dry_run, output))
+    run(power_on(config, PowerArguments(host, "on", force), timeout, output, dry_run=dry_run))
 
 
 _force_option = click.option("--force", is_flag=True, help="Cut the power even if etcd would lose quorum.")
@@ -458,7 +458,7 @@ def _cut_power(
     from kfctl.actions.operation import perform
 
     kind = "node-power" if isinstance(arguments, PowerArguments) else "node-fence"
-    run(perform(config, kind, arguments, timeout, dry_run, output, None if yes else confirm))
+    run(perform(config, kind, arguments, timeout, output, dry_run=dry_run, ask=None if yes else confirm))
 
 
 def _pause(config: Path, host: str, seconds: float, dry_run: bool, output: Output) -> None:
@@ -482,4 +482,4 @@ def _pause(config: Path, host: str, seconds: float, dry_run: bool, output: Outpu
 def _perform(config: Path, kind: str, arguments: Document, timeout: float, dry_run: bool, output: Output) -> None:
     from kfctl.actions.operation import perform
 
-    run(perform(config, kind, arguments, timeout, dry_run, output))
+    run(perform(config, kind, arguments, timeout, output, dry_run=dry_run))

@@ -182,7 +182,7 @@ def resume(
     if dry_run:
         _print_dry_run(config, "resume", id, output)
         return
-    run(resume_operation(config, id, ignored, ignore_workloads, timeout, output))
+    run(resume_operation(config, id, timeout, output, ignored=ignored, workloads=ignore_workloads))
 
 
 def _only(config: Path, verb: str) -> str:

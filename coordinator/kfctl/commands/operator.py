@@ -150,7 +150,7 @@ def set_role(config: Path, name: str, role: str, force: bool, dry_run: bool, out
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    tokens = call(config, lambda client: client.set_operator_role(name, role, force, dry_run))
+    tokens = call(config, lambda client: client.set_operator_role(name, role, force=force, dry_run=dry_run))
     text = f"{'would give' if dry_run else 'gave'} {name} the role {role}{_deleted(tokens, dry_run)}"
     print_result(output, text, "dry-run" if dry_run else "changed", operator=name, role=role, deletedTokens=tokens)
 
@@ -177,7 +177,7 @@ def revoke(config: Path, name: str, force: bool, yes: bool, dry_run: bool, outpu
 
     if not dry_run and not yes:
         confirm(f"Revoke operator {name}? Every copy of its kfctl.json will stop working.")
-    response = call(config, lambda client: client.revoke_operator(name, force, dry_run))
+    response = call(config, lambda client: client.revoke_operator(name, force=force, dry_run=dry_run))
     if created := ", ".join(response.created_operators):
         click.echo(f"warning: the operators that {name} created keep their access: {created}", err=True)
     tokens = list(response.deleted_tokens)

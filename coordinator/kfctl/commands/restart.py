@@ -66,7 +66,7 @@ def command(
     from kfctl.actions.operation import perform
 
     arguments = rollout.applied_to(RestartArguments(component, hosts=hosts))
-    run(perform(config, "restart", arguments, timeout, dry_run, output))
+    run(perform(config, "restart", arguments, timeout, output, dry_run=dry_run))
 
 
 @click.command()
@@ -124,4 +124,4 @@ def reboot(
     arguments = rollout.applied_to(
         RebootArguments(all_hosts, if_required, update, timeout_s=reboot_timeout, drain=drain, hosts=hosts)
     )
-    run(perform(config, arguments, timeout, dry_run, output, yes=yes))
+    run(perform(config, arguments, timeout, output, dry_run=dry_run, yes=yes))

@@ -183,5 +183,14 @@ def command(
     )
     names = tuple(name for each in lost for name in each)
     moves = bool(vip or endpoint or service_addresses)
-    request = RestoreChoices(options.source, names, snapshot, from_host, discard, sync, moves, yes)
+    request = RestoreChoices(
+        backup=options.source or None,
+        lost=names,
+        snapshot=snapshot or None,
+        from_host=from_host or None,
+        discard=discard,
+        sync=sync or None,
+        new_addresses=moves,
+        yes=yes,
+    )
     RestoreCommand(request, options, sources, timeout, output, yes, dry_run).run()

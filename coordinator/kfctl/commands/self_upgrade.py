@@ -84,6 +84,6 @@ def command(
             arguments = SelfUpgradeArguments(
                 version.removeprefix("v"), tuple(sources), int(rollback_timeout), hosts=hosts
             )
-            await perform(config, "self-upgrade", rollout.applied_to(arguments), timeout, dry_run, output)
+            await perform(config, "self-upgrade", rollout.applied_to(arguments), timeout, output, dry_run=dry_run)
 
     run(upgrade())

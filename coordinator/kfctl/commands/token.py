@@ -113,7 +113,7 @@ def create(
 
     token = tokens.TokenOptions(role, ttl, uses, host, labels, taints)
     data = tokens.UserDataOptions(packages, package_url, preinstalled, hostname_prefix, ignored)
-    run(tokens.create(config, token, data, dry_run, output))
+    run(tokens.create(config, token, data, output, dry_run=dry_run))
 
 
 @command.command("list")

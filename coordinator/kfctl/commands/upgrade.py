@@ -200,17 +200,17 @@ def apply(
         raise click.UsageError("--component cannot be used with --multi-minor")
     if component:
         arguments = run(of_component(config, component, version, options, () if dry_run else bundles))
-        run(apply_component(config, arguments, timeout, dry_run, output, yes=yes))
+        run(apply_component(config, arguments, timeout, output, dry_run=dry_run, yes=yes))
         return
     if dry_run:
-        run(show_plan(config, version, options, sources, output, bundles, multi_minor=multi_minor))
+        run(show_plan(config, version, options, sources, output, directories=bundles, multi_minor=multi_minor))
         return
     if not bundles:
         report = reporter(output)
         target = call(config, lambda client: choose(client, version, sources, report.note, multi_minor=multi_minor))
         download(config, target, sources, report)
         version = target.version
-    run(apply(config, version, options, bundles, timeout, output, multi_minor=multi_minor, yes=yes))
+    run(apply(config, version, options, timeout, output, directories=bundles, multi_minor=multi_minor, yes=yes))
 
 
 @command.command()
@@ -236,7 +236,7 @@ def rollback(config: Path, options: UpgradeArguments, timeout: float, dry_run: b
     """
     from kfctl.actions.upgrades.upgrade import rollback
 
-    run(rollback(config, options, timeout, dry_run, output, yes=yes))
+    run(rollback(config, options, timeout, output, dry_run=dry_run, yes=yes))
 
 
 @command.command()

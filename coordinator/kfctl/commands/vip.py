@@ -86,4 +86,4 @@ def move(config: Path, host: str, timeout: float, dry_run: bool, output: Output)
 
     from kfctl.actions.operation import perform
 
-    run(perform(config, "vip-move", VipMoveArguments(host), timeout, dry_run, output))
+    run(perform(config, "vip-move", VipMoveArguments(host), timeout, output, dry_run=dry_run))

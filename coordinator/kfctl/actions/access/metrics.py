@@ -36,39 +36,55 @@ class Setup:
 
 
 async def setup(config: Path, directory: Path, name: str, group: str, *, dry_run: bool) -> Setup:
-    """Fill `directory`. `config` is used only to create the viewer. Raises Refused, InvalidInput or Unavailable."""
+    """Create or renew the files for Prometheus in `directory`. Raises Refused, InvalidInput or Unavailable.
+
+    The first run uses the credentials in `config` to create a viewer called `name`. Later runs use the viewer's own.
+    If `group` is not empty, that group can read the key.
+    """
     gid = _group_id(group)
-    own = directory / CONFIG
-    created = not os.path.exists(own)
+    viewer_config = directory / CONFIG
+    is_new = not os.path.exists(viewer_config)
     try:
-        if created:
-            await _create(config, directory, name, dry_run)
+        if is_new:
+            await _create_viewer(config, directory, name, dry_run=dry_run)
         if dry_run:
-            async with Client(credentials.load(config if created else own)) as client:  # renews nothing
-                name = name if created else await _viewer(client, own)
-                return Setup(name, created, await _targets(client), scrape_config(directory))
-        async with connect(own) as client:
-            try:
-                name = await _viewer(client, own)
-                # Read the file, because the client keeps its old certificate after a renewal.
-                _export(credentials.read(own).identity, directory, gid)
-                targets = await _targets(client)
-            except Refused as error:
-                raise Refused(error.message, _start_again(directory, client.operator.identity.common_name)) from error
-        files.write(directory / TARGETS, json.dumps([{"targets": targets}]) + "\n")
-        # After a failover or a move, the next run must find the coordinator without other credentials.
-        addresses = ",".join(f"{target.rpartition(':')[0]}:{paths.FLEET_PORT}" for target in targets)
-        if len(targets) > 1:
-            credentials.save(own, credentials.admitted(addresses, credentials.read(own).identity))
+            # Unlike `connect`, a plain client renews no certificate.
+            async with Client(credentials.load(config if is_new else viewer_config)) as client:
+                if not is_new:
+                    name = await _viewer_name(client, viewer_config)
+                targets = await _scrape_targets(client)
+        else:
+            name, targets = await _refresh_files(directory, gid)
     except OSError as error:
         hint = "run the command as root, or choose another directory"
         raise InvalidInput(f"cannot write to {directory}: {error.strerror}", hint) from error
-    return Setup(name, created, targets, scrape_config(directory))
+    return Setup(name, is_new, targets, scrape_config(directory))
+
+
+async def _refresh_files(directory: Path, gid: int | None) -> tuple[str, list[str]]:
+    """Renew the viewer's certificate if it is due, and write the files. Return the viewer's name and the targets."""
+    viewer_config = directory / CONFIG
+    async with connect(viewer_config) as client:
+        try:
+            name = await _viewer_name(client, viewer_config)
+            # Read the file, because the client keeps its old certificate after a renewal.
+            _write_pem_files(credentials.read(viewer_config).identity, directory, gid)
+            targets = await _scrape_targets(client)
+        except Refused as error:
+            hint = _start_over_hint(directory, client.operator.identity.common_name)
+            raise Refused(error.message, hint) from error
+    files.write(directory / TARGETS, json.dumps([{"targets": targets}]) + "\n")
+    if len(targets) > 1:
+        # After a failover or a move, the next run must find the coordinator without other credentials.
+        hosts = [target.rpartition(":")[0] for target in targets]
+        addresses = ",".join(f"{host}:{paths.FLEET_PORT}" for host in hosts)
+        credentials.save(viewer_config, credentials.admitted(addresses, credentials.read(viewer_config).identity))
+    return name, targets
 
 
 def scrape_config(directory: Path) -> str:
     """Return a file for `scrape_config_files`. The shipped alert rules select jobs whose name starts with kubefort."""
-    client, ca, targets = (json.dumps(str(directory / each)) for each in (CLIENT, CA, TARGETS))
+    client, ca, targets = (json.dumps(str(directory / name)) for name in (CLIENT, CA, TARGETS))
     return (
         "scrape_configs:\n"
         "  - job_name: kubefort\n"
@@ -84,13 +100,16 @@ def scrape_config(directory: Path) -> str:
     )
 
 
-async def _create(config: Path, directory: Path, name: str, dry_run: bool) -> None:
-    if taken := [each for each in (CLIENT, CA, TARGETS) if os.path.lexists(directory / each)]:
-        raise Refused(f"{directory / taken[0]} already exists, and there is no {CONFIG}", "choose an empty directory")
+async def _create_viewer(config: Path, directory: Path, name: str, *, dry_run: bool) -> None:
+    """Create an operator with the role viewer, and save its credentials in `directory`."""
+    for file in (CLIENT, CA, TARGETS):
+        if os.path.lexists(directory / file):
+            raise Refused(f"{directory / file} already exists, and there is no {CONFIG}", "choose an empty directory")
     key = identity.new_key()
-    request = identity.new_csr(key, name)
+    csr = identity.new_csr(key, name)
     async with connect(config) as client:
-        await client.create_operator(name, "viewer", request, True)
+        # Let the coordinator refuse the request before the directory is created.
+        await client.create_operator(name, "viewer", csr, dry_run=True)
         if dry_run:
             return
         if not directory.is_dir():
@@ -98,13 +117,12 @@ async def _create(config: Path, directory: Path, name: str, dry_run: bool) -> No
             directory.chmod(0o755)
         if not os.access(directory, os.W_OK):  # checked first, because the viewer's key would be lost
             raise InvalidInput(f"cannot write to {directory}", "run the command as root, or choose another directory")
-        who = identity.Identity(
-            key, await client.create_operator(name, "viewer", request, False), client.operator.identity.ca
-        )
-        credentials.save(directory / CONFIG, credentials.admitted(client.address, who))
+        certificate = await client.create_operator(name, "viewer", csr, dry_run=False)
+        viewer = identity.Identity(key, certificate, client.operator.identity.ca)
+        credentials.save(directory / CONFIG, credentials.admitted(client.address, viewer))
 
 
-async def _viewer(client: Client, config: Path) -> str:
+async def _viewer_name(client: Client, config: Path) -> str:
     """Return the caller's name. Raises InvalidInput unless it is a viewer, because Prometheus gets its key."""
     caller = next(operator for operator in await client.operators() if operator.caller)
     if caller.role != "viewer":
@@ -115,7 +133,8 @@ async def _viewer(client: Client, config: Path) -> str:
     return caller.name
 
 
-async def _targets(client: Client) -> list[str]:
+async def _scrape_targets(client: Client) -> list[str]:
+    """Return the metrics address of the leader and, if the coordinator can be replicated, of each control plane."""
     overview = await client.overview(CONTROL_PLANES)
     addresses = {overview.address}
     if overview.cluster is not None and overview.cluster.may_replicate and len(overview.hosts) >= MIN_CONTROL_PLANES:
@@ -123,23 +142,26 @@ async def _targets(client: Client) -> list[str]:
     return [host_port(address, paths.METRICS_PORT) for address in sorted(addresses)]
 
 
-def _export(who: identity.Identity, directory: Path, gid: int | None) -> None:
+def _write_pem_files(viewer: identity.Identity, directory: Path, gid: int | None) -> None:
     """Write the PEM files. Without `gid`, the key's file keeps its owner and mode."""
-    files.write(directory / CA, who.ca)
+    files.write(directory / CA, viewer.ca)
     if gid is None:
-        files.rewrite(directory / CLIENT, (who.certificate + who.key).encode(), 0o600)
+        files.rewrite(directory / CLIENT, (viewer.certificate + viewer.key).encode(), 0o600)
     else:
-        files.write(directory / CLIENT, who.certificate + who.key, 0o640, (os.geteuid(), gid))
+        files.write(directory / CLIENT, viewer.certificate + viewer.key, 0o640, (os.geteuid(), gid))
 
 
 def _group_id(group: str) -> int | None:
-    if not group or (group.isascii() and group.isdigit()):
-        return int(group) if group else None
+    """Return the ID of a group that is given by name or number, or None if `group` is empty."""
+    if not group:
+        return None
+    if group.isascii() and group.isdigit():
+        return int(group)
     try:
         return grp.getgrnam(group).gr_gid
     except KeyError:
         raise InvalidInput(f"group {group!r} not found", "install Prometheus first, or pass the group's ID") from None
 
 
-def _start_again(directory: Path, name: str) -> str:
+def _start_over_hint(directory: Path, name: str) -> str:
     return f"remove {directory}, run `kfctl operator revoke {name}` if it is listed, and run this command again"

@@ -48,28 +48,31 @@ def request(config: Path, *, dry_run: bool) -> str:
 
 async def create(client: Client, name: str, role: str, csr: Path, *, dry_run: bool) -> Grant:
     """Create an operator for the key in the file `csr`. With `dry_run`, the grant has no certificate."""
-    certificate = await client.create_operator(name, role, _read(csr), dry_run)
+    certificate = await client.create_operator(name, role, _read(csr), dry_run=dry_run)
     return Grant(client.address, certificate, client.operator.identity.ca)
 
 
-def accept(config: Path, file: Path, *, dry_run: bool) -> str:
+def accept(config: Path, grant_file: Path, *, dry_run: bool) -> str:
     """Write `config` from a grant and the requested key, and return the operator's name."""
     _require_absent(config)
-    grant = document.decode(_read(file), Grant, str(file))
-    path = key_file(config)
-    if not os.path.exists(path):
-        raise Refused(f"the private key {path} does not exist", "run `kfctl operator request` on this machine first")
-    key = _read(path)
-    if identity.certificate_hash(grant.certificate) != identity.public_key_hash(load_csr(identity.new_csr(key, ""))):
+    grant = document.decode(_read(grant_file), Grant, str(grant_file))
+    key_path = key_file(config)
+    if not os.path.exists(key_path):
         raise Refused(
-            f"the certificate in {file} is not for the key in {path}",
+            f"the private key {key_path} does not exist", "run `kfctl operator request` on this machine first"
+        )
+    key = _read(key_path)
+    own_public_key_hash = identity.public_key_hash(load_csr(identity.new_csr(key, "")))
+    if identity.certificate_hash(grant.certificate) != own_public_key_hash:
+        raise Refused(
+            f"the certificate in {grant_file} is not for the key in {key_path}",
             "run `kfctl operator request`, and send its output to an admin",
         )
-    who = identity.Identity(key, grant.certificate, grant.ca)
+    operator = identity.Identity(key, grant.certificate, grant.ca)
     if not dry_run:
-        credentials.save(config.absolute(), credentials.admitted(grant.address, who))
-        files.remove(path)
-    return who.common_name
+        credentials.save(config.absolute(), credentials.admitted(grant.address, operator))
+        files.remove(key_path)
+    return operator.common_name
 
 
 def _require_absent(config: Path) -> None:

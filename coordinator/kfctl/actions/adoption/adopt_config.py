@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from kubefort.config import kubectl_yaml
@@ -21,15 +21,17 @@ from kubefort.model.versions import FORMER_ROLE_KEY, OLDEST, ROLE_KEY, not_suppo
 
 from kfctl.actions.adoption import adopt_fields
 from kfctl.actions.adoption.adopt_fields import LostSetting
-from kfctl.actions.adoption.adopt_pods import EDITS_CHECK, Adopted, adopt_component, subnets
+from kfctl.actions.adoption.adopt_pods import EDITS_CHECK, AdoptedComponent, adopt_component, subnets
 
 _SECTIONS = {
     "kube-apiserver": "apiServer",
     "kube-controller-manager": "controllerManager",
     "kube-scheduler": "scheduler",
 }
-_ENDPOINT = "kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint"
-ADDONS = (f"DaemonSet/{PROXY}", "Deployment/coredns")
+_ENDPOINT_ANNOTATION = "kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint"
+_PROXY_WORKLOAD = f"DaemonSet/{PROXY}"
+_DNS_WORKLOAD = "Deployment/coredns"
+ADDONS = (_PROXY_WORKLOAD, _DNS_WORKLOAD)
 NO_PROXY = {"mode": "none"}
 
 
@@ -55,9 +57,12 @@ class KubeadmState:
     @property
     def founders(self) -> tuple[str, ...]:
         """The nodes whose etcd founds a new cluster if it starts without data."""
-        pods = (pod["spec"] for pod in self.pods_of("etcd"))
-        flags = {pod["nodeName"]: pod["containers"][0].get("command", ()) for pod in pods}
-        return tuple(name for name, each in flags.items() if "--initial-cluster-state=existing" not in each)
+        founders = []
+        for pod in self.pods_of("etcd"):
+            command = pod["spec"]["containers"][0].get("command", ())
+            if "--initial-cluster-state=existing" not in command:
+                founders.append(pod["spec"]["nodeName"])
+        return tuple(founders)
 
     def document(self, name: str, key: str) -> Object:
         """Parse the YAML under `key` in a ConfigMap. Raises Refused if it is missing or invalid."""
@@ -80,45 +85,51 @@ class KubeadmState:
     @property
     def endpoints(self) -> dict[str, str]:
         """Node → host:port of its API server."""
-        return {pod["spec"]["nodeName"]: pod["metadata"]["annotations"].get(_ENDPOINT, "") for pod in self.api_servers}
+        return {
+            pod["spec"]["nodeName"]: pod["metadata"]["annotations"].get(_ENDPOINT_ANNOTATION, "")
+            for pod in self.api_servers
+        }
 
     @property
     def endpoint(self) -> str:
         """The host:port at which clients reach the API."""
-        return host_port(*split_endpoint(self.cluster.get("controlPlaneEndpoint") or min(self.endpoints.values())))
+        endpoint = self.cluster.get("controlPlaneEndpoint") or min(self.endpoints.values())
+        return host_port(*split_endpoint(endpoint))
 
     @property
     def control_planes(self) -> dict[str, str]:
         """Control-plane node → its address."""
-        hosts = (_host(self, node) for node in self.nodes)
+        hosts = (_host_entry(self, node) for node in self.nodes)
         return {host["name"]: host["address"] for host in hosts if host["role"] == CONTROL_PLANE}
 
 
-def cluster_file(found: KubeadmState) -> Object:
+class _Subnets(NamedTuple):
+    pods: list[str]
+    services: list[str]
+
+
+def cluster_file(state: KubeadmState) -> Object:
     """Return the content of cluster.yaml. Raises Refused with a list of everything that prevents adoption."""
-    if too_old := list(_too_old(found)):  # first, because the other checks know only the supported versions
-        raise Refused(
-            "\n".join((f"cannot adopt the cluster: Kubefort supports Kubernetes v1.{OLDEST} and newer", *too_old)),
-            f"nothing was changed; upgrade the control plane and every kubelet to v1.{OLDEST} or newer with kubeadm "
-            "first (start with `kubeadm upgrade plan`), then re-run `kfctl adopt`",
-        )
-    if blockers := list(_blockers(found)):
-        raise Refused("\n".join(blockers), "nothing was changed; see docs/tasks/adopt-kubeadm.md")
-    config = found.cluster
+    _require_adoptable(state)
+    config = state.cluster
     network = config["networking"]
-    endpoint = found.endpoint
-    pod_subnets, service_subnets = _subnets(found)
+    endpoint = state.endpoint
+    pod_subnets, service_subnets = _effective_subnets(state)
     cluster = Cluster(
         config["kubernetesVersion"],
         domain=network["dnsDomain"],
         endpoint=endpoint,
         service_subnets=tuple(service_subnets),
     )
-    components = {name: each.settings for name, each in _control_plane(found).items()}
-    has_proxy = runs_proxy(config, found.addons) and "kube-proxy" in found.maps
-    proxy = found.document("kube-proxy", "config.conf") if has_proxy else None
+    components = {name: component.settings for name, component in _adopt_components(state).items()}
+    has_proxy = runs_proxy(config, state.addons) and "kube-proxy" in state.maps
+    proxy = state.document("kube-proxy", "config.conf") if has_proxy else None
     if not pod_subnets:  # the pod network has its own IPAM
-        components["kube-controller-manager"].setdefault("extraArgs", {}).setdefault("allocate-node-cidrs", "false")
+        flags = components["kube-controller-manager"].setdefault("extraArgs", {})
+        flags.setdefault("allocate-node-cidrs", "false")
+    control_plane_nodes = [node for node in state.nodes if _is_control_plane(state, node)]
+    hosts = [_host_entry(state, node) for node in state.nodes]
+    hosts.sort(key=lambda host: (host["role"], host["name"]))
     document = {
         "apiVersion": "kubefort.dev/v1",
         "kind": "Cluster",
@@ -126,149 +137,203 @@ def cluster_file(found: KubeadmState) -> Object:
         "name": config["clusterName"],
         "domain": network["dnsDomain"],
         "endpoint": endpoint,
-        "loadBalancer": "none" if endpoint in found.endpoints.values() else "external",
+        "loadBalancer": "none" if endpoint in state.endpoints.values() else "external",
         "podNetwork": "external",
         "podSubnets": pod_subnets,
         "serviceSubnets": service_subnets,
         "keyAlgorithm": adopt_fields.key_algorithm(config),
-        "certSans": _sans(found, cluster, "apiserver", adopt_fields.lookup(config, "apiServer.certSANs") or ()),
-        "etcdCertSans": _sans(found, cluster, "etcd/", adopt_fields.etcd_cert_sans(config)),
-        "certificateAuthorities": _cas(found),
+        "certSans": _extra_sans(state, cluster, "apiserver", adopt_fields.lookup(config, "apiServer.certSANs") or ()),
+        "etcdCertSans": _extra_sans(state, cluster, "etcd/", adopt_fields.etcd_cert_sans(config)),
+        "certificateAuthorities": _ca_files(state),
         "externalEtcd": config["etcd"].get("external", {}).get("endpoints"),
         "components": {name: settings for name, settings in components.items() if settings},
-        **node_settings(config, found.addons, found.kubelet, proxy),
-        "controlPlaneWorkloads": not any(_is_reserved(node) for node in found.nodes if _is_plane(found, node)),
-        "hosts": sorted((_host(found, node) for node in found.nodes), key=lambda host: (host["role"], host["name"])),
+        **node_settings(config, state.addons, state.kubelet, proxy),
+        "controlPlaneWorkloads": not any(_has_control_plane_taint(node) for node in control_plane_nodes),
+        "hosts": hosts,
     }
-    kept = {
-        "encryptionAtRest": False,
-        "profiling": True,
-    }  # kubeadm's defaults; the cluster's own flags are in extraArgs
-    return {key: value for key, value in document.items() if value} | kept
+    document = {key: value for key, value in document.items() if value}
+    # These two are kubeadm's defaults. If the cluster has changed them, its flags are in extraArgs.
+    document["encryptionAtRest"] = False
+    document["profiling"] = True
+    return document
 
 
-def _sans(found: KubeadmState, cluster: Cluster, prefix: str, configured: Sequence[str]) -> list[str]:
-    """Return `configured`, and the other names that the served certificates with this prefix would lose.
+def _require_adoptable(state: KubeadmState) -> None:
+    # Versions come first, because the other checks know only the supported ones.
+    if too_old := list(_too_old_versions(state)):
+        raise Refused(
+            "\n".join((f"cannot adopt the cluster: Kubefort supports Kubernetes v1.{OLDEST} and newer", *too_old)),
+            f"nothing was changed; upgrade the control plane and every kubelet to v1.{OLDEST} or newer with kubeadm "
+            "first (start with `kubeadm upgrade plan`), then re-run `kfctl adopt`",
+        )
+    if blockers := list(_blockers(state)):
+        raise Refused("\n".join(blockers), "nothing was changed; see docs/tasks/adopt-kubeadm.md")
 
-    The result stays the same when a host that was taken over serves them all, so that the command can be re-run.
+
+def _extra_sans(state: KubeadmState, cluster: Cluster, prefix: str, configured: Sequence[str]) -> list[str]:
+    """Return the `configured` SANs, and those that the served certificates have but Kubefort's would lack.
+
+    Only certificates whose name starts with `prefix` count. The result stays the same once an adopted host serves all
+    these SANs, so that the command can be re-run.
     """
-    names = {each.lower(): each for each in configured}
-    others = set[str]()
+    distinct_configured = {name.lower(): name for name in configured}
+    lacking: set[str] = set()
     cluster = msgspec.structs.replace(cluster, cert_sans=tuple(configured), etcd_cert_sans=tuple(configured))
-    for (host, name), served in found.served.items():
-        own = certificate(name, cluster, Node(host, found.control_planes[host], CONTROL_PLANE))
-        if own is not None and name.startswith(prefix):
-            others |= set(served) - {*map(str.lower, own.dns_names), *own.ip_addresses}
-    return [*names.values(), *sorted(others)]
+    for (host, certificate_name), served_sans in state.served.items():
+        planned = certificate(certificate_name, cluster, Node(host, state.control_planes[host], CONTROL_PLANE))
+        if planned is not None and certificate_name.startswith(prefix):
+            planned_sans = {*map(str.lower, planned.dns_names), *planned.ip_addresses}
+            lacking |= set(served_sans) - planned_sans
+    return [*distinct_configured.values(), *sorted(lacking)]
 
 
-def _too_old(found: KubeadmState) -> Iterator[str]:
+def _too_old_versions(state: KubeadmState) -> Iterator[str]:
     """Describe the control plane and each kubelet, if its version is older than Kubefort supports."""
     # After `kubeadm upgrade apply`, the ConfigMap has the new version while the other hosts still run the old one.
-    running = (tag for name, tag in images(found) if name in _SECTIONS)
-    for version in sorted({found.cluster["kubernetesVersion"], *running}):
+    running = (tag for name, tag in images(state) if name in _SECTIONS)
+    for version in sorted({state.cluster["kubernetesVersion"], *running}):
         if not_supported(version):
             yield f"the control plane runs {version}"
-    for node in found.nodes:
-        if not_supported(version := node["status"]["nodeInfo"]["kubeletVersion"]):
+    for node in state.nodes:
+        version = node["status"]["nodeInfo"]["kubeletVersion"]
+        if not_supported(version):
             yield f"{node['metadata']['name']} runs kubelet {version}"
 
 
-def _blockers(found: KubeadmState) -> Iterator[str]:
-    config = found.cluster
-    for node in found.nodes:
-        host = _host(found, node)
+def _blockers(state: KubeadmState) -> Iterator[str]:
+    config = state.cluster
+    for node in state.nodes:
+        host = _host_entry(state, node)
         info = node["status"]["nodeInfo"]
-        if not _same_or_older_patch(info["kubeletVersion"], config["kubernetesVersion"]):
+        if not _is_same_or_older_patch(info["kubeletVersion"], config["kubernetesVersion"]):
             yield f"{host['name']} runs kubelet {info['kubeletVersion']} (expected {config['kubernetesVersion']})"
         if not info["containerRuntimeVersion"].startswith("containerd:"):
             yield f"{host['name']} uses {info['containerRuntimeVersion']} (expected containerd)"
-        if host["role"] == CONTROL_PLANE and found.endpoints.get(host["name"]) != host_port(host["address"]):
+        if host["role"] == CONTROL_PLANE and state.endpoints.get(host["name"]) != host_port(host["address"]):
             yield f"{host['name']} has no API server at its node's address {host['address']} and port {API_PORT}"
     yield from adopt_fields.blockers(config)
-    yield from (line for each in _control_plane(found).values() for line in each.blockers)
+    for component in _adopt_components(state).values():
+        yield from component.blockers
 
 
-def _same_or_older_patch(kubelet: str, cluster: str) -> bool:
-    """By default `kubeadm init` runs the newest patch version of the control plane, whichever kubelet is installed."""
-    found = parse(kubelet)
-    expected = parse(cluster)
-    return found.minor == expected.minor and found.patch <= expected.patch
+def _is_same_or_older_patch(kubelet_version: str, cluster_version: str) -> bool:
+    # An older patch is usual: by default, `kubeadm init` runs the newest control plane, whichever kubelet is installed.
+    actual = parse(kubelet_version)
+    expected = parse(cluster_version)
+    return actual.minor == expected.minor and actual.patch <= expected.patch
 
 
-def losses(found: KubeadmState) -> list[LostSetting]:
+def losses(state: KubeadmState) -> list[LostSetting]:
     """Return the settings of the cluster that `cluster_file` leaves out."""
-    edits = (loss for each in _control_plane(found).values() for loss in each.losses)
-    return [*adopt_fields.losses(found.cluster), *edits]
+    lost = list(adopt_fields.losses(state.cluster))
+    for component in _adopt_components(state).values():
+        lost += component.losses
+    return lost
 
 
-def unseen_losses(found: KubeadmState, left: Collection[str] = ()) -> Iterator[LostSetting]:
-    """Yield what runs differently from what kubeadm's configuration and the mirror pods tell.
+def unseen_losses(state: KubeadmState, unmanaged_addons: Collection[str] = ()) -> Iterator[LostSetting]:
+    """Yield the losses that kubeadm's configuration and the settings of the mirror pods do not show.
 
-    `left` names the add-ons that the owner keeps maintaining.
+    `unmanaged_addons` are those that the owner keeps maintaining, so that nothing in them is lost.
     """
-    for host in found.control_planes:
-        for name in _control_plane(found):
-            if not any(pod["spec"]["nodeName"] == host for pod in found.pods_of(name)):
+    yield from _missing_mirror_pods(state)
+    yield from _foreign_images(state, unmanaged_addons)
+    if PROXY in unmanaged_addons:
+        return
+    kubeconfig = state.maps.get(PROXY, {}).get("kubeconfig.conf", "")
+    if other_server := adopted.other_server(kubeconfig, f"https://{state.endpoint}"):
+        message = f"the kube-proxy ConfigMap has {other_server}, but kube-proxy would use only {state.endpoint}"
+        yield LostSetting(adopted.ADDONS_CHECK, f"{message}, the controlPlaneEndpoint in the kubeadm-config ConfigMap")
+
+
+def _missing_mirror_pods(state: KubeadmState) -> Iterator[LostSetting]:
+    for host in state.control_planes:
+        for name in _adopt_components(state):
+            if not any(pod["spec"]["nodeName"] == host for pod in state.pods_of(name)):
                 message = f"{name} on {host} has no mirror pod with the label tier=control-plane"
                 yield LostSetting(EDITS_CHECK, f"{message}, so the edits in its manifest are unknown")
-    keys = ("imageRepository", "dns.imageRepository", "etcd.local.imageRepository")
-    known = (*adopt_fields.REGISTRIES, *filter(None, (adopt_fields.lookup(found.cluster, key) for key in keys)))
-    for name, image in sorted(set(_running_images(found))):
-        if name not in left and not image.startswith(tuple(f"{each.rstrip('/')}/" for each in known)):
+
+
+def _foreign_images(state: KubeadmState, unmanaged_addons: Collection[str]) -> Iterator[LostSetting]:
+    """Yield a loss for each image that is neither from an official registry nor from one that kubeadm is set to."""
+    repositories = list(adopt_fields.REGISTRIES)
+    for path in ("imageRepository", "dns.imageRepository", "etcd.local.imageRepository"):
+        if repository := adopt_fields.lookup(state.cluster, path):
+            repositories.append(repository)
+    prefixes = tuple(f"{repository.rstrip('/')}/" for repository in repositories)
+    for name, image in sorted(set(_running_images(state))):
+        if name not in unmanaged_addons and not image.startswith(prefixes):
             yield LostSetting("Images", f"{name} runs {image}, but will run the bundle's image")
-    kubeconfig = "" if PROXY in left else found.maps.get(PROXY, {}).get("kubeconfig.conf", "")
-    if other := adopted.other_server(kubeconfig, f"https://{found.endpoint}"):
-        message = f"the kube-proxy ConfigMap has {other}, but kube-proxy would use only {found.endpoint}"
-        yield LostSetting(adopted.ADDONS_CHECK, f"{message}, the controlPlaneEndpoint in the kubeadm-config ConfigMap")
 
 
 def left_to_owner(dns: object, kube_proxy: object) -> list[str]:
     """Return the add-ons that Kubefort does not touch with these settings."""
-    return [name for name, is_left in (("coredns", dns == "none"), (PROXY, kube_proxy == NO_PROXY)) if is_left]
+    addons = []
+    if dns == "none":
+        addons.append("coredns")
+    if kube_proxy == NO_PROXY:
+        addons.append(PROXY)
+    return addons
 
 
-def mirrored(found: KubeadmState) -> dict[str, dict[str, str]]:
+def mirrored(state: KubeadmState) -> dict[str, dict[str, str]]:
     """Return host → component → the UID of the static pod that its mirror pod shows."""
     uids: dict[str, dict[str, str]] = {}
     for name in CONTROL_PLANE_COMPONENTS:
-        for pod in found.pods_of(name):
-            if uid := (pod["metadata"].get("annotations") or {}).get("kubernetes.io/config.hash"):
+        for pod in state.pods_of(name):
+            annotations = pod["metadata"].get("annotations") or {}
+            if uid := annotations.get("kubernetes.io/config.hash"):
                 uids.setdefault(pod["spec"]["nodeName"], {})[name] = uid
     return uids
 
 
-def _running_images(found: KubeadmState) -> Iterator[tuple[str, str]]:
-    pods = [(name, pod["spec"]) for name in CONTROL_PLANE_COMPONENTS for pod in found.pods_of(name)]
-    workloads = (each for each in found.addon_objects if "template" in each.get("spec", {}))
-    pods += [(workload["metadata"]["name"], workload["spec"]["template"]["spec"]) for workload in workloads]
-    return ((name, each["image"]) for name, pod in pods for each in pod["containers"] if each["name"] == name)
+def _running_images(state: KubeadmState) -> Iterator[tuple[str, str]]:
+    """Yield (component, image) for each control-plane pod and each workload of an add-on."""
+    pod_specs: list[tuple[str, Object]] = []
+    for name in CONTROL_PLANE_COMPONENTS:
+        pod_specs += [(name, pod["spec"]) for pod in state.pods_of(name)]
+    for addon_object in state.addon_objects:
+        is_workload = "template" in addon_object.get("spec", {})
+        if is_workload:
+            pod_specs.append((addon_object["metadata"]["name"], addon_object["spec"]["template"]["spec"]))
+    for name, spec in pod_specs:
+        for container in spec["containers"]:
+            if container["name"] == name:
+                yield name, container["image"]
 
 
-def images(found: KubeadmState) -> tuple[tuple[str, str], ...]:
+def images(state: KubeadmState) -> tuple[tuple[str, str], ...]:
     """Return (component, tag) for the images of the control plane and the add-ons, and a CoreDNS tag that is set."""
-    tags = [
-        (name, each.partition("@")[0].rpartition("/")[2].partition(":")[2]) for name, each in _running_images(found)
-    ]
-    tags.append(("coredns", adopt_fields.lookup(found.cluster, "dns.imageTag")))
+    tags = [(name, _image_tag(image)) for name, image in _running_images(state)]
+    tags.append(("coredns", adopt_fields.lookup(state.cluster, "dns.imageTag")))
     return tuple(sorted({(name, tag) for name, tag in tags if tag}))
 
 
-def _subnets(found: KubeadmState) -> tuple[list[str], ...]:
-    """Return the pod subnets and the Service subnets."""
-    sections = _sections(found.cluster)
-    network = found.cluster["networking"]
-    return tuple(
-        subnets(name, flag, sections[name], found.pods_of(name), network.get(key) or "")
-        for name, flag, key in (
-            ("kube-controller-manager", "cluster-cidr", "podSubnet"),
-            ("kube-apiserver", "service-cluster-ip-range", "serviceSubnet"),
-        )
+def _image_tag(image: str) -> str:
+    """Return TAG from REGISTRY:PORT/NAME:TAG@DIGEST. It is empty if the reference has none."""
+    without_digest = image.partition("@")[0]
+    name_and_tag = without_digest.rpartition("/")[2]
+    return name_and_tag.partition(":")[2]
+
+
+def _effective_subnets(state: KubeadmState) -> _Subnets:
+    """Return the subnets that the components really use."""
+    sections = _component_sections(state.cluster)
+    network = state.cluster["networking"]
+
+    def used_by(component: str, flag: str, network_field: str) -> list[str]:
+        return subnets(component, flag, sections[component], state.pods_of(component), network.get(network_field) or "")
+
+    return _Subnets(
+        pods=used_by("kube-controller-manager", "cluster-cidr", "podSubnet"),
+        services=used_by("kube-apiserver", "service-cluster-ip-range", "serviceSubnet"),
     )
 
 
-def _control_plane(found: KubeadmState) -> dict[str, Adopted]:
-    config, (pod_subnets, service_subnets) = found.cluster, _subnets(found)
+def _adopt_components(state: KubeadmState) -> dict[str, AdoptedComponent]:
+    """Convert the settings of each control-plane component that runs in the cluster."""
+    config = state.cluster
+    pod_subnets, service_subnets = _effective_subnets(state)
     cluster = Cluster(
         config["kubernetesVersion"],
         name=config["clusterName"],
@@ -276,64 +341,72 @@ def _control_plane(found: KubeadmState) -> dict[str, Adopted]:
         pod_subnets=tuple(pod_subnets),
         service_subnets=tuple(service_subnets),
         pod_network="external",
-        certificate_authorities=msgspec.convert(_cas(found), dict[CAName, ProvidedCA]),
+        certificate_authorities=msgspec.convert(_ca_files(state), dict[CAName, ProvidedCA]),
         external_etcd=tuple(config["etcd"].get("external", {}).get("endpoints") or ()),
     )
+    sections = _component_sections(config)
+    if cluster.external_etcd:
+        del sections["etcd"]
     return {
-        name: adopt_component(name, section, found.pods_of(name), cluster, found.control_planes)
-        for name, section in _sections(config).items()
-        if not (name == "etcd" and cluster.external_etcd)
+        name: adopt_component(name, section, state.pods_of(name), cluster, state.control_planes)
+        for name, section in sections.items()
     }
 
 
-def _sections(config: Object) -> dict[str, Object]:
+def _component_sections(config: Object) -> dict[str, Object]:
     return {
         "etcd": config["etcd"].get("local") or {},
         **{name: config.get(key) or {} for name, key in _SECTIONS.items()},
     }
 
 
-def _host(found: KubeadmState, node: Object) -> Object:
-    address = next((each["address"] for each in node["status"]["addresses"] if each["type"] == "InternalIP"), "")
-    role = CONTROL_PLANE if _is_plane(found, node) else WORKER
+def _host_entry(state: KubeadmState, node: Object) -> Object:
+    """Return a node's entry under `hosts` in cluster.yaml."""
+    internal_ips = [entry["address"] for entry in node["status"]["addresses"] if entry["type"] == "InternalIP"]
+    address = internal_ips[0] if internal_ips else ""
+    role = CONTROL_PLANE if _is_control_plane(state, node) else WORKER
     return {"name": node["metadata"]["name"], "role": role, "address": address}
 
 
-def _is_plane(found: KubeadmState, node: Object) -> bool:
+def _is_control_plane(state: KubeadmState, node: Object) -> bool:
     name = node["metadata"]["name"]
     labels = node["metadata"].get("labels") or {}
-    return name in found.endpoints or ROLE_KEY in labels
+    return name in state.endpoints or ROLE_KEY in labels
 
 
-def _is_reserved(node: Object) -> bool:
+def _has_control_plane_taint(node: Object) -> bool:
     taints = (node.get("spec") or {}).get("taints") or ()
     return any(taint["key"] in (ROLE_KEY, FORMER_ROLE_KEY) for taint in taints)
 
 
-def _cas(found: KubeadmState) -> Object:
+def _ca_files(state: KubeadmState) -> Object:
     """Return the files of each CA. As in kubeadm, a CA without a key file is external."""
     cert_files = {name: str(path) for name, path in CA_FILES.items()}
-    cert_files["etcd"] = found.cluster["etcd"].get("external", {}).get("caFile") or cert_files["etcd"]
-    keys = {name: f"{path.removesuffix('.crt')}.key" for name, path in cert_files.items()}
-    return {
-        name: {"certFile": path, **({"keyFile": keys[name]} if keys[name] in found.files else {})}
-        for name, path in cert_files.items()
-    }
+    if external_etcd_ca := state.cluster["etcd"].get("external", {}).get("caFile"):
+        cert_files["etcd"] = external_etcd_ca
+    cas: Object = {}
+    for name, cert_file in cert_files.items():
+        cas[name] = {"certFile": cert_file}
+        key_file = f"{cert_file.removesuffix('.crt')}.key"
+        if key_file in state.files:
+            cas[name]["keyFile"] = key_file
+    return cas
 
 
 def kubeadm_addons(workloads: Iterable[Object]) -> frozenset[str]:
     """Return the ADDONS among the workloads of kube-system. One that Helm manages is the operator's."""
-    return frozenset(
-        name
-        for workload in workloads
-        if (name := f"{workload['kind']}/{workload['metadata']['name']}") in ADDONS
-        and (workload["metadata"].get("labels") or {}).get("app.kubernetes.io/managed-by") != "Helm"
-    )
+    addons = set()
+    for workload in workloads:
+        name = f"{workload['kind']}/{workload['metadata']['name']}"
+        labels = workload["metadata"].get("labels") or {}
+        if name in ADDONS and labels.get("app.kubernetes.io/managed-by") != "Helm":
+            addons.add(name)
+    return frozenset(addons)
 
 
 def runs_proxy(config: Object, addons: Collection[str]) -> bool:
     """Return whether kubeadm manages kube-proxy: it was not disabled, skipped or deleted."""
-    return ADDONS[0] in addons and not (config.get("proxy") or {}).get("disabled")
+    return _PROXY_WORKLOAD in addons and not (config.get("proxy") or {}).get("disabled")
 
 
 def node_settings(config: Object, addons: Collection[str], kubelet_config: Object, proxy: Object | None) -> Object:
@@ -342,20 +415,29 @@ def node_settings(config: Object, addons: Collection[str], kubelet_config: Objec
     `config` is the ClusterConfiguration, and `proxy` the KubeProxyConfiguration if `runs_proxy`.
     """
     network = config["networking"]
-    pods, services = (tuple(filter(None, network.get(key, "").split(","))) for key in ("podSubnet", "serviceSubnet"))
-    cluster = Cluster(config["kubernetesVersion"], domain=network["dnsDomain"], service_subnets=services)
-    runs_dns = ADDONS[1] in addons and not (config.get("dns") or {}).get("disabled")
-    proxy_fields = dict(NO_PROXY)
-    if proxy is not None:
-        defaults = {**proxy_configuration(cluster, ""), "clusterCIDR": ",".join(pods) or None}
-        proxy_fields = _other_than(defaults, {"clusterCIDR": "", **adopted.proxy_fields(proxy)})
-    return {
-        "kubelet": _other_than(kubelet.kubeadm_defaults(cluster), adopted.kubelet_fields(kubelet_config)),
+    pod_subnets = _split_subnets(network.get("podSubnet", ""))
+    service_subnets = _split_subnets(network.get("serviceSubnet", ""))
+    cluster = Cluster(config["kubernetesVersion"], domain=network["dnsDomain"], service_subnets=service_subnets)
+    if proxy is None:
+        proxy_fields = dict(NO_PROXY)
+    else:
+        # An empty clusterCIDR must be kept. It differs from the default even if there are no pod subnets.
+        defaults = {**proxy_configuration(cluster, ""), "clusterCIDR": ",".join(pod_subnets) or None}
+        proxy_fields = _non_default_fields(defaults, {"clusterCIDR": "", **adopted.proxy_fields(proxy)})
+    settings: Object = {
+        "kubelet": _non_default_fields(kubelet.kubeadm_defaults(cluster), adopted.kubelet_fields(kubelet_config)),
         "kubeletServingCertificates": "unmanaged",
         "kubeProxy": proxy_fields,
-        **({} if runs_dns else {"dns": "none"}),
     }
+    runs_dns = _DNS_WORKLOAD in addons and not (config.get("dns") or {}).get("disabled")
+    if not runs_dns:
+        settings["dns"] = "none"
+    return settings
 
 
-def _other_than(defaults: Mapping[str, Any], fields: Mapping[str, Any]) -> Object:
+def _split_subnets(text: str) -> tuple[str, ...]:
+    return tuple(subnet for subnet in text.split(",") if subnet)
+
+
+def _non_default_fields(defaults: Mapping[str, Any], fields: Mapping[str, Any]) -> Object:
     return {key: value for key, value in fields.items() if key not in defaults or defaults[key] != value}

@@ -12,15 +12,16 @@ from kubefort.model.document import Object
 from kubefort.system.paths import ETCD_DATA, PKI
 
 CONFIG_CHECK = "KubeadmConfig"
-_COMPONENT = "extraArgs extraEnvs extraVolumes"
-_FIELDS = {
-    # Section → its fields. caCertificateValidityPeriod and timeoutForControlPlane matter only while kubeadm runs.
+_COMPONENT_FIELDS = "extraArgs extraEnvs extraVolumes"
+_KNOWN_FIELDS = {
+    # Section ("" is the top level) → its fields, separated by white space.
+    # caCertificateValidityPeriod and timeoutForControlPlane matter only while kubeadm runs.
     "": """apiServer apiVersion caCertificateValidityPeriod certificateValidityPeriod certificatesDir clusterName
         controlPlaneEndpoint controllerManager dns encryptionAlgorithm etcd featureGates imageRepository kind
         kubernetesVersion networking proxy scheduler""",
-    "apiServer": f"{_COMPONENT} certSANs timeoutForControlPlane",
-    "controllerManager": _COMPONENT,
-    "scheduler": _COMPONENT,
+    "apiServer": f"{_COMPONENT_FIELDS} certSANs timeoutForControlPlane",
+    "controllerManager": _COMPONENT_FIELDS,
+    "scheduler": _COMPONENT_FIELDS,
     "dns": "disabled imageRepository imageTag",
     "proxy": "disabled",
     "networking": "dnsDomain podSubnet serviceSubnet",
@@ -33,7 +34,7 @@ _FIELDS = {
 }
 REGISTRIES = ("registry.k8s.io", "k8s.gcr.io")
 """The official registries. A cluster that kubeadm created before 1.25 can still name the second."""
-_SECONDS = {"h": 3600, "m": 60, "s": 1}
+_SECONDS_PER_UNIT = {"h": 3600, "m": 60, "s": 1}
 _YEAR_S = 8760 * 3600
 
 
@@ -46,46 +47,60 @@ class LostSetting:
 
     check: str
     message: str
-    component: str = ""
-    field: str = ""
-    key: str = ""
+    component: str | None = None
+    field: str | None = None
+    key: str | None = None
 
 
 def lookup(config: Object, path: str) -> Any:
-    """Return the value at a dotted path, or None if there is none."""
+    """Return the value at a dotted path, or None if there is none. The empty path is `config` itself."""
+    if not path:
+        return config
     value: Any = config
-    for key in filter(None, path.split(".")):
-        value = value.get(key) if isinstance(value, Mapping) else None
+    for key in path.split("."):
+        if not isinstance(value, Mapping):
+            return None
+        value = value.get(key)
     return value
 
 
 def blockers(config: Object) -> Iterator[str]:
     """Describe each field with which Kubefort cannot run the cluster, and how to change it."""
-    for path, expected, how in (
+    for path, expected, action in (
         ("certificatesDir", PKI, "copy the directory"),
         ("etcd.local.dataDir", ETCD_DATA, "bind-mount the directory"),
         ("etcd.external.certFile", PKI / "apiserver-etcd-client.crt", "copy the file"),
         ("etcd.external.keyFile", PKI / "apiserver-etcd-client.key", "copy the file"),
     ):
-        if (actual := lookup(config, path)) and Path(actual) != expected:
+        actual = lookup(config, path)
+        if actual and Path(actual) != expected:
             where = "there on each control-plane host, then update kubeadm-config and the static pods"
-            yield f"{path} is {actual} (expected {expected}): {how} {where}"
+            yield f"{path} is {actual} (expected {expected}): {action} {where}"
 
 
 def losses(config: Object) -> Iterator[LostSetting]:
     """Yield each field that Kubefort has no equivalent for, including any that it does not know."""
-    for section, fields in _FIELDS.items():
+    for section, known_fields in _KNOWN_FIELDS.items():
         for key, value in (lookup(config, section) or {}).items():
-            if key not in fields.split() and value not in (None, "", [], {}) and value is not False:
-                yield LostSetting(CONFIG_CHECK, f"{section}{section and '.'}{key} is not supported")
+            is_unset = value is False or value in (None, "", [], {})  # 0 is a value, although it equals False
+            if key not in known_fields.split() and not is_unset:
+                path = f"{section}.{key}" if section else key
+                yield LostSetting(CONFIG_CHECK, f"{path} is not supported")
     for path in ("imageRepository", "dns.imageRepository", "etcd.local.imageRepository"):
-        if (repository := lookup(config, path)) and repository.partition("/")[0] not in REGISTRIES:
+        repository = lookup(config, path)
+        if repository and repository.partition("/")[0] not in REGISTRIES:
             message = f"{path} is {repository}, but the components will run the bundle's images"
             yield LostSetting(CONFIG_CHECK, f"{message}; to take them from there, use `kfctl bundle create --registry`")
     period = str(config.get("certificateValidityPeriod") or "8760h")
-    if sum(float(n) * _SECONDS[unit] for n, unit in re.findall(r"(\d+(?:\.\d+)?)([hms])", period)) != _YEAR_S:
+    if _duration_in_seconds(period) != _YEAR_S:
         message = f"certificateValidityPeriod is {period}, but Kubefort issues certificates for a year and renews them"
         yield LostSetting(CONFIG_CHECK, message)
+
+
+def _duration_in_seconds(duration: str) -> float:
+    """Convert a duration in Go's syntax, such as 8760h0m0s."""
+    parts = re.findall(r"(\d+(?:\.\d+)?)([hms])", duration)
+    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
 
 
 def key_algorithm(config: Object) -> str:
@@ -97,5 +112,6 @@ def key_algorithm(config: Object) -> str:
 
 def etcd_cert_sans(config: Object) -> list[str]:
     """Return the extra names of etcd's server and peer certificates, which get the same names from Kubefort."""
-    lists = (lookup(config, f"etcd.local.{key}") or () for key in ("serverCertSANs", "peerCertSANs"))
-    return list(dict.fromkeys(name for names in lists for name in names))
+    server_names = lookup(config, "etcd.local.serverCertSANs") or ()
+    peer_names = lookup(config, "etcd.local.peerCertSANs") or ()
+    return list(dict.fromkeys((*server_names, *peer_names)))

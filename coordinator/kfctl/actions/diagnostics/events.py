@@ -44,7 +44,7 @@ async def show_events(config: Path, host: str, output: Output, *, follow: bool) 
     while True:
         try:
             async with connect(config) as client:
-                async for event in client.events(host, follow):
+                async for event in client.events(host, follow=follow):
                     delays = backoff(0.5, 5.0)
                     if event not in printed:
                         _remember(event, printed)

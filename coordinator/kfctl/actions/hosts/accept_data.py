@@ -15,7 +15,7 @@ from kfctl.cli.options import Output
 from kfctl.local import disks
 from kfctl.output.formatting import print_result
 
-_NEXT = {
+_NEXT_STEP_BY_DISK = {
     "coordinator": "if this was the only coordinator, run `kfctl restore BACKUP`",
     "state": "run `kfctl node readmit {host}` on a control-plane host, and the command that it prints on this host",
     "config": "run `kfctl address reconnect ADDRESS` with the coordinator's address",
@@ -23,23 +23,28 @@ _NEXT = {
 
 
 async def accept_disks(
-    config: Path, host: str, timeout: float, dry_run: bool, output: Output, ask: Callable[[str], None] | None
+    config: Path, host: str, timeout: float, output: Output, *, dry_run: bool, ask: Callable[[str], None] | None
 ) -> None:
     """Accept the disks of `host`. If that is this host, no coordinator is needed: it may be waiting for a disk too."""
-    local, missing = disks.missing_data()
-    if host != local or not missing:
-        return await perform(config, "accept-data", AcceptDataArguments(host), timeout, dry_run, output, ask)
-    require_acceptable(host, missing.values())
-    directories = [each.directory for each in missing.values()]
-    for each in missing.values():
-        click.echo(f"Warning: {each.loss}.", err=True)
+    local_host, missing_disks = disks.missing_data()
+    if host != local_host or not missing_disks:
+        await perform(config, "accept-data", AcceptDataArguments(host), timeout, output, dry_run=dry_run, ask=ask)
+        return
+    require_acceptable(host, missing_disks.values())
+    directories = [disk.directory for disk in missing_disks.values()]
+    for disk in missing_disks.values():
+        click.echo(f"Warning: {disk.loss}.", err=True)
     if dry_run:
-        return print_result(output, f"would accept {', '.join(directories)}", "dry-run", directories=directories)
+        print_result(output, f"would accept {', '.join(directories)}", "dry-run", directories=directories)
+        return
     if ask is not None:
         ask(f"Accept the data on {host}?")
-    found = Disks()
-    for name in missing:
-        found.forget(name)
-    steps = [text.format(host=host) for name, text in _NEXT.items() if name in missing] or ["run `kfctl doctor`"]
-    text = "\n".join((f"Accepted {', '.join(directories)}.", *(f"Next, {step}." for step in steps)))
-    return print_result(output, text, "succeeded", directories=directories)
+    recorded_disks = Disks()
+    for name in missing_disks:
+        recorded_disks.forget(name)
+    next_steps = [step.format(host=host) for name, step in _NEXT_STEP_BY_DISK.items() if name in missing_disks]
+    if not next_steps:
+        next_steps = ["run `kfctl doctor`"]
+    lines = [f"Accepted {', '.join(directories)}."]
+    lines += [f"Next, {step}." for step in next_steps]
+    print_result(output, "\n".join(lines), "succeeded", directories=directories)

@@ -28,16 +28,16 @@ async def drain(config: Path, arguments: NodeArguments, timeout: float, output: 
         arguments = assume_yes(arguments, lost)
     elif lost:
         arguments = ask_once(arguments, f"Drain {arguments.host}?", lost)
-    await perform(config, "drain", arguments, timeout, False, output, shown=plan.warnings)
+    await perform(config, "drain", arguments, timeout, output, printed_warnings=plan.warnings)
 
 
-def _question(arguments: ResetArguments) -> str:
+def _removal_question(arguments: ResetArguments) -> str:
     """Return the prompt for a removal, which says what it deletes."""
     host = arguments.host
     if arguments.successor:
         return f"Remove {host} from the cluster? It must be powered off and must not be started again."
-    what = f"Remove {host} without draining it?" if arguments.drain is None else f"Drain {host} and remove it?"
-    return f"{what} Its containers and pod data will be deleted."
+    question = f"Remove {host} without draining it?" if arguments.drain is None else f"Drain {host} and remove it?"
+    return f"{question} Its containers and pod data will be deleted."
 
 
 async def remove(config: Path, arguments: ResetArguments, timeout: float, output: Output, *, yes: bool) -> None:
@@ -51,37 +51,37 @@ async def remove(config: Path, arguments: ResetArguments, timeout: float, output
     if yes:
         arguments = assume_yes(arguments, lost)
     else:
-        question = _question(arguments)
+        question = _removal_question(arguments)
         arguments = ask_once(arguments, question, lost)
     if arguments.successor:
         await _replace(config, arguments, timeout, output)
         return
-    await perform(config, "reset", arguments, timeout, False, output, shown=plan.warnings)
+    await perform(config, "reset", arguments, timeout, output, printed_warnings=plan.warnings)
     if arguments.force and arguments.host == this_host.hostname():  # the operation has not waited for the cleanup
         await enrolment.wait_for_cleanup(lambda text: click.echo(text, err=True), timeout)
 
 
 async def _replace(config: Path, arguments: ResetArguments, timeout: float, output: Output) -> None:
     """Remove the failed host, then print the join command for its replacement, with a token for the same role."""
-    dead = arguments.host
+    failed_host = arguments.host
     successor = arguments.successor
     async with connect(config) as client:
-        role = await _role(client, dead)
+        role = await _role_of(client, failed_host)
         operation = await client.start("reset", arguments)
         report = reporter(output)
         try:
             raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
             command = await join_command(client, role, host=successor)
-            text = f"{dead} was removed. To replace it, run on {successor}:\n\n    {command}"
+            text = f"{failed_host} was removed. To replace it, run on {successor}:\n\n    {command}"
             report.result(text, id=operation.id, status="succeeded", host=successor, joinCommand=command)
         finally:
             report.close()
 
 
-async def readmit(config: Path, host: str, dry_run: bool, output: Output) -> None:
+async def readmit(config: Path, host: str, output: Output, *, dry_run: bool) -> None:
     """Print the join command that gives a member a new client certificate, with a token bound to its name."""
     async with connect(config) as client:
-        role = await _role(client, host)
+        role = await _role_of(client, host)
         if dry_run:
             print_result(output, f"would create a {role} token to readmit {host}", "dry-run", host=host)
             return
@@ -89,8 +89,8 @@ async def readmit(config: Path, host: str, dry_run: bool, output: Output) -> Non
     print_result(output, f"Run on {host}, as root:\n\n    {command}", "succeeded", host=host, joinCommand=command)
 
 
-async def _role(client: Client, name: str) -> str:
-    role = next((host.role for host in (await client.overview(HostQuery(names=(name,)))).hosts), "")
-    if not role:
+async def _role_of(client: Client, name: str) -> str:
+    overview = await client.overview(HostQuery(names=(name,)))
+    if not overview.hosts:
         raise Refused(f"host {name} not found", "run `kfctl nodes` to list the hosts")
-    return role
+    return overview.hosts[0].role

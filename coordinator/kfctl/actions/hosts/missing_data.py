@@ -12,10 +12,14 @@ from kfctl.local import disks
 def local_missing_data() -> list[Finding]:
     """Report this host's missing disks. Neither the agent nor the coordinator can if it is waiting for one itself."""
     host, missing = disks.missing_data()
-    return [missing_data(host, each) for each in missing.values()]
+    return [missing_data(host, disk) for disk in missing.values()]
 
 
-def with_local_missing_data(found: tuple[Finding, ...]) -> tuple[Finding, ...]:
-    """Return the coordinator's findings, after the missing disks of this host that it does not know of."""
-    known = {(host, each.subject) for each in found if each.reason == findings.DATA_MISSING.id for host in each.hosts}
-    return (*(each for each in local_missing_data() if (each.host, each.subject) not in known), *found)
+def with_local_missing_data(reported: tuple[Finding, ...]) -> tuple[Finding, ...]:
+    """Return the findings for this host's missing disks that the coordinator has not `reported`, and then those."""
+    reported_disks: set[tuple[str, str]] = set()
+    for finding in reported:
+        if finding.reason == findings.DATA_MISSING.id:
+            reported_disks.update((host, finding.subject) for host in finding.hosts)
+    unreported = [finding for finding in local_missing_data() if (finding.host, finding.subject) not in reported_disks]
+    return (*unreported, *reported)

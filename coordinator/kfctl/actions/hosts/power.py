@@ -20,7 +20,7 @@ from kfctl.output.formatting import echo_json, print_result
 async def show(config: Path, host: str, output: Output) -> None:
     """Print what the host's BMC reports now. Raises Refused if that says nothing about the host."""
     if await _is_leaderless(config):
-        reading = await _ask_locally(host)
+        reading = await _call_bmc_locally(host)
     else:
         async with connect(config) as client:
             reading = await client.power(host)
@@ -32,13 +32,19 @@ async def show(config: Path, host: str, output: Output) -> None:
         click.echo(f"{host} is {reading.state}, but no system UUID shows that the BMC belongs to it")
 
 
-async def power_on(config: Path, arguments: PowerArguments, timeout: float, dry_run: bool, output: Output) -> None:
-    """Power a host on. Without a leader, there is no operation."""
-    host = arguments.host
-    flags = [] if dry_run else ["--on", "--force"] if arguments.force else ["--on"]
+async def power_on(config: Path, arguments: PowerArguments, timeout: float, output: Output, *, dry_run: bool) -> None:
+    """Power a host on. Without a leader, call its BMC from this host instead of starting an operation."""
     if not await _is_leaderless(config):
-        await perform(config, "node-power", arguments, timeout, dry_run, output)
-    elif (await _ask_locally(host, *flags)).state == "on":
+        await perform(config, "node-power", arguments, timeout, output, dry_run=dry_run)
+        return
+    host = arguments.host
+    flags = []
+    if not dry_run:
+        flags.append("--on")
+        if arguments.force:
+            flags.append("--force")
+    reading_before = await _call_bmc_locally(host, *flags)
+    if reading_before.state == "on":
         print_result(output, f"{host} is on already", "unchanged", host=host)
     elif dry_run:
         print_result(output, f"would power on {host}", "dry-run", host=host)
@@ -50,7 +56,7 @@ async def _is_leaderless(config: Path) -> bool:
     return leaderless.is_replica() and not await leaderless.has_leader(config)
 
 
-async def _ask_locally(host: str, *flags: str) -> PowerReading:
+async def _call_bmc_locally(host: str, *flags: str) -> PowerReading:
     click.echo("No coordinator is the leader. Using this host's copy of the coordinator state.", err=True)
     answer = await coordinator_setup.call("the call to the BMC failed", "power", *flags, "--", host)
     return document.decode(answer, PowerReading, "the power state")

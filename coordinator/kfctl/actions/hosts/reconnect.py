@@ -25,21 +25,23 @@ from kfctl.local.enrolment import EnrolledHost
 from kfctl.output.formatting import print_result
 
 
-async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, output: Output) -> None:
+async def reconnect(config: Path, address: str, wait_s: float, output: Output, *, dry_run: bool) -> None:
     """Verify the coordinator at `address`, and point this host's agent and kfctl at it.
 
     A host that has lost its own address does not need an answer: after a move, the coordinator may not serve until
     the cluster is relocated. The agent verifies the coordinator on every connection, and keeps the previous address.
     """
     host, port = enrolment.parse_address(address, "pass the new IP address of the coordinator's host")
-    if os.path.exists(config) and not os.path.exists(paths.IDENTITY):
-        await _reconnect_operator(config, host, dry_run, output)
+    is_operator_machine = os.path.exists(config) and not os.path.exists(paths.IDENTITY)
+    if is_operator_machine:
+        await _reconnect_operator(config, host, output, dry_run=dry_run)
         return
     this_host.require_root("address reconnect")
-    known = enrolment.enrolled()
-    if known is None:
+    stored_member = enrolment.enrolled()
+    if stored_member is None:
         raise Refused("this host has not joined a cluster", "run `kfctl token create` on a control-plane host")
-    member = replace(known, fleet_address=host_port(host, split_endpoint(known.fleet_address)[1]))
+    _, fleet_port = split_endpoint(stored_member.fleet_address)
+    member = replace(stored_member, fleet_address=host_port(host, fleet_port))
     name = member.identity.common_name
     addresses = [member.fleet_address]
     status = "connected"
@@ -51,7 +53,7 @@ async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, ou
     except Unavailable as error:
         if wait_s or not await enrolment.lost_address():
             raise
-        addresses.append(known.fleet_address)
+        addresses.append(stored_member.fleet_address)
         status = "waiting"
         text = (
             f"{name} will use the coordinator at {host}, which does not respond yet: {error.message}\n"
@@ -67,17 +69,19 @@ async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, ou
     print_result(output, text, status, host=name, coordinator=host)
 
 
-async def _reconnect_operator(config: Path, host: str, dry_run: bool, output: Output) -> None:
+async def _reconnect_operator(config: Path, host: str, output: Output, *, dry_run: bool) -> None:
     """Point kfctl.json at the coordinator, on a machine that is not a host of the cluster."""
-    known = credentials.read(config)
-    port = split_endpoint(known.address.partition(",")[0])[1]
-    operator = msgspec.structs.replace(known, address=host_port(host, port))
+    stored_operator = credentials.read(config)
+    first_address = stored_operator.address.partition(",")[0]
+    _, port = split_endpoint(first_address)
+    operator = msgspec.structs.replace(stored_operator, address=host_port(host, port))
     async with Client(operator) as client:
-        await client.overview(NO_HOSTS)
-    if not dry_run:
-        credentials.save(config, operator)
-    text = f"{config} {'would use' if dry_run else 'uses'} the coordinator at {host}."
-    print_result(output, text, "dry-run" if dry_run else "connected", host="", coordinator=host)
+        await client.overview(NO_HOSTS)  # raises unless the coordinator is there and accepts these credentials
+    if dry_run:
+        print_result(output, f"{config} would use the coordinator at {host}.", "dry-run", host="", coordinator=host)
+        return
+    credentials.save(config, operator)
+    print_result(output, f"{config} uses the coordinator at {host}.", "connected", host="", coordinator=host)
 
 
 async def _verify(member: EnrolledHost, enrolment_address: str) -> None:

@@ -25,8 +25,9 @@ async def relocate(
     config: Path,
     arguments: RelocateArguments,
     timeout: float,
-    dry_run: bool,
     output: Output,
+    *,
+    dry_run: bool,
     ask: Callable[[str], None] | None,
 ) -> None:
     """Make the coordinator on this host reachable at its new address, and then run the operation."""
@@ -53,16 +54,20 @@ async def relocate(
         await leaderless.take_over(config, address)
     if not dry_run:
         await coordinator_setup.open_ports(address)
-    if not dry_run and enrolment.stored_spec() is None:  # on a host without an agent, nothing else updates the file
-        operator = credentials.read(config)
-        moved = host_port(address, split_endpoint(operator.address)[1])
-        credentials.save(config, msgspec.structs.replace(operator, address=moved))
-    await perform(
-        config, "relocate", msgspec.structs.replace(arguments, address=address), timeout, dry_run, output, ask
-    )
+        if enrolment.stored_spec() is None:  # on a host without an agent, nothing else updates the file
+            _save_coordinator_address(config, address)
+    arguments = msgspec.structs.replace(arguments, address=address)
+    await perform(config, "relocate", arguments, timeout, output, dry_run=dry_run, ask=ask)
+
+
+def _save_coordinator_address(config: Path, address: str) -> None:
+    operator = credentials.read(config)
+    _, port = split_endpoint(operator.address)
+    credentials.save(config, msgspec.structs.replace(operator, address=host_port(address, port)))
 
 
 async def _own_address(given: str, vip: str) -> str:
+    """Return this host's new address: `given`, else the old one if the host still has it, else one near `vip`."""
     if given:
         return await this_host.check_address(given)
     spec = enrolment.stored_spec()

@@ -22,14 +22,14 @@ async def clean(timeout: float) -> None:
     this_host.require_root("reset")
     disks.require_data("config", "state")
     await this_host.stop_service(AGENT)
-    if _owns_something():
+    if _has_resources_to_remove():
         _write_absent_spec()
         await this_host.start_service(AGENT)
         try:
             await within(timeout, _wait_until_clean())
         except TimeoutError as error:
             raise KubefortError(
-                f"timed out after {timeout:.0f}s: the agent has {_owned()} resource(s) left to remove",
+                f"timed out after {timeout:.0f}s: the agent has {_count_owned_resources()} resource(s) left to remove",
                 "check `journalctl -u kubefort-agent -n 50`, then re-run the command",
             ) from error
         await this_host.stop_service(AGENT)
@@ -37,15 +37,16 @@ async def clean(timeout: float) -> None:
     enrolment_state.clear_enrolment()
 
 
-def _owned() -> int:
+def _count_owned_resources() -> int:
+    """Return how many resources the agent's ledger lists as its own."""
     try:
         return len(document.decode(paths.LEDGER.read_bytes(), list[msgspec.Raw], str(paths.LEDGER)))
     except FileNotFoundError:
         return 0
 
 
-def _owns_something() -> bool:
-    return paths.SPEC.exists() and _owned() > 0
+def _has_resources_to_remove() -> bool:
+    return paths.SPEC.exists() and _count_owned_resources() > 0
 
 
 def _write_absent_spec() -> None:
@@ -58,6 +59,6 @@ def _write_absent_spec() -> None:
 
 async def _wait_until_clean() -> None:
     for pause in backoff(0.2, 2.0):
-        if not _owned():
+        if not _count_owned_resources():
             return
         await asyncio.sleep(pause)

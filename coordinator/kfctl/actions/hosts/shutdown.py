@@ -36,7 +36,7 @@ async def shut_down(config: Path, deadline_s: float, output: Output) -> None:
     """Shut the cluster down within `deadline_s` seconds from now. Raises KubefortError if that cannot be confirmed."""
     report = reporter(output)
     try:
-        state = await _Request(config, deadline_s, report).follow()
+        state = await _ShutdownRequest(config, deadline_s, report).follow()
         for warning in state.warnings:
             report.note(f"warning: {warning}")
         text = "The hosts are powering off. Power them on to start the cluster again."
@@ -45,68 +45,84 @@ async def shut_down(config: Path, deadline_s: float, output: Output) -> None:
         report.close()
 
 
-class _Request:
+class _ShutdownRequest:
     """One request, which is repeated with the time that is left until a coordinator has carried it out."""
 
     def __init__(self, config: Path, deadline_s: float, report: Reporter) -> None:
         self._config = config
         self._total_s = deadline_s
         self._report = report
-        self._began = self._heard = time.monotonic()
-        self._last: OperationState | None = None
+        self._began_at = time.monotonic()
+        self._last_answer_at = self._began_at
+        self._last_state: OperationState | None = None
         self._asked_replica = False
 
     async def follow(self) -> OperationState:
-        """Return the last state. Without any answer, give up early enough for the caller to stop its own host."""
-        reported = ""
+        """Send the request until the shutdown reaches its last phase, and return that state. Raises Unavailable."""
+        reported_reason = None
         try:
             while True:
                 try:
                     await self._attempt()
-                    why = "the coordinator closed the stream"
-                except (Unavailable, TimeoutError) as error:
-                    why = error.message if isinstance(error, Unavailable) else "no coordinator answers"
-                if self._last is not None and self._last.phases[-1].status != "pending":
-                    return self._last  # the coordinator stops in the last phase
-                if time.monotonic() - self._began >= self._total_s / (1 if self._last else 2):
-                    raise self._failure(why)
-                if why != reported:
-                    self._report.note(f"{(reported := why)}; retrying")
-                self._ask_replica()
+                    reason = "the coordinator closed the stream"
+                except Unavailable as error:
+                    reason = error.message
+                except TimeoutError:
+                    reason = "no coordinator answers"
+                if self._last_state is not None and self._last_state.phases[-1].status != "pending":
+                    return self._last_state  # the coordinator itself stops in the last phase
+                if self._is_out_of_time():
+                    raise self._failure(reason)
+                if reason != reported_reason:
+                    self._report.note(f"{reason}; retrying")
+                    reported_reason = reason
+                self._ask_replica_if_due()
                 await asyncio.sleep(RETRY_S)
         finally:
             if self._asked_replica:
                 files.remove(paths.SHUTDOWN_REQUEST)
 
+    def _is_out_of_time(self) -> bool:
+        # Without any answer, give up early enough for the caller to stop its own host.
+        limit_s = self._total_s / 2 if self._last_state is None else self._total_s
+        return time.monotonic() - self._began_at >= limit_s
+
     async def _attempt(self) -> None:
         """Send the request. Unlike `connect`, this renews no certificate, because that needs a leader and time."""
-        left_s = max(0.0, self._began + self._total_s - time.monotonic())
+        deadline = self._began_at + self._total_s
+        left_s = max(0.0, deadline - time.monotonic())
+        first_answer_s = min(ANSWER_S, self._total_s / 10)
         async with (
             Client(credentials.load(self._config)) as client,
-            asyncio.timeout(min(ANSWER_S, self._total_s / 10)) as limit,
+            asyncio.timeout(first_answer_s) as limit,
             contextlib.aclosing(client.shut_down(self._total_s, left_s)) as states,
         ):
             async for state in states:
-                limit.reschedule(self._began + self._total_s)
-                for warning in state.warnings if self._last is None and state.status == "running" else ():
-                    self._report.note(f"warning: {warning}")
-                self._last = state
-                self._heard = time.monotonic()
+                limit.reschedule(deadline)
+                is_first_state = self._last_state is None
+                if is_first_state and state.status == "running":
+                    for warning in state.warnings:
+                        self._report.note(f"warning: {warning}")
+                self._last_state = state
+                self._last_answer_at = time.monotonic()
                 self._report.state(state)
 
-    def _ask_replica(self) -> None:
-        """Have this host's coordinator serve without a leader, once an election has had its time."""
-        if leaderless.is_replica() and time.monotonic() - self._heard >= min(leaderless.ELECTION_S, self._total_s / 10):
-            if not self._asked_replica:
-                self._report.note("no coordinator is the leader; asking the one on this host to stop the cluster")
-            self._asked_replica = True
-            files.write(paths.SHUTDOWN_REQUEST, "", 0o600)
+    def _ask_replica_if_due(self) -> None:
+        """Ask this host's coordinator to serve without a leader, if none has answered for as long as an election."""
+        silent_s = time.monotonic() - self._last_answer_at
+        election_s = min(leaderless.ELECTION_S, self._total_s / 10)
+        if not leaderless.is_replica() or silent_s < election_s:
+            return
+        if not self._asked_replica:
+            self._report.note("no coordinator is the leader; asking the one on this host to stop the cluster")
+        self._asked_replica = True
+        files.write(paths.SHUTDOWN_REQUEST, "", 0o600)
 
-    def _failure(self, why: str) -> KubefortError:
-        if self._last is not None:
+    def _failure(self, reason: str) -> KubefortError:
+        if self._last_state is not None:
             hint = "check that the hosts are off: each one that has heard of the shutdown stops by the deadline"
-            return Unavailable(f"cannot follow the shutdown to its end: {why}", hint)
+            return Unavailable(f"cannot follow the shutdown to its end: {reason}", hint)
         hint = (
             "run the command as root on a control-plane host, or run `systemctl poweroff` on each host, workers first"
         )
-        return Unavailable(f"cannot shut the cluster down: {why}", hint)
+        return Unavailable(f"cannot shut the cluster down: {reason}", hint)

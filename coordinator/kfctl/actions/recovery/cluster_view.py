@@ -1,6 +1,6 @@
 """The cluster as its hosts describe it while no coordinator can be used. `doctor`, `status` and `restore` share it.
 
-A host that says nothing is never taken to agree: it may lead, or know of a restore that the others have missed.
+Nothing is assumed about a host that does not answer: it may lead, or know of a restore that the others have missed.
 """
 
 from __future__ import annotations
@@ -36,8 +36,14 @@ class ClusterView:
 
     @property
     def up(self) -> list[str]:
-        """The hosts that run. A new host may be on another network, whose machines can have the same addresses."""
-        return [name for name, each in self.answers.items() if each.verified or (each.reachable and self.is_member)]
+        """The hosts that run.
+
+        A host that is not a member may be on another network, where unrelated machines have the same addresses.
+        It therefore counts only the hosts that show a certificate of the cluster.
+        """
+        return [
+            name for name, answer in self.answers.items() if answer.verified or (answer.reachable and self.is_member)
+        ]
 
     @property
     def down(self) -> list[str]:
@@ -52,7 +58,7 @@ class ClusterView:
     @property
     def copies(self) -> dict[str, ReplicaStatus]:
         """What each host has said about its copy of the coordinator state."""
-        return {name: each.replica for name, each in self.answers.items() if each.replica}
+        return {name: answer.replica for name, answer in self.answers.items() if answer.replica}
 
     @property
     def silent(self) -> list[str]:
@@ -62,52 +68,80 @@ class ClusterView:
     @property
     def with_leader(self) -> list[str]:
         """The hosts whose coordinator serves, follows a leader, or is about to take over."""
-        led = [name for name, each in self.copies.items() if each.sees_leader]
-        led += [name for name, each in self.copies.items() if each.taking_over and name != self.host]
-        return [name for name, each in self.answers.items() if each.serving or name in led]
+        hosts = []
+        for name, answer in self.answers.items():
+            replica = answer.replica
+            sees_leader = replica is not None and replica.sees_leader
+            is_other_taking_over = replica is not None and replica.taking_over and name != self.host
+            if answer.serving or sees_leader or is_other_taking_over:
+                hosts.append(name)
+        return hosts
 
     @property
     def rejecting(self) -> list[str]:
-        """The hosts that do not know this one as the control-plane host that it takes itself for."""
-        return [name for name, each in self.answers.items() if each.rejects and self.host in self.answers]
+        """The hosts that do not accept this one as a control-plane host, although it considers itself one."""
+        is_control_plane = self.host in self.answers
+        if not is_control_plane:
+            return []
+        return [name for name, answer in self.answers.items() if answer.rejects]
 
     @property
-    def newest(self) -> str:
-        """The host that has begun to take over, or else has the newest known copy, preferably this one; or ""."""
-        ranks = {name: (each.taking_over, each.position, name == self.host) for name, each in self.copies.items()}
-        return max(ranks, key=ranks.__getitem__, default="")
+    def newest(self) -> str | None:
+        """The host with the best copy of the coordinator state, or None if no copy is known.
+
+        A host that has begun to take over comes first, then the newest copy, and among equal copies this host's.
+        """
+        copies = self.copies
+        return max(
+            copies, key=lambda name: (copies[name].taking_over, copies[name].position, name == self.host), default=None
+        )
 
     @property
     def keep_off(self) -> list[str]:
         """The hosts that are down, and that are known to be revoked, removed or left out of a restore."""
-        if any(each.taking_over for each in self.copies.values()):
+        if any(copy.taking_over for copy in self.copies.values()):
             return self.down
-        newest = self.copies.get(self.newest)
-        return [name for name in self.down if newest and (name in newest.keep_off or name not in newest.control_planes)]
+        if self.newest is None:
+            return []
+        newest_copy = self.copies[self.newest]
+        return [name for name in self.down if name in newest_copy.keep_off or name not in newest_copy.control_planes]
 
 
-async def gather(own: Own, more: Mapping[str, str] | None = None, cas: str = "", is_member: bool = True) -> ClusterView:
-    """Ask this host's control-plane hosts and `more` (name → address) at once, and then any that only they know.
+async def gather(
+    local: Own, extra_hosts: Mapping[str, str] | None = None, extra_cas: str = "", *, is_member: bool = True
+) -> ClusterView:
+    """Ask the control-plane hosts that this host knows and `extra_hosts` (name → address), then any that they know.
 
-    `cas` has further CA certificates (PEM) of the cluster. Takes about 6 seconds for each round if hosts are silent.
+    `extra_cas` has further CA certificates (PEM) of the cluster. Each round takes about 6 seconds if hosts are silent.
     """
-    stored = own.stored
-    answers = dict[str, AddressResponse]()
-    cas = "\n".join((cas, own.ca, stored.cas if stored else ""))
+    stored = local.stored
+    has_replica = local.state == "replica"
+    cas = "\n".join((extra_cas, local.ca or "", stored.cas if stored else ""))
 
-    async def ask(name: str, address: str) -> None:
+    async def ask(name: str, address: str) -> AddressResponse:
         answer = await probes.ask(address, cas)
-        if name == own.host and is_member:  # also if it has lost its address, or its coordinator has stopped
-            answer = replace(answer, reachable=True, replica=answer.replica or (stored.replica if stored else None))
-        answers[name] = answer
+        if name == local.host and is_member:
+            # This host is up and knows its copy, even if it has lost its address or its coordinator has stopped.
+            stored_copy = stored.replica if stored else None
+            answer = replace(answer, reachable=True, replica=answer.replica or stored_copy)
+        return answer
 
-    async def etcd() -> tuple[EtcdMember, ...] | None:
-        return await probes.etcd_members() if own.state == "replica" else None
+    async def ask_all(hosts: Mapping[str, str]) -> dict[str, AddressResponse]:
+        answers = await asyncio.gather(*(ask(name, address) for name, address in hosts.items()))
+        return dict(zip(hosts, answers, strict=True))
 
-    hosts = {**(more or {}), **(stored.replica.control_planes if stored else {})}
-    hosts |= {plane.name: plane.address for plane in own.spec.control_planes()} if own.spec else {}
-    members, _ = await asyncio.gather(etcd(), asyncio.gather(*(ask(*each) for each in hosts.items())))
-    view = ClusterView(own.host, answers, is_member, own.state == "replica", members)
-    known = view.copies[view.newest].control_planes if view.newest else {}
-    await asyncio.gather(*(ask(name, address) for name, address in known.items() if name not in hosts))
-    return replace(view, answers={name: answers[name] for name in {**hosts, **known}})
+    async def ask_etcd() -> tuple[EtcdMember, ...] | None:
+        return await probes.etcd_members() if has_replica else None
+
+    hosts = dict(extra_hosts or {})
+    if stored is not None:
+        hosts.update(stored.replica.control_planes)
+    if local.spec is not None:
+        hosts.update({host.name: host.address for host in local.spec.control_planes()})
+    etcd_members, answers = await asyncio.gather(ask_etcd(), ask_all(hosts))
+    view = ClusterView(local.host, answers, is_member=is_member, has_replica=has_replica, etcd=etcd_members)
+    if view.newest is None:
+        return view
+    newest_copy = view.copies[view.newest]
+    unasked_hosts = {name: address for name, address in newest_copy.control_planes.items() if name not in hosts}
+    return replace(view, answers=answers | await ask_all(unasked_hosts))

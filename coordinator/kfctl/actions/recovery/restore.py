@@ -1,4 +1,4 @@
-"""`kfctl restore`: look, decide, ask and act, until nothing is left to restore.
+"""`kfctl restore`: gather facts, decide on a step, ask, and take that step, until nothing is left to restore.
 
 Each step follows from the facts alone, so a second run continues where an interrupted one stopped.
 """
@@ -30,14 +30,14 @@ from kfctl.actions.recovery import backup, leaderless, restore_cluster, restore_
 from kfctl.actions.recovery.cluster_view import ClusterView
 from kfctl.actions.recovery.restore_cluster import RestoreOptions
 from kfctl.actions.recovery.restore_decision import (
-    Facts,
+    FactsFromCoordinator,
+    FactsFromHosts,
     RestoreChoices,
+    RestoreFacts,
     RestoreRefusal,
     RestoreStep,
-    Served,
-    Unserved,
     decide,
-    found,
+    describe,
     listed,
 )
 from kfctl.actions.upgrades import bundles
@@ -62,72 +62,93 @@ class RestoreCommand:
     output: Output
     yes: bool
     dry_run: bool
-    _done: list[RestoreStep] = field(default_factory=list)
+    _done_steps: list[RestoreStep] = field(default_factory=list)
     _is_claimed: bool = False
-    _only_reads: bool = False
+    _can_only_read: bool = False
     _cleanup: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
 
     def run(self) -> None:
         """Take every step that is needed. Raises Refused if the operator must act or decide first."""
         with self._cleanup:
             while True:
-                facts = asyncio.run(self._look())
-                step = decide(facts, self.request, [each.action for each in self._done])
+                facts = asyncio.run(self._gather_facts())
+                step = decide(facts, self.request, [done.action for done in self._done_steps])
                 if isinstance(step, RestoreRefusal):
-                    click.echo(_section("Found:", list(found(facts))), err=True)
+                    click.echo(_section("Found:", describe(facts)), err=True)
                     raise Refused(step.message, step.hint)
                 if step is None:
-                    return self._conclude(facts)
-                if step in self._done:
+                    self._print_result(facts)
+                    return
+                if step in self._done_steps:
                     raise KubefortError(f"this step had no effect: {step.title}", "run `kfctl doctor`")
                 if step.action == "cluster":
-                    if self._restore_cluster(facts, step):
-                        return None
+                    is_command_finished = self._restore_cluster(facts, step)
+                    if is_command_finished:
+                        return
                     continue
-                asyncio.run(self._take(facts, step))
+                asyncio.run(self._take_step(facts, step))
                 if self.dry_run:
                     text = "Dry run. Nothing was changed. Any further steps depend on the result of this one."
-                    return reporter(self.output).result(text, status="dry-run", actions=[step.action])
-                self._done.append(step)
+                    reporter(self.output).result(text, status="dry-run", actions=[step.action])
+                    return
+                self._done_steps.append(step)
 
     @functools.cached_property
     def _secret(self) -> str:
         return backup.secret_to_decrypt(self.options.identity)
 
-    async def _look(self) -> Facts:
+    async def _gather_facts(self) -> RestoreFacts:
+        """Return the facts from the coordinator or, if none answers before the first step, from the hosts."""
         config = self.options.operator_config
-        if self._done:  # a coordinator that is switching its store must not be taken for lost
+        if self._done_steps:
+            # Wait, because a coordinator that is switching its store must not be taken for lost.
             await leaderless.has_leader(config, leaderless.RECONNECT_S)
         elif restore_cluster.is_unfinished():
             self._claim_this_host()
-            return Unserved(ClusterView(this_host.hostname()), "it may not have started yet", "restoring")
+            return FactsFromHosts(ClusterView(this_host.hostname()), "it may not have started yet", state="restoring")
         try:
-            is_replica = leaderless.is_replica()
-            if is_replica and not self._done:
-                await leaderless.has_leader(config)
-            async with connect(config, wait_s=1.0 if is_replica else None) as client:
-                overview = await client.overview(NO_HOSTS)
+            overview = await self._fetch_overview()
         except KubefortError as error:
-            if self._done:
+            if self._done_steps:
                 raise
-            try:
-                self._claim_this_host()
-            except Refused as refusal:
-                raise Unavailable(f"{error.message}; {refusal.message}", refusal.hint) from error
-            return await restore_facts.from_hosts(error.message, self.options, self.request.lost, lambda: self._secret)
-        if overview.operators_unconfirmed and overview.redacted and os.access(paths.DATABASE, os.W_OK):
-            # The key in kfctl.json is from before the restore, so it can only read.
-            if self.dry_run:
-                self._only_reads = True
-            elif config == paths.OPERATOR_CONFIG:
-                await coordinator_setup.coordinator((await probes.stored_state()).address, config)
-            else:  # it may be someone else's
-                hint = f"run `kfctl --kfctl-config {paths.OPERATOR_CONFIG} restore`, which gives root a new key"
-                raise Refused(f"the key in {config} can only read until the restore is confirmed", hint)
+            return await self._ask_hosts(error)
+        # A key from before a restore can only read. Root on the coordinator's host can get a new one.
+        has_key_from_before_restore = overview.operators_unconfirmed and overview.redacted
+        if has_key_from_before_restore and os.access(paths.DATABASE, os.W_OK):
+            await self._renew_root_key()
         async with connect(config) as client:
             return await restore_facts.from_coordinator(client)
 
+    async def _fetch_overview(self) -> Overview:
+        config = self.options.operator_config
+        is_replica = leaderless.is_replica()
+        if is_replica and not self._done_steps:
+            await leaderless.has_leader(config)  # only to wait for an election that may be running
+        async with connect(config, wait_s=1.0 if is_replica else None) as client:
+            return await client.overview(NO_HOSTS)
+
+    async def _ask_hosts(self, coordinator_error: KubefortError) -> FactsFromHosts:
+        try:
+            self._claim_this_host()
+        except Refused as refusal:
+            raise Unavailable(f"{coordinator_error.message}; {refusal.message}", refusal.hint) from coordinator_error
+        return await restore_facts.from_hosts(
+            coordinator_error.message, self.options, self.request.lost, lambda: self._secret
+        )
+
+    async def _renew_root_key(self) -> None:
+        config = self.options.operator_config
+        if self.dry_run:
+            self._can_only_read = True
+        elif config == paths.OPERATOR_CONFIG:
+            stored = await probes.stored_state()
+            await coordinator_setup.coordinator(stored.address, config)
+        else:  # another file may belong to another operator
+            hint = f"run `kfctl --kfctl-config {paths.OPERATOR_CONFIG} restore`, which gives root a new key"
+            raise Refused(f"the key in {config} can only read until the restore is confirmed", hint)
+
     def _claim_this_host(self) -> None:
+        """Prepare for changes to this host, once: require root, take the lock, and complete the options."""
         if self._is_claimed:
             return
         this_host.require_root("restore")
@@ -140,95 +161,113 @@ class RestoreCommand:
             self.options = replace(self.options, downloads=str(downloads))
         self._is_claimed = True
 
-    def _restore_cluster(self, facts: Facts, step: RestoreStep) -> bool:
-        """Return False if an earlier run's restore had already ended, so that anything may have happened since."""
-        if isinstance(facts, Unserved) and facts.unverified:  # the checks already use its settings and trusted keys
-            self._agree(facts, step)
+    def _restore_cluster(self, facts: RestoreFacts, step: RestoreStep) -> bool:
+        """Restore the whole cluster on this host, and return whether the command is finished.
+
+        It is not if an earlier run's restore had already ended, because anything may have happened since.
+        """
+        if isinstance(facts, FactsFromHosts) and facts.unverified:
+            # Ask now, because the checks already use the settings and trusted keys of a backup that may be forged.
+            self._announce_and_ask(facts, step)
         else:
-            self._announce(facts, step)  # what it loses is known only when the backup has been verified
+            # `begin` asks, once it has verified the backup and knows what the restore loses.
+            self._announce(facts, step)
         with contextlib.closing(reporter(self.output)) as report:
             plan = restore_cluster.begin(
                 self.options, self.sources, lambda: self._secret, report, yes=self.yes, dry_run=self.dry_run
             )
-            return plan is None or asyncio.run(restore_cluster.finish(plan, self.options, self.timeout, report))
+            if plan is None:  # a dry run
+                return True
+            return asyncio.run(restore_cluster.finish(plan, self.options, self.timeout, report))
 
-    async def _take(self, facts: Facts, step: RestoreStep) -> None:
-        if isinstance(facts, Served):
-            async with connect(self.options.operator_config) as client:
-                return await self._operate(client, facts, step)
+    async def _take_step(self, facts: RestoreFacts, step: RestoreStep) -> None:
+        config = self.options.operator_config
+        if isinstance(facts, FactsFromCoordinator):
+            async with connect(config) as client:
+                await self._run_operation(client, facts, step)
+            return
         bundles.require_for_this_host(self.options.bundles)
-        address = (
-            await restore_cluster.own_address(self.options, facts.addresses) if step.action == "coordinator" else ""
-        )
-        if not self._agree(facts, step):
-            return None
+        new_address = None
+        if step.action == "coordinator":
+            new_address = await restore_cluster.own_address(self.options, facts.addresses)
+        if not self._announce_and_ask(facts, step):
+            return
         if step.action == "take-over":
-            await leaderless.take_over(self.options.operator_config)
-        else:
-            await self._start_coordinator(address)
+            await leaderless.take_over(config)
+        elif new_address:
+            await self._restore_coordinator(new_address)
+            await self._start_coordinator(new_address)
+        else:  # an earlier run has restored the coordinator
+            stored = await probes.stored_state()
+            await self._start_coordinator(stored.address)
         click.echo("Waiting for the coordinator, and for the agents to connect.", err=True)
-        await leaderless.wait_for(self.options.operator_config, self._agents_are_back, AGENTS_S)
-        return None
+        await leaderless.wait_for(config, self._agents_are_back, AGENTS_S)
+
+    async def _restore_coordinator(self, address: str) -> None:
+        arguments = ("restore", self.options.source, "--address", address, *self.options.trust_flags)
+        await coordinator_setup.call("cannot restore the coordinator", *arguments, stdin=f"{self._secret}\n")
 
     async def _start_coordinator(self, address: str) -> None:
-        """Restore the coordinator at `address`, and start it. Without one, start what an earlier run has restored."""
-        if address:
-            arguments = ("restore", self.options.source, "--address", address, *self.options.trust_flags)
-            await coordinator_setup.call("cannot restore the coordinator", *arguments, stdin=f"{self._secret}\n")
-        address = address or (await probes.stored_state()).address
         await coordinator_setup.coordinator(address, self.options.operator_config, moved=True)
         await coordinator_setup.open_ports(address)
         async with connect(self.options.operator_config) as client:
             await self._add_bundles(client)
 
     async def _add_bundles(self, client: Client) -> None:
-        known = {bundle.kubernetes_version for bundle in await client.bundles()}
+        stored_versions = {bundle.kubernetes_version for bundle in await client.bundles()}
         for directory in self.options.bundles:
-            if read_manifest(directory).kubernetes_version not in known:
+            if read_manifest(directory).kubernetes_version not in stored_versions:
                 await bundles.add(client, directory)
 
     def _agents_are_back(self, disconnected: Overview) -> bool:
-        return all(
-            host.name in self.request.lost
-            or host.identity != "valid"
-            or (host.unreachable and host.role != CONTROL_PLANE)
-            for host in disconnected.hosts
-        )
+        """Return whether none of the disconnected hosts is worth waiting for."""
+        for host in disconnected.hosts:
+            is_unreachable_worker = host.unreachable and host.role != CONTROL_PLANE
+            if host.name not in self.request.lost and host.identity == "valid" and not is_unreachable_worker:
+                return False
+        return True
 
-    async def _operate(self, client: Client, facts: Served, step: RestoreStep) -> None:
+    async def _run_operation(self, client: Client, facts: FactsFromCoordinator, step: RestoreStep) -> None:
         """Preview an operation, ask, and then start or resume it and follow it."""
-        earlier = facts.unfinished
-        if step.action == "resume" and earlier:
-            if self._agree(facts, step, [phase.title for phase in earlier.phases if phase.status != "done"]):
-                await follow_queue(client, (await client.resume(earlier.id)).id, self.timeout, self.output)
+        unfinished = facts.unfinished
+        if step.action == "resume" and unfinished:
+            remaining_phases = [phase.title for phase in unfinished.phases if phase.status != "done"]
+            if self._announce_and_ask(facts, step, remaining_phases):
+                resumed = await client.resume(unfinished.id)
+                await follow_queue(client, resumed.id, self.timeout, self.output)
             return
-        kind, arguments = self._operation(facts, step)
-        phases = list[str]()
-        warnings = list[str]()
-        is_running = step.action == "restore-etcd" and earlier and earlier.status == "running"
-        if not is_running and not self._only_reads:  # the coordinator refuses a dry run in both cases
+        kind, arguments = self._operation_request(facts, step)
+        phases: list[str] = []
+        warnings: list[str] = []
+        is_already_running = step.action == "restore-etcd" and unfinished and unfinished.status == "running"
+        if not is_already_running and not self._can_only_read:  # the coordinator refuses a dry run in both cases
             preview = await client.start(kind, arguments, dry_run=True)
             phases = [phase.title for phase in preview.phases]
             warnings = [*preview.warnings, *(loss.message for loss in preview.losses)]
         if step.action == "confirm" and not self.options.bundles and not await client.bundles():
             warnings.append("the coordinator has no bundle; add --bundle DIR, or run `kfctl bundle add DIR` later")
-        if not self._agree(facts, step, phases, warnings):
+        if not self._announce_and_ask(facts, step, phases, warnings):
             return
         await self._add_bundles(client)
-        if id := (await client.start(kind, arguments)).id:
-            await follow_queue(client, id, self.timeout, self.output)
+        operation = await client.start(kind, arguments)
+        if operation.id:  # without an ID, there was nothing to change
+            await follow_queue(client, operation.id, self.timeout, self.output)
 
-    def _operation(self, facts: Served, step: RestoreStep) -> tuple[str, Document]:
+    def _operation_request(self, facts: FactsFromCoordinator, step: RestoreStep) -> tuple[str, Document]:
+        """Return the kind and the arguments of the operation for a step."""
         if step.action == "confirm":
             return "confirm-restore", ConfirmRestoreArguments()
+        host = step.host or ""
         if step.action == "sync":
-            return "force-sync", ForceSyncArguments(step.host)
-        # With the hosts named, the coordinator refuses to go on without one that fails after this look.
+            return "force-sync", ForceSyncArguments(host)
+        # With the hosts named, the coordinator refuses to go on without one that fails after the facts were gathered.
         # A diverged worker gets no new spec, so the restore would wait for it forever.
         hosts = tuple(name for name in facts.connected if name not in facts.diverged)
-        return "etcd-restore", RestoreArguments(step.host, hosts, self.request.snapshot, self.request.discard)
+        return "etcd-restore", RestoreArguments(host, hosts, self.request.snapshot or "", self.request.discard)
 
-    def _agree(self, facts: Facts, step: RestoreStep, phases: Sequence[str] = (), warnings: Sequence[str] = ()) -> bool:
+    def _announce_and_ask(
+        self, facts: RestoreFacts, step: RestoreStep, phases: Sequence[str] = (), warnings: Sequence[str] = ()
+    ) -> bool:
         """Say what was found and what follows. Return False in a dry run. Raises Refused if the operator declines."""
         self._announce(facts, step, phases, warnings)
         if not self.yes and not self.dry_run:
@@ -236,38 +275,51 @@ class RestoreCommand:
         return not self.dry_run
 
     def _announce(
-        self, facts: Facts, step: RestoreStep, phases: Sequence[str] = (), warnings: Sequence[str] = ()
+        self, facts: RestoreFacts, step: RestoreStep, phases: Sequence[str] = (), warnings: Sequence[str] = ()
     ) -> None:
-        seen = list(found(facts))
-        loses = [*step.loses, *warnings]
-        loses += [facts.unverified] if isinstance(facts, Unserved) and facts.unverified else []
+        """Print the facts, the next step and its warnings. The text lists the phases only in a dry run."""
+        found_lines = describe(facts)
+        all_warnings = [*step.loses, *warnings]
+        if isinstance(facts, FactsFromHosts) and facts.unverified:
+            all_warnings.append(facts.unverified)
         if self.output == "json":
-            values = {"found": seen, "action": step.action, "title": step.title, "steps": phases, "warnings": loses}
-            click.echo(json.dumps({"type": "plan", **values}))
-        if self.output == "text" or not (self.yes or self.dry_run):  # the prompt needs its context
-            parts = [_section("Found:", seen), _section(f"Next: {step.title}.", phases if self.dry_run else ())]
-            click.echo(
-                "\n".join((*parts, *(_section(f"Warning: {lose}.", ()) for lose in loses))), err=self.output != "text"
-            )
+            plan = {
+                "type": "plan",
+                "found": found_lines,
+                "action": step.action,
+                "title": step.title,
+                "steps": phases,
+                "warnings": all_warnings,
+            }
+            click.echo(json.dumps(plan))
+            if self.yes or self.dry_run:
+                return
+        # With JSON output, the text is only the context of the prompt, and goes to standard error.
+        sections = [_section("Found:", found_lines), _section(f"Next: {step.title}.", phases if self.dry_run else ())]
+        sections += [printable_lines(f"Warning: {warning}.") for warning in all_warnings]
+        click.echo("\n".join(sections), err=self.output == "json")
 
-    def _conclude(self, facts: Facts) -> None:
-        assert isinstance(facts, Served)
-        seen = list(found(facts))
-        actions = [each.action for each in self._done]
+    def _print_result(self, facts: RestoreFacts) -> None:
+        assert isinstance(facts, FactsFromCoordinator)
+        found_lines = describe(facts)
+        actions = [step.action for step in self._done_steps]
         if actions:
-            text = "The restore is complete."
+            summary = "The restore is complete."
         elif facts.silent or facts.with_data("lost", "disk-missing"):
-            text = "Nothing needs a restore, and nothing was changed."
+            summary = "Nothing needs a restore, and nothing was changed."
         else:
-            text = "Nothing is lost, and nothing was changed."
+            summary = "Nothing is lost, and nothing was changed."
         if not actions and self.request.backup:
-            text += " The backup was not used."
-        steps = list(_next_steps(facts, self.request, has_changed=bool(actions)))
-        text = "\n".join((_section("Found:", seen), _section(f"{text} Next:" if steps else text, steps)))
-        reporter(self.output).result(text, status="restored" if actions else "unchanged", actions=actions, found=seen)
+            summary += " The backup was not used."
+        next_steps = list(_next_steps(facts, self.request, has_changed=bool(actions)))
+        if next_steps:
+            summary += " Next:"
+        text = "\n".join((_section("Found:", found_lines), _section(summary, next_steps)))
+        status = "restored" if actions else "unchanged"
+        reporter(self.output).result(text, status=status, actions=actions, found=found_lines)
 
 
-def _next_steps(facts: Served, request: RestoreChoices, *, has_changed: bool) -> Iterator[str]:
+def _next_steps(facts: FactsFromCoordinator, request: RestoreChoices, *, has_changed: bool) -> Iterator[str]:
     if facts.operators_unconfirmed:
         yield "to give the restored operators and hosts their access again, run `kfctl restore` without a backup"
     if facts.diverged:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import itertools
 import os
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
@@ -62,23 +63,25 @@ class RestoreOptions:
 
 def is_unfinished() -> bool:
     """Return whether an earlier run has changed this host and has not finished. Only root can tell."""
-    plan = _earlier()
+    plan = _read_earlier_plan()
     return plan is not None and not plan.finished and not coordinator_setup.is_replica()
 
 
 def begin(
     options: RestoreOptions, sources: Sources, secret: Callable[[], str], report: Reporter, *, yes: bool, dry_run: bool
 ) -> RestorePlan | None:
-    """Check, ask and put the state in place, unless an earlier run has. Return the plan to finish; None in a dry run.
+    """Run the checks, ask, and put the restored state in place, unless an earlier run has done so.
 
-    Call this outside the event loop, as for a download.
+    Return the plan to pass to `finish`, or None in a dry run. Call this outside the event loop: it may download.
     """
     disks.require_data()
-    if (plan := _earlier()) is not None:
-        _require_same(plan, options)
+    earlier_plan = _read_earlier_plan()
+    if earlier_plan is not None:
+        _require_same_request(earlier_plan, options)
         if dry_run:
             report.result("Dry run. The unfinished restore on this host would continue.", status="dry-run")
-        return None if dry_run else plan
+            return None
+        return earlier_plan
     with workspace() as work:
         plan = _prepare(options, sources, secret(), work, report, dry_run=dry_run)
         if dry_run:
@@ -91,17 +94,26 @@ def begin(
     return plan
 
 
-def _earlier() -> RestorePlan | None:
+def _read_earlier_plan() -> RestorePlan | None:
+    """Return the plan of an earlier restore on this host, or None if the coordinator state is not from one."""
     file = paths.COORDINATOR / PLAN
     has_state = os.path.exists(paths.DATABASE) or os.path.exists(paths.REPLICA)
-    return document.decode(file.read_bytes(), RestorePlan, PLAN) if has_state and os.path.exists(file) else None
+    if not has_state or not os.path.exists(file):
+        return None
+    return document.decode(file.read_bytes(), RestorePlan, PLAN)
 
 
-def _require_same(plan: RestorePlan, options: RestoreOptions) -> None:
-    was = plan.request
-    given = (options.source, options.address, options.vip, options.endpoint, options.service_addresses)
-    earlier = (was.source, was.facts.address, was.vip, was.endpoint, was.service_addresses)
-    if any(new != old for new, old in zip(given, earlier, strict=True) if new):
+def _require_same_request(plan: RestorePlan, options: RestoreOptions) -> None:
+    """Raise Refused if an argument differs from that of the unfinished restore. Arguments may be omitted."""
+    earlier = plan.request
+    pairs = (
+        (options.source, earlier.source),
+        (options.address, earlier.facts.address),
+        (options.vip, earlier.vip),
+        (options.endpoint, earlier.endpoint),
+        (options.service_addresses, earlier.service_addresses),
+    )
+    if any(new and new != old for new, old in pairs):
         raise Refused(
             "this host has an unfinished restore with another backup or other addresses",
             f"to continue it, run `kfctl restore` without arguments; to start over, {CLEAN}",
@@ -126,35 +138,39 @@ def _prepare(
 ) -> RestorePlan:
     """Fill `work` and run all checks. A dry run downloads no bundle, and so skips the checks that need one."""
     bundles.require_for_this_host(options.bundles)
-    request = asyncio.run(_request(options))
+    request = asyncio.run(_build_request(options))
     report.note(f"verifying {options.source}")
-    plan = asyncio.run(_call(work, request, secret))
-    vip = plan.spec.cluster.vip  # only the backup tells on which of this host's networks the cluster is
-    nearer = asyncio.run(_request(options, (*plan.lost, vip.address if vip else "")))
-    if nearer.facts.address != request.facts.address:
+    plan = asyncio.run(_prepare_state(work, request, secret))
+    # Only the backup tells on which of this host's networks the cluster is. Start again if that is another one.
+    vip = plan.spec.cluster.vip
+    cluster_addresses = (*plan.lost, vip.address if vip else "")
+    corrected_request = asyncio.run(_build_request(options, near=cluster_addresses))
+    if corrected_request.facts.address != request.facts.address:
+        request = corrected_request
         staging.discard(work)
-        plan = asyncio.run(_call(work, request := nearer, secret))
+        plan = asyncio.run(_prepare_state(work, request, secret))
+
     if plan.missing_bundles and options.bundles:
         version = plan.missing_bundles[0]
         raise Refused(
             f"the cluster needs the bundle for Kubernetes {version}, and --bundle names another version",
             f"pass that bundle with --bundle, or omit --bundle to download it; see `kfctl bundle create {version}`",
         )
-    asyncio.run(_check(plan))
+    asyncio.run(_run_checks(plan))
     if not plan.missing_bundles:
         return plan
     bundles.require_download_allowed(replace(plan.spec.cluster, trusted_keys=plan.trusted_keys))
     if dry_run:
         return plan
+    # Download the missing bundles, and then prepare and check everything again with them.
     bundles.use_proxy(plan.spec.cluster.proxy, work)
     for version in plan.missing_bundles:
-        found = bundles.download(
-            replace(plan.spec.cluster, kubernetes_version=version), sources, report, keep=request.bundles
-        )
-        request = replace(request, bundles=(*request.bundles, str(found)))
+        cluster = replace(plan.spec.cluster, kubernetes_version=version)
+        directory = bundles.download(cluster, sources, report, keep=request.bundles)
+        request = replace(request, bundles=(*request.bundles, str(directory)))
     staging.discard(work)
-    plan = asyncio.run(_call(work, request, secret))
-    asyncio.run(_check(plan))
+    plan = asyncio.run(_prepare_state(work, request, secret))
+    asyncio.run(_run_checks(plan))
     return plan
 
 
@@ -166,7 +182,7 @@ async def own_address(options: RestoreOptions, near: Iterable[str] = ()) -> str:
     return await this_host.advertise_address(near=(options.vip, spec.node.address if spec else "", *near))
 
 
-async def _request(options: RestoreOptions, near: Iterable[str] = ()) -> RestoreRequest:
+async def _build_request(options: RestoreOptions, near: Iterable[str] = ()) -> RestoreRequest:
     return RestoreRequest(
         source=options.source,
         facts=await this_host.facts(await own_address(options, near)),
@@ -182,33 +198,37 @@ async def _request(options: RestoreOptions, near: Iterable[str] = ()) -> Restore
     )
 
 
-async def _call(work: Path, request: RestoreRequest, secret: str) -> RestorePlan:
+async def _prepare_state(work: Path, request: RestoreRequest, secret: str) -> RestorePlan:
+    """Have `kubefort-coordinator` verify the backup and write the restored state to `work`."""
+    arguments = ("--state-dir", str(work), "--log-level", "error", "prepare-restore")
+    stdin = f"{secret}\n{document.encode(request).decode()}\n"
     answer = await coordinator_setup.call(
-        "cannot restore the cluster",
-        *("--state-dir", str(work), "--log-level", "error", "prepare-restore"),
-        stdin=f"{secret}\n{document.encode(request).decode()}\n",
-        timeout=backup.TIMEOUT_S,
+        "cannot restore the cluster", *arguments, stdin=stdin, timeout=backup.TIMEOUT_S
     )
     return document.decode(answer, RestorePlan, "the output of `kubefort-coordinator prepare-restore`")
 
 
-async def _check(plan: RestorePlan) -> None:
+async def _run_checks(plan: RestorePlan) -> None:
     """Raise Refused if a preflight check fails, the old control plane still runs, or an external etcd does not."""
-    await check_host(plan.spec, _old_control_plane(plan), _external_etcd(plan.spec.cluster))
+    await check_host(plan.spec, _check_old_control_plane(plan), _check_external_etcd(plan.spec.cluster))
 
 
-async def _old_control_plane(plan: RestorePlan) -> list[Check]:
+async def _check_old_control_plane(plan: RestorePlan) -> list[Check]:
     facts = plan.request.facts
-    own = set(map(canonical, (facts.address, *facts.addresses)))
-    targets = ((each, port) for each in plan.lost if canonical(each) not in own for port in probes.PORTS)
-    found = await probes.listening(targets, probes.trusting(plan.cas))
-    message = f"the old control plane still responds at {', '.join(found)}; a restore would create a second cluster"
+    own_addresses = {canonical(address) for address in (facts.address, *facts.addresses)}
+    old_addresses = [address for address in plan.lost if canonical(address) not in own_addresses]
+    responding = await probes.listening(itertools.product(old_addresses, probes.PORTS), probes.trusting(plan.cas))
+    if not responding:
+        return []
+    message = (
+        f"the old control plane still responds at {', '.join(responding)}; a restore would create a second cluster"
+    )
     hint = "power those hosts off, or run `kfctl restore` on one of them, which keeps their data"
-    return [Check("OldControlPlane", "error", message, hint)] if found else []
+    return [Check("OldControlPlane", "error", message, hint)]
 
 
-async def _external_etcd(cluster: Cluster) -> list[Check]:
-    urls = [urlsplit(each) for each in cluster.external_etcd]
+async def _check_external_etcd(cluster: Cluster) -> list[Check]:
+    urls = [urlsplit(endpoint) for endpoint in cluster.external_etcd]
     if not urls or await probes.listening((url.hostname or "", url.port or 443) for url in urls):
         return []
     message = f"the external etcd does not respond at {', '.join(cluster.external_etcd)}"
@@ -218,11 +238,13 @@ async def _external_etcd(cluster: Cluster) -> list[Check]:
 def _print_dry_run(plan: RestorePlan, report: Reporter) -> None:
     steps = [f"Download Kubernetes {bundle}, and run the remaining checks" for bundle in plan.missing_bundles]
     steps += [f"Set up the coordinator on {plan.request.facts.hostname}", *plan.steps]
-    lines = ("\n  ".join(("Dry run. These steps would run:", *steps)), "\n  ".join(("Note that:", *plan.consequences)))
-    report.result("\n".join(lines), status="dry-run", steps=steps, warnings=plan.consequences)
+    steps_section = "\n  ".join(("Dry run. These steps would run:", *steps))
+    notes_section = "\n  ".join(("Note that:", *plan.consequences))
+    report.result(f"{steps_section}\n{notes_section}", status="dry-run", steps=steps, warnings=plan.consequences)
 
 
 def _commit(work: Path, plan: RestorePlan) -> None:
+    """Make `work`, with the plan in it, the coordinator's directory."""
     files.write(work / PLAN, document.encode(plan), 0o600)
     try:
         if paths.COORDINATOR.is_dir() and any(paths.COORDINATOR.iterdir()):  # it has no state, but may have keys
@@ -246,24 +268,36 @@ async def finish(plan: RestorePlan, options: RestoreOptions, timeout: float, rep
             staging.discard(directory)
     report.note(f"setting up the coordinator on {host} at {address}")
     async with Client(await coordinator_setup.coordinator(address, options.operator_config)) as client:
-        known = (await client.overview(NO_HOSTS)).operations  # an old one is no longer listed
-        if is_open := any(each.id == plan.operation and each.status != "succeeded" for each in known):
+        # An operation that succeeded long ago is no longer listed.
+        operations = (await client.overview(NO_HOSTS)).operations
+        is_open = any(operation.id == plan.operation and operation.status != "succeeded" for operation in operations)
+        if is_open:
             await client.resume(plan.operation, options.ignored)
             await join_first(client, host, address, options.ignored, report)
             raise_unless_succeeded(await follow(lambda: client.states(plan.operation), report, timeout))
     await kubectl.set_up(report)
     files.write(paths.COORDINATOR / PLAN, document.encode(replace(plan, finished=True)), 0o600)
-    lines = [f"The cluster is restored, with {host} as its only control-plane host.", ""]
-    if plan.workers and canonical(address) in map(canonical, plan.lost):
-        lines += ["Surviving workers return by themselves within a few minutes."]
-    elif plan.workers:
-        lines += [f"On each surviving worker:   kfctl address reconnect {address}"]
-    lines += ["For each lost worker:       kfctl node remove HOST --force --no-drain"] if plan.workers else []
-    lines += ["Confirm who has access:     kfctl restore"]
-    lines += ["Add hosts:                  kfctl token create --role control-plane|worker"]
-    lines += ["Then save a new backup:     kfctl backup FILE"]
-    if is_open:
-        report.result("\n".join(lines), status="restored", host=host, address=address, workers=plan.workers)
-    else:
-        report.note("\n".join(("an earlier restore on this host has already ended", *lines[2:])))
-    return is_open
+    if not is_open:
+        report.note(f"an earlier restore on this host has already ended\n{_next_steps(plan)}")
+        return False
+    text = f"The cluster is restored, with {host} as its only control-plane host.\n\n{_next_steps(plan)}"
+    report.result(text, status="restored", host=host, address=address, workers=plan.workers)
+    return True
+
+
+def _next_steps(plan: RestorePlan) -> str:
+    address = plan.request.facts.address
+    lines = []
+    if plan.workers:
+        has_old_address = canonical(address) in map(canonical, plan.lost)
+        if has_old_address:
+            lines.append("Surviving workers return by themselves within a few minutes.")
+        else:
+            lines.append(f"On each surviving worker:   kfctl address reconnect {address}")
+        lines.append("For each lost worker:       kfctl node remove HOST --force --no-drain")
+    lines += [
+        "Confirm who has access:     kfctl restore",
+        "Add hosts:                  kfctl token create --role control-plane|worker",
+        "Then save a new backup:     kfctl backup FILE",
+    ]
+    return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""Decide the next step of `kfctl restore` from what was found. Pure.
+"""Decide the next step of `kfctl restore` from what was found. Does no I/O.
 
     no coordinator serves                                   a coordinator serves
     ├─ an earlier restore is unfinished → continue it       ├─ its state is from a backup → confirm
@@ -46,26 +46,40 @@ RefusalReason = Literal[
 LocalState = Literal["none", "single", "replica", "restored", "restoring"]
 """The coordinator state on this host. "restored" is from a backup and unconfirmed; "restoring" is a whole cluster's."""
 
-LISTED = 10
+MAX_LISTED_NAMES = 10
 _ON_A_NEW_HOST = "run `kfctl restore BACKUP` on a new host"
 
 
 @dataclass(frozen=True)
 class RestoreChoices:
-    """What the operator has said. `new_addresses` is set by flags such as --vip."""
+    """The arguments of `kfctl restore` that affect the decision.
 
-    backup: str = ""
+    Attributes:
+        lost: The hosts to go on without.
+        snapshot: The snapshot to restore etcd from.
+        from_host: The host whose data to restore etcd from.
+        discard: Restore etcd even if it has quorum.
+        sync: The diverged host to revert to the coordinator state.
+        new_addresses: A flag such as --vip changes the cluster's addresses.
+    """
+
+    backup: str | None = None
     lost: tuple[str, ...] = ()
-    snapshot: str = ""
-    from_host: str = ""
+    snapshot: str | None = None
+    from_host: str | None = None
     discard: bool = False
-    sync: str = ""
+    sync: str | None = None
     new_addresses: bool = False
     yes: bool = False
 
+    @property
+    def chooses_data(self) -> bool:
+        """Whether the operator has named the data to restore etcd from."""
+        return bool(self.snapshot or self.from_host)
+
 
 @dataclass(frozen=True)
-class Unserved:
+class FactsFromHosts:
     """What the hosts and the backup say if this host can use no coordinator.
 
     Attributes:
@@ -75,20 +89,20 @@ class Unserved:
         replicated: Every control-plane host has a copy of the coordinator state.
         addresses: Those of the coordinator and the control-plane hosts.
         saved: When the backup was made, in words.
-        unverified: Why the backup may be forged, or "".
+        unverified: Why the backup may be forged, or None.
     """
 
     view: ClusterView
     problem: str
     state: LocalState = "none"
-    coordinator: str = ""
+    coordinator: str | None = None
     is_outside: bool = False
     has_its_address: bool = False
     replicated: bool = False
     addresses: tuple[str, ...] = ()
     snapshots: tuple[str, ...] = ()
     saved: str = ""
-    unverified: str = ""
+    unverified: str | None = None
 
     @property
     def host(self) -> str:
@@ -101,7 +115,9 @@ class Unserved:
     @property
     def survivors(self) -> list[str]:
         """The control-plane hosts that run."""
-        return [name for name in self.view.up if name != self.coordinator or not self.is_outside]
+        if self.is_outside:
+            return [name for name in self.view.up if name != self.coordinator]
+        return self.view.up
 
 
 @dataclass(frozen=True)
@@ -120,12 +136,15 @@ class ControlPlane:
 
 
 @dataclass(frozen=True)
-class Served:
+class FactsFromCoordinator:
     """What the coordinator at `address` knows.
 
     Attributes:
         connected: All hosts whose agents are connected.
         running: The control-plane hosts that answer on the network, although their agents are not connected.
+        unconfirmed: The coordinator state is from a backup, and the restore has not been confirmed.
+        operators_unconfirmed: The operators from a backup do not have their access back yet.
+        data_problem: Why etcd has other data than the coordinator expects, or None.
         diverged: The hosts that are newer than the coordinator state, control-plane hosts first.
         unfinished: A restore of etcd that is running, or that has stopped after it had stopped etcd.
     """
@@ -138,9 +157,9 @@ class Served:
     unconfirmed: bool = False
     diverged: tuple[str, ...] = ()
     external_etcd: bool = False
-    data_problem: str = ""
+    data_problem: str | None = None
     snapshots: tuple[str, ...] = ()
-    newest_snapshot: str = ""
+    newest_snapshot: str | None = None
     unfinished: OperationState | None = None
     operators_unconfirmed: bool = False
 
@@ -149,19 +168,23 @@ class Served:
         return [plane.name for plane in self.control_planes if plane.agent != "connected"]
 
     def with_data(self, *kinds: str) -> list[ControlPlane]:
+        """Return the connected control-plane hosts whose etcd data is of one of these kinds; see ControlPlane.etcd."""
         return [plane for plane in self.control_planes if plane.agent == "connected" and plane.etcd in kinds]
 
 
-Facts = Unserved | Served
+RestoreFacts = FactsFromHosts | FactsFromCoordinator
 
 
 @dataclass(frozen=True)
 class RestoreStep:
-    """One change, in words, and what it `loses`. The coordinator adds the warnings of its own operations."""
+    """One change, and what it `loses`. The coordinator adds the warnings of its own operations.
+
+    `host` is the host to revert, or the one to restore etcd on.
+    """
 
     action: Action
     title: str
-    host: str = ""
+    host: str | None = None
     loses: tuple[str, ...] = ()
 
 
@@ -174,24 +197,31 @@ class RestoreRefusal:
     hint: str
 
 
-def decide(facts: Facts, request: RestoreChoices, done: Collection[Action] = ()) -> RestoreStep | RestoreRefusal | None:
+def decide(
+    facts: RestoreFacts, request: RestoreChoices, done: Collection[Action] = ()
+) -> RestoreStep | RestoreRefusal | None:
     """Return the next step, or None if there is none. `done` has the actions that this command has already taken."""
-    return _without_coordinator(facts, request) if isinstance(facts, Unserved) else _with_one(facts, request, set(done))
+    if isinstance(facts, FactsFromHosts):
+        return _decide_without_coordinator(facts, request)
+    return _decide_with_coordinator(facts, request, set(done))
 
 
-def _without_coordinator(facts: Unserved, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
+def _decide_without_coordinator(facts: FactsFromHosts, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
     if facts.state == "restoring":
         return RestoreStep("cluster", f"Continue the restore of the cluster on {facts.host}")
     if facts.state == "restored":
         return RestoreStep("start", f"Start the restored coordinator on {facts.host}")
-    if refusal := has_leader(facts.view):
+    if refusal := refuse_if_leader(facts.view):
         return refusal
     if facts.state == "single":
-        return _stopped(facts.host)
+        return _stopped_coordinator_refusal(facts.host)
     if facts.state == "replica":
-        return _take_over(facts, request)
-    if facts.survivors and facts.host not in facts.survivors and (facts.replicated or not facts.has_its_address):
-        return _wrong_host(facts, request)
+        return _decide_with_replica(facts, request)
+    # Agents look for a restored coordinator only on the control-plane hosts and at the address of a single coordinator.
+    replaces_single_coordinator = facts.has_its_address and not facts.replicated
+    agents_would_find_this_host = facts.host in facts.survivors or replaces_single_coordinator
+    if facts.survivors and not agents_would_find_this_host:
+        return _wrong_host_refusal(facts, request)
     if not request.backup:
         return RestoreRefusal(
             "NeedsBackup",
@@ -199,10 +229,10 @@ def _without_coordinator(facts: Unserved, request: RestoreChoices) -> RestoreSte
             "run `kfctl restore` as root on a host that runs a coordinator\n"
             "if every such host is lost, run `kfctl restore BACKUP` on a surviving control-plane host, or on a new one",
         )
-    return _from_backup(facts, request)
+    return _decide_with_backup(facts, request)
 
 
-def has_leader(view: ClusterView) -> RestoreRefusal | None:
+def refuse_if_leader(view: ClusterView) -> RestoreRefusal | None:
     """Refuse to start a coordinator while any host sees one. No flag overrides this."""
     if not view.with_leader:
         return None
@@ -213,17 +243,17 @@ def has_leader(view: ClusterView) -> RestoreRefusal | None:
     )
 
 
-def _wrong_host(facts: Unserved, request: RestoreChoices) -> RestoreRefusal:
-    """Agents look for a restored coordinator only at its old address and on the control-plane hosts."""
-    host = facts.coordinator if facts.coordinator in facts.survivors else facts.survivors[0]
+def _wrong_host_refusal(facts: FactsFromHosts, request: RestoreChoices) -> RestoreRefusal:
+    right_host = facts.coordinator if facts.coordinator in facts.survivors else facts.survivors[0]
+    hint = f"run the command as root on {right_host}"
+    if request.backup:
+        hint = f"copy the backup and the bundle, and {hint}"
     return RestoreRefusal(
-        "WrongHost",
-        f"{facts.host} is not a control-plane host, and {listed(facts.survivors)} survived",
-        f"{'copy the backup and the bundle, and ' if request.backup else ''}run the command as root on {host}",
+        "WrongHost", f"{facts.host} is not a control-plane host, and {listed(facts.survivors)} survived", hint
     )
 
 
-def _stopped(host: str) -> RestoreRefusal:
+def _stopped_coordinator_refusal(host: str) -> RestoreRefusal:
     return RestoreRefusal(
         "CoordinatorStopped",
         f"the coordinator's host {host} is not lost, but kfctl cannot use its coordinator",
@@ -238,7 +268,7 @@ def take_over(view: ClusterView, without: Collection[str]) -> RestoreStep | Rest
     If a host in `without` returns with a leader, that leader finds this coordinator and stops. The agents follow the
     higher term, and delete the other copies. What that leader has changed meanwhile is lost.
     """
-    if refusal := has_leader(view):
+    if refusal := refuse_if_leader(view):
         return refusal
     if view.host not in view.copies:
         hint = "run `kfctl doctor`, or run the command as root on another control-plane host"
@@ -256,7 +286,7 @@ def take_over(view: ClusterView, without: Collection[str]) -> RestoreStep | Rest
             "NotAnswering",
             f"no answer from the coordinator on {listed(silent)}, which may lead or have newer state",
             "power those hosts on, or repair the network; if a host runs, run `kfctl doctor` on it\n"
-            f"only if none of them leads, run kfctl coordinator take-over --without {_joined(view.silent)}",
+            f"only if none of them leads, run kfctl coordinator take-over --without {_as_shell_argument(view.silent)}",
         )
     loses = ["running operations are aborted"]
     if view.silent:
@@ -265,24 +295,31 @@ def take_over(view: ClusterView, without: Collection[str]) -> RestoreStep | Rest
             "so check `kfctl nodes`, `kfctl operator list` and `kfctl token list` afterwards"
         )
     if not view.has_majority:
-        loses += _keep_off(view.down, "their coordinators could elect a leader, whose changes would be lost")
+        loses.append(
+            _keep_off_warning(view.down, "their coordinators could elect a leader, whose changes would be lost")
+        )
     return RestoreStep(
         "take-over", f"Run the only coordinator on {view.host}, from its copy of the state", loses=tuple(loses)
     )
 
 
-def _take_over(facts: Unserved, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
-    return (
-        _unknown_snapshot(facts, request)
-        or _not_answering(facts.silent, request)
-        or _may_recover(facts.view, request)
-        or take_over(facts.view, request.lost)
-    )
+def _decide_with_replica(facts: FactsFromHosts, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
+    if refusal := _refuse_unknown_snapshot(facts, request):
+        return refusal
+    if refusal := _refuse_silent_hosts(facts.silent, request):
+        return refusal
+    if refusal := _refuse_if_etcd_may_recover(facts.view, request):
+        return refusal
+    return take_over(facts.view, without=request.lost)
 
 
-def _may_recover(view: ClusterView, request: RestoreChoices) -> RestoreRefusal | None:
-    """An etcd that is starting, full or overloaded elects a leader again, and so does one behind a firewall."""
-    if (view.etcd and all(each.healthy for each in view.etcd)) or request.lost or request.snapshot or request.from_host:
+def _refuse_if_etcd_may_recover(view: ClusterView, request: RestoreChoices) -> RestoreRefusal | None:
+    """Refuse to take over from an unhealthy etcd, unless the operator has said that something is lost.
+
+    An etcd that is starting, full or overloaded elects a leader again, and so does one behind a firewall.
+    """
+    is_etcd_healthy = view.etcd and all(member.healthy for member in view.etcd)
+    if is_etcd_healthy or request.lost or request.chooses_data:
         return None
     return RestoreRefusal(
         "Repairable",
@@ -292,20 +329,21 @@ def _may_recover(view: ClusterView, request: RestoreChoices) -> RestoreRefusal |
     )
 
 
-def _from_backup(facts: Unserved, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
-    others = [name for name in facts.view.up if name != facts.host and name not in request.lost]
-    if copies := list(facts.view.copies):
-        message = f"the coordinator state on {listed(copies)} is newer than any backup"
+def _decide_with_backup(facts: FactsFromHosts, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
+    other_running_hosts = [name for name in facts.view.up if name != facts.host and name not in request.lost]
+    if hosts_with_state := list(facts.view.copies):
+        message = f"the coordinator state on {listed(hosts_with_state)} is newer than any backup"
         return RestoreRefusal("ReplicaSurvives", message, "run `kfctl restore` as root there")
-    if facts.replicated and others:
+    if facts.replicated and other_running_hosts:
         return RestoreRefusal(
             "ReplicaSurvives",
-            f"cannot tell whether the coordinator state on {listed(others)} has survived; it is newer than any backup",
+            f"cannot tell whether the coordinator state on {listed(other_running_hosts)} has survived; "
+            "it is newer than any backup",
             "run `kfctl restore` as root there; only for a host that has no state either, add --lost with its name",
         )
-    if facts.coordinator in others:
-        return _stopped(facts.coordinator)
-    if refusal := _not_answering(facts.silent, request):
+    if facts.coordinator is not None and facts.coordinator in other_running_hosts:
+        return _stopped_coordinator_refusal(facts.coordinator)
+    if refusal := _refuse_silent_hosts(facts.silent, request):
         return refusal
     if facts.survivors:
         return _restore_coordinator(facts, request)
@@ -313,155 +351,205 @@ def _from_backup(facts: Unserved, request: RestoreChoices) -> RestoreStep | Rest
         return RestoreRefusal(
             "NoControlPlane", "no control-plane host has survived, and this is a worker", _ON_A_NEW_HOST
         )
-    if request.snapshot or request.from_host:
+    if request.chooses_data:
         return RestoreRefusal("WrongFlags", "only the backup has etcd data", "omit --snapshot and --from-host")
     return RestoreStep("cluster", f"Restore the whole cluster on {facts.host}, from the backup")
 
 
-def _restore_coordinator(facts: Unserved, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
-    what = f"only the coordinator is restored, because {listed(facts.survivors)} survived"
+def _restore_coordinator(facts: FactsFromHosts, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
+    message = f"only the coordinator is restored, because {listed(facts.survivors)} survived"
     if request.new_addresses:
-        return RestoreRefusal("WrongFlags", what, "omit --vip, --endpoint and --service-addresses")
-    if request.backup.startswith("s3://"):
-        return RestoreRefusal("WrongFlags", what, "download the backup from S3, and pass its file")
-    loses = [
-        f"settings, hosts and operators return to the backup from {facts.saved}, and all join tokens are deleted",
-        *_keep_off([name for name in request.lost if name == facts.coordinator], "a second coordinator would run"),
-    ]
+        return RestoreRefusal("WrongFlags", message, "omit --vip, --endpoint and --service-addresses")
+    if request.backup and request.backup.startswith("s3://"):
+        return RestoreRefusal("WrongFlags", message, "download the backup from S3, and pass its file")
+    loses = [f"settings, hosts and operators return to the backup from {facts.saved}, and all join tokens are deleted"]
+    lost_coordinator = [name for name in request.lost if name == facts.coordinator]
+    if lost_coordinator:
+        loses.append(_keep_off_warning(lost_coordinator, "a second coordinator would run"))
     return RestoreStep(
         "coordinator", f"Restore the coordinator on {facts.host}, without changing etcd", loses=tuple(loses)
     )
 
 
-def _with_one(facts: Served, request: RestoreChoices, done: set[Action]) -> RestoreStep | RestoreRefusal | None:
-    if facts.unconfirmed:  # the confirmation fetches newer keys from the control-plane hosts
-        away = [plane.name for plane in facts.control_planes if plane.agent == "disconnected"]
-        return _not_answering(away, request, facts.running) or RestoreStep(
-            "confirm", "Confirm the restored coordinator state"
-        )
+def _decide_with_coordinator(
+    facts: FactsFromCoordinator, request: RestoreChoices, done: set[Action]
+) -> RestoreStep | RestoreRefusal | None:
+    if facts.unconfirmed:
+        return _confirm_state(facts, request)
     if request.sync:
-        if request.sync in facts.diverged:
-            return _sync(request.sync)
-        message = f"{request.sync} is not connected, or already matches the coordinator state"
-        return None if done else RestoreRefusal("NotDiverged", message, "run `kfctl doctor` to list the diverged hosts")
-    if not done & {"resume", "restore-etcd"} and (found := _etcd(facts, request, done)):
-        blocking = [plane.name for plane in facts.control_planes if plane.name in facts.diverged]
-        return _sync(blocking[0]) if blocking and isinstance(found, RestoreStep) else found
-    # Never as a side effect, also not of a script that repeats the restore of the cluster.
+        return _sync_named_host(facts, request.sync, done)
+
+    has_restored_etcd = "resume" in done or "restore-etcd" in done
+    etcd_decision = None if has_restored_etcd else _decide_for_etcd(facts, request, done)
+    if etcd_decision is not None:
+        # A diverged host gets no new spec, so it would block the restore. Revert it first.
+        diverged_control_planes = [host.name for host in facts.control_planes if host.name in facts.diverged]
+        if diverged_control_planes and isinstance(etcd_decision, RestoreStep):
+            return _sync_step(diverged_control_planes[0])
+        return etcd_decision
+
+    # Confirm the operators only in a run of its own: never after another step, or when a script repeats the restore.
     if facts.operators_unconfirmed and not done and not request.backup:
         return RestoreStep("confirm", "Confirm the restored operators")
-    # After any other step, the operator first gets the chance to give the coordinator what the hosts have.
-    # That chance must also survive a script that runs the same command again.
-    return _sync(facts.diverged[0]) if facts.diverged and done <= {"sync"} and not request.yes else None
+
+    # Before a host is reverted, the operator must have the chance to give the coordinator what that host has.
+    # So revert none after another kind of step, or with --yes, as in a script that runs the same command again.
+    has_only_synced = done <= {"sync"}
+    if facts.diverged and has_only_synced and not request.yes:
+        return _sync_step(facts.diverged[0])
+    return None
 
 
-def _sync(host: str) -> RestoreStep:
+def _confirm_state(facts: FactsFromCoordinator, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
+    # The confirmation fetches newer keys from the control-plane hosts, so they must be connected.
+    disconnected = [host.name for host in facts.control_planes if host.agent == "disconnected"]
+    if refusal := _refuse_silent_hosts(disconnected, request, facts.running):
+        return refusal
+    return RestoreStep("confirm", "Confirm the restored coordinator state")
+
+
+def _sync_named_host(facts: FactsFromCoordinator, host: str, done: set[Action]) -> RestoreStep | RestoreRefusal | None:
+    if host in facts.diverged:
+        return _sync_step(host)
+    if done:
+        return None
+    message = f"{host} is not connected, or already matches the coordinator state"
+    return RestoreRefusal("NotDiverged", message, "run `kfctl doctor` to list the diverged hosts")
+
+
+def _sync_step(host: str) -> RestoreStep:
     return RestoreStep(
         "sync", f"Revert {host} to the coordinator state; it keeps its keys, versions and etcd data", host
     )
 
 
-def _etcd(facts: Served, request: RestoreChoices, done: set[Action]) -> RestoreStep | RestoreRefusal | None:
-    is_chosen = bool(request.snapshot or request.from_host)
-    earlier = facts.unfinished
+def _decide_for_etcd(
+    facts: FactsFromCoordinator, request: RestoreChoices, done: set[Action]
+) -> RestoreStep | RestoreRefusal | None:
+    """Decide whether and how to restore etcd. Return None if it needs no restore."""
     if facts.external_etcd:
-        if is_chosen or not (facts.has_quorum or done):
+        # After another step, the command has done what it can, and a missing quorum is no reason to fail.
+        needs_restore = not facts.has_quorum and not done
+        if request.chooses_data or needs_restore:
             return RestoreRefusal(
                 "ExternalEtcd", "cannot restore an external etcd", "repair or restore it with its own tools"
             )
         return None
-    needs_lost = earlier is not None and any(phase.host in request.lost for phase in earlier.phases)
-    if earlier and earlier.status != "aborted" and not is_chosen and not needs_lost:
-        return RestoreStep("resume", f"Continue the operation {earlier.id} ({earlier.title})")
-    if refusal := _unknown_snapshot(facts, request):
+    unfinished = facts.unfinished
+    if unfinished is not None and _can_resume(unfinished, request):
+        return RestoreStep("resume", f"Continue the operation {unfinished.id} ({unfinished.title})")
+    if refusal := _refuse_unknown_snapshot(facts, request):
         return refusal
-    if facts.has_quorum and not is_chosen:
-        return _unexpected_data(facts) if facts.data_problem else None
-    if facts.has_quorum and not request.discard and not earlier:  # the coordinator resumes an identical request
+    if facts.has_quorum and not request.chooses_data:
+        return _unexpected_data_refusal(facts, facts.data_problem) if facts.data_problem else None
+    # With an unfinished restore, the request goes through, because the coordinator resumes an identical one.
+    if facts.has_quorum and not request.discard and unfinished is None:
         return RestoreRefusal(
             "HasQuorum",
             "etcd still has quorum: a restore would discard its current data",
             "omit --snapshot and --from-host, or add --discard-current-data to restore anyway",
         )
-    members = [plane for plane in facts.control_planes if plane.etcd != "none"]
-    if refusal := _not_answering(
-        [member.name for member in members if member.agent != "connected"], request, facts.running
-    ):
+    return _start_etcd_restore(facts, request)
+
+
+def _can_resume(unfinished: OperationState, request: RestoreChoices) -> bool:
+    needs_lost_host = any(phase.host in request.lost for phase in unfinished.phases)
+    return unfinished.status != "aborted" and not request.chooses_data and not needs_lost_host
+
+
+def _start_etcd_restore(facts: FactsFromCoordinator, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
+    """Choose the data for a new restore of etcd, once each member's host is connected or named as lost."""
+    members = [host for host in facts.control_planes if host.etcd != "none"]
+    silent_members = [member.name for member in members if member.agent != "connected"]
+    if refusal := _refuse_silent_hosts(silent_members, request, facts.running):
         return refusal
     if len(facts.silent) == len(facts.control_planes):
         hint = f"{_ON_A_NEW_HOST}, or join one with `kfctl token create --role control-plane` and re-run the command"
         return RestoreRefusal("NoControlPlane", "no control-plane host is connected", hint)
-    return _chosen(facts, request) if is_chosen else _best_survivor(facts, len(members))
+    if request.snapshot:
+        return _restore_from_snapshot(facts, request)
+    if request.from_host:
+        return _restore_from_host(request.from_host)
+    return _restore_from_best_survivor(facts, member_count=len(members))
 
 
-def _chosen(facts: Served, request: RestoreChoices) -> RestoreStep:
-    if not request.snapshot:
-        return _from_host(request.from_host)
-    survivors = [] if facts.has_quorum else [each.name for each in facts.with_data("present")]
-    loses = (f"the data on {listed(survivors)} is probably newer; to keep it, omit --snapshot",) if survivors else ()
-    return RestoreStep("restore-etcd", f"Restore etcd from the snapshot {request.snapshot}", request.from_host, loses)
+def _restore_from_snapshot(facts: FactsFromCoordinator, request: RestoreChoices) -> RestoreStep:
+    loses = []
+    survivors = [host.name for host in facts.with_data("present")]
+    if survivors and not facts.has_quorum:
+        loses.append(f"the data on {listed(survivors)} is probably newer; to keep it, omit --snapshot")
+    title = f"Restore etcd from the snapshot {request.snapshot}"
+    return RestoreStep("restore-etcd", title, request.from_host, tuple(loses))
 
 
-def _from_host(host: str) -> RestoreStep:
+def _restore_from_host(host: str) -> RestoreStep:
     loses = (f"writes that had not reached {host} are lost",)
     return RestoreStep("restore-etcd", f"Restore etcd from the data on {host}", host, loses)
 
 
-def _best_survivor(facts: Served, members: int) -> RestoreStep | RestoreRefusal:
+def _restore_from_best_survivor(facts: FactsFromCoordinator, member_count: int) -> RestoreStep | RestoreRefusal:
+    """Choose the member with the newest intact data, unless a repair would lose nothing or the choice is unclear."""
     survivors = facts.with_data("present")
-    usable = facts.with_data("present", "disk-missing")
-    choose = "choose the data with --from-host HOST or --snapshot NAME"
+    repairable = facts.with_data("present", "disk-missing")
+    how_to_choose = "choose the data with --from-host HOST or --snapshot NAME"
     if facts.unfinished:
         id = facts.unfinished.id
-        hint = f"if all its hosts are back, run `kfctl operation resume {id}`; otherwise abort it, and {choose}"
+        hint = f"if all its hosts are back, run `kfctl operation resume {id}`; otherwise abort it, and {how_to_choose}"
         return RestoreRefusal("Aborted", f"the restore {id} was aborted, or needs a host that is lost", hint)
-    if len(usable) > members // 2 or (usable and not survivors):
+    repair_gives_quorum = len(repairable) > member_count // 2
+    only_missing_disks_have_data = repairable and not survivors
+    if repair_gives_quorum or only_missing_disks_have_data:
+        names = listed([host.name for host in repairable])
         return RestoreRefusal(
             "Repairable",
-            f"etcd has no quorum, but nothing shows that the data on {listed([each.name for each in usable])} is lost",
-            f"run `kfctl doctor` and repair those members, which loses nothing; to restore anyway, {choose}",
+            f"etcd has no quorum, but nothing shows that the data on {names} is lost",
+            f"run `kfctl doctor` and repair those members, which loses nothing; to restore anyway, {how_to_choose}",
         )
     if not survivors:
         return RestoreRefusal("NeedsSnapshot", "no etcd member with intact data has survived", _snapshot_hint(facts))
     if len(survivors) > 1 and not all(survivor.raft_index for survivor in survivors):
         names = listed([survivor.name for survivor in survivors])
         return RestoreRefusal("ChooseHost", f"cannot tell which of {names} has the newest data", "add --from-host HOST")
-    return _from_host(max(survivors, key=lambda each: each.raft_index).name)
+    newest = max(survivors, key=lambda survivor: survivor.raft_index)
+    return _restore_from_host(newest.name)
 
 
-def _snapshot_hint(facts: Served) -> str:
+def _snapshot_hint(facts: FactsFromCoordinator) -> str:
     if not facts.newest_snapshot:
         return "import a snapshot or a backup with `kfctl etcd snapshot add FILE NAME`, then add --snapshot NAME"
     newest = shlex.quote(facts.newest_snapshot)
     return f"to return to the newest snapshot, add --snapshot {newest}; `kfctl etcd snapshot list` shows the others"
 
 
-def _unexpected_data(facts: Served) -> RestoreRefusal:
+def _unexpected_data_refusal(facts: FactsFromCoordinator, problem: str) -> RestoreRefusal:
     return RestoreRefusal(
         "UnexpectedData",
-        facts.data_problem,
+        problem,
         "if the right disks still exist, power off the control-plane hosts and reattach them\n"
         f"or, with --discard-current-data: {_snapshot_hint(facts)}\n"
         "or, to keep the data that etcd has now, run `kfctl accept-data --etcd`",
     )
 
 
-def _unknown_snapshot(facts: Facts, request: RestoreChoices) -> RestoreRefusal | None:
+def _refuse_unknown_snapshot(facts: RestoreFacts, request: RestoreChoices) -> RestoreRefusal | None:
     if not request.snapshot or request.snapshot in facts.snapshots:
         return None
     hint = "run `kfctl etcd snapshot list`, or import the snapshot with `kfctl etcd snapshot add FILE`"
-    if isinstance(facts, Unserved):
+    if isinstance(facts, FactsFromHosts):
         hint += "\nan import needs a coordinator: to get one, first run `kfctl restore` without --snapshot"
     return RestoreRefusal("UnknownSnapshot", f"snapshot {request.snapshot} not found", hint)
 
 
-def _not_answering(
+def _refuse_silent_hosts(
     silent: Sequence[str], request: RestoreChoices, running: Collection[str] = ()
 ) -> RestoreRefusal | None:
-    if not (names := [name for name in silent if name not in request.lost]):
+    """Refuse unless the operator has named all `silent` hosts as lost. The `running` ones answer on the network."""
+    names = [name for name in silent if name not in request.lost]
+    if not names:
         return None
-    if live := [name for name in names if name in running]:
-        message = f"the agent on {listed(live)} is not connected, although the host runs"
+    running_without_agent = [name for name in names if name in running]
+    if running_without_agent:
+        message = f"the agent on {listed(running_without_agent)} is not connected, although the host runs"
         return RestoreRefusal(
             "NotConnected", message, "wait a minute, or run `kfctl doctor` there; or power the host off"
         )
@@ -469,48 +557,63 @@ def _not_answering(
         "NotAnswering",
         f"no answer from {listed(names)}; a host that is only off or cut off may have the newest data",
         "power those hosts on, or repair the network; if a host runs, run `kfctl doctor` on it\n"
-        f"only to go on without their data, keep them powered off, and run the command with --lost {_joined(silent)}",
+        "only to go on without their data, keep them powered off, "
+        f"and run the command with --lost {_as_shell_argument(silent)}",
     )
 
 
-def _joined(names: Sequence[str]) -> str:
+def _as_shell_argument(names: Sequence[str]) -> str:
     return shlex.quote(",".join(names))  # they may come from another host, or from a backup
 
 
-def _keep_off(names: Sequence[str], why: str) -> tuple[str, ...]:
-    return (f"keep {listed(names)} powered off: otherwise, {why}",) if names else ()
+def _keep_off_warning(names: Sequence[str], consequence: str) -> str:
+    return f"keep {listed(names)} powered off: otherwise, {consequence}"
 
 
-def found(facts: Facts) -> Iterator[str]:
-    """Yield the facts in words."""
-    if isinstance(facts, Unserved):
-        yield f"no coordinator answers: {facts.problem}"
-        yield f"{facts.host} {_LOCAL[facts.state if facts.state != 'none' or facts.view.is_member else 'new']}"
-        if answering := [name for name in facts.view.up if name != facts.host]:
-            yield f"these hosts answer: {listed(answering)}"
-        if unknown := [name for name in facts.silent if facts.view.answers[name].reachable]:
-            yield f"a machine that shows no certificate of the cluster has the address of: {listed(unknown)}"
+def describe(facts: RestoreFacts) -> list[str]:
+    """Return the facts as lines of text."""
+    if isinstance(facts, FactsFromHosts):
+        lines = list(_describe_hosts(facts))
     else:
-        yield f"the coordinator at {facts.address} answers" + ", with unconfirmed state" * facts.unconfirmed
-        yield "etcd has quorum" if facts.has_quorum else "etcd has no quorum"
-        for kind, what in _DATA.items():
-            if hosts := facts.with_data(kind):
-                yield f"{what}: {listed([host.name for host in hosts])}"
-        if facts.diverged:
-            yield f"these hosts are newer than the coordinator state: {listed(facts.diverged)}"
+        lines = list(_describe_coordinator(facts))
     if facts.silent:
-        yield f"these hosts do not answer: {listed(facts.silent)}"
+        lines.append(f"these hosts do not answer: {listed(facts.silent)}")
+    return lines
 
 
-_LOCAL = {
-    "new": "does not belong to a cluster",
+def _describe_hosts(facts: FactsFromHosts) -> Iterator[str]:
+    yield f"no coordinator answers: {facts.problem}"
+    if facts.state == "none" and not facts.view.is_member:
+        yield f"{facts.host} does not belong to a cluster"
+    else:
+        yield f"{facts.host} {_LOCAL_STATE_TEXTS[facts.state]}"
+    if answering := [name for name in facts.view.up if name != facts.host]:
+        yield f"these hosts answer: {listed(answering)}"
+    if unverified := [name for name in facts.silent if facts.view.answers[name].reachable]:
+        yield f"a machine that shows no certificate of the cluster has the address of: {listed(unverified)}"
+
+
+def _describe_coordinator(facts: FactsFromCoordinator) -> Iterator[str]:
+    if facts.unconfirmed:
+        yield f"the coordinator at {facts.address} answers, with unconfirmed state"
+    else:
+        yield f"the coordinator at {facts.address} answers"
+    yield "etcd has quorum" if facts.has_quorum else "etcd has no quorum"
+    for kind, text in _ETCD_DATA_TEXTS.items():
+        if hosts := facts.with_data(kind):
+            yield f"{text}: {listed([host.name for host in hosts])}"
+    if facts.diverged:
+        yield f"these hosts are newer than the coordinator state: {listed(facts.diverged)}"
+
+
+_LOCAL_STATE_TEXTS = {
     "none": "belongs to a cluster, and has no coordinator state",
     "single": "has the state of the only coordinator",
     "replica": "has a copy of the coordinator state",
     "restored": "has coordinator state from a backup",
     "restoring": "has an unfinished restore",
 }
-_DATA = {
+_ETCD_DATA_TEXTS = {
     "lost": "the etcd data on these hosts is unusable",
     "disk-missing": "these hosts wait for a disk",
     "none": "these control-plane hosts have no etcd member",
@@ -519,4 +622,4 @@ _DATA = {
 
 def listed(names: Sequence[str]) -> str:
     """Join the first names, and count the others."""
-    return format_names(names, LISTED)
+    return format_names(names, MAX_LISTED_NAMES)

@@ -1,13 +1,11 @@
-"""Collect the facts for kfctl.actions.recovery.restore_decision, from the coordinator or from the hosts. Changes
-nothing.
-"""
+"""Collect the facts from which `kfctl restore` decides, from the coordinator or from the hosts. Changes nothing."""
 
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Literal
 
 from kubefort.diagnosis.backups import newest_snapshot
 from kubefort.errors import Refused
@@ -19,19 +17,19 @@ from kubefort.model.operations.restore import StoredState
 from kubefort.model.reports.crash_signatures import explain
 from kubefort.model.reports.etcd_status import EtcdMember
 from kubefort.model.reports.fleet import BRIEF_HOSTS, CONTROL_PLANES
-from kubefort.model.reports.overview import HostOverview
+from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.system import paths
 
 from kfctl.actions.recovery import backup, cluster_view, restore_cluster
 from kfctl.actions.recovery.restore_cluster import RestoreOptions
-from kfctl.actions.recovery.restore_decision import ControlPlane, Served, Unserved
+from kfctl.actions.recovery.restore_decision import ControlPlane, FactsFromCoordinator, FactsFromHosts
 from kfctl.api.client import Client
 from kfctl.local import coordinator_setup, probes, this_host
 from kfctl.output.formatting import clock
 
 
-async def from_coordinator(client: Client) -> Served:
+async def from_coordinator(client: Client) -> FactsFromCoordinator:
     """Return what the coordinator knows. Raises Refused if it has no cluster."""
     overview = await client.overview(CONTROL_PLANES)
     members = (await client.etcd_status()).members
@@ -40,101 +38,165 @@ async def from_coordinator(client: Client) -> Served:
             f"the coordinator at {overview.address} has no cluster",
             f"to restore a backup on its host, first {restore_cluster.CLEAN}",
         )
-    hosts = sorted((await client.overview(BRIEF_HOSTS)).hosts, key=lambda each: (each.role != CONTROL_PLANE, each.name))
-    voters = {member.host: member for member in members if not member.learner}
-    newest = newest_snapshot(overview)
-    planes = sorted(overview.hosts, key=lambda each: each.name)
-    away = [plane for plane in planes if not plane.connected]
-    are_up = await asyncio.gather(*(probes.is_up(each.address) for each in away))
-    return Served(
+    all_hosts = (await client.overview(BRIEF_HOSTS)).hosts
+    control_planes_first = sorted(all_hosts, key=lambda host: (host.role != CONTROL_PLANE, host.name))
+    connected_hosts = [host for host in control_planes_first if host.connected]
+    voters_by_host = {member.host: member for member in members if not member.learner}
+    control_planes = sorted(overview.hosts, key=lambda host: host.name)
+    disconnected = [host for host in control_planes if not host.connected]
+    return FactsFromCoordinator(
         address=overview.address,
-        control_planes=tuple(_control_plane(plane, voters.get(plane.name)) for plane in planes),
-        has_quorum=_has_quorum(members, planes),
-        connected=tuple(host.name for host in hosts if host.connected),
-        running=tuple(each.name for each, is_up in zip(away, are_up, strict=True) if is_up),
+        control_planes=tuple(_assess_control_plane(host, voters_by_host.get(host.name)) for host in control_planes),
+        has_quorum=_has_quorum(members, control_planes),
+        connected=tuple(host.name for host in connected_hosts),
+        running=await _hosts_that_answer(disconnected),
         unconfirmed=overview.unconfirmed,
         operators_unconfirmed=overview.operators_unconfirmed,
-        diverged=tuple(host.name for host in hosts if host.diverged and host.connected),
+        diverged=tuple(host.name for host in connected_hosts if host.diverged),
         external_etcd=bool(overview.cluster.external_etcd),
-        data_problem=overview.data_problem,
+        data_problem=overview.data_problem or None,
         snapshots=tuple(snapshot.name for snapshot in overview.snapshots),
-        newest_snapshot=overview.newer_snapshot or (newest.name if newest else ""),
-        unfinished=next(filter(_is_unfinished, reversed(overview.operations)), None),
+        newest_snapshot=_newest_snapshot_name(overview),
+        unfinished=_last_unfinished_restore(overview),
     )
 
 
-def _has_quorum(members: Sequence[EtcdMember], planes: Sequence[HostOverview]) -> bool:
-    """A full etcd has a leader, but is not healthy. If no member answers in time, the agents have probed for longer."""
-    if any(member.version for member in members):
+async def _hosts_that_answer(hosts: Sequence[HostOverview]) -> tuple[str, ...]:
+    """Return the names of those hosts that can be reached on the network."""
+    are_up = await asyncio.gather(*(probes.is_up(host.address) for host in hosts))
+    return tuple(host.name for host, is_up in zip(hosts, are_up, strict=True) if is_up)
+
+
+def _newest_snapshot_name(overview: Overview) -> str | None:
+    if overview.newer_snapshot:
+        return overview.newer_snapshot
+    snapshot = newest_snapshot(overview)
+    return snapshot.name if snapshot else None
+
+
+def _last_unfinished_restore(overview: Overview) -> OperationState | None:
+    for operation in reversed(overview.operations):
+        if _is_unfinished_restore(operation):
+            return operation
+    return None
+
+
+def _has_quorum(members: Sequence[EtcdMember], control_planes: Sequence[HostOverview]) -> bool:
+    has_any_answered = any(member.version for member in members)
+    if has_any_answered:
+        # A full etcd is not healthy, but it has a leader.
         return any(member.healthy or member.leader for member in members)
-    reports = (plane.status.condition("etcd") for plane in planes if plane.connected and plane.status)
-    return any(report.ok for report in reports if report)
+    # No member has answered in time. Use the reports of the agents, which probe for longer.
+    for host in control_planes:
+        if host.connected and host.status:
+            condition = host.status.condition("etcd")
+            if condition and condition.ok:
+                return True
+    return False
 
 
-def _control_plane(host: HostOverview, member: EtcdMember | None) -> ControlPlane:
-    found = ControlPlane(
-        host.name,
-        "connected" if host.connected else "revoked" if host.identity == "revoked" else "disconnected",
-        "present" if member else "none",
-        member.raft_index if member else 0,
-    )
-    report = host.status.condition("etcd") if host.status else None
-    if member is None or member.version or host.status is None:
-        return found
+def _assess_control_plane(host: HostOverview, member: EtcdMember | None) -> ControlPlane:
+    """Combine what the coordinator knows of a host's agent and of its voting etcd member, if it has one."""
+    agent: Literal["connected", "disconnected", "revoked"]
+    if host.connected:
+        agent = "connected"
+    elif host.identity == "revoked":
+        agent = "revoked"
+    else:
+        agent = "disconnected"
+    if member is None:
+        return ControlPlane(host.name, agent, etcd="none")
+    return ControlPlane(host.name, agent, _assess_etcd_data(host, member), member.raft_index)
+
+
+def _assess_etcd_data(host: HostOverview, member: EtcdMember) -> Literal["present", "disk-missing", "lost"]:
+    """Judge a member's data. It counts as present unless the agent's report shows otherwise."""
+    has_answered = bool(member.version)
+    if has_answered or host.status is None:
+        return "present"
     if host.status.missing_data:  # whatever etcd has logged
-        return dataclasses.replace(found, etcd="disk-missing")
-    cause = explain("etcd", report.log) if report and report.failed else None
-    return dataclasses.replace(found, etcd="lost") if cause and cause.unusable else found
+        return "disk-missing"
+    condition = host.status.condition("etcd")
+    if condition and condition.failed:
+        cause = explain("etcd", condition.log)
+        if cause and cause.unusable:
+            return "lost"
+    return "present"
 
 
-def _is_unfinished(operation: OperationState) -> bool:
+def _is_unfinished_restore(operation: OperationState) -> bool:
     if operation.kind != "etcd-restore" or operation.status == "succeeded":
         return False
     has_stopped_etcd = any(phase.name == STOP_PHASE and phase.started for phase in operation.phases)
     return operation.status == "running" or (has_stopped_etcd and operation.resumable and not operation.superseded_by)
 
 
-async def from_hosts(problem: str, options: RestoreOptions, lost: Sequence[str], secret: Callable[[], str]) -> Unserved:
-    """Ask the hosts that this host or the backup knows. Needs root. Raises KubefortError if the state is unreadable."""
-    own = await probes.own_state()
-    if own.state == "none" and not options.source:
-        return Unserved(await cluster_view.gather(own, is_member=bool(own.ca)), problem)
-    stored = own.stored or await (_of_backup(options, secret()) if own.state == "none" else probes.stored_state())
-    planes = stored.replica.control_planes
+async def from_hosts(
+    problem: str, options: RestoreOptions, lost: Sequence[str], secret: Callable[[], str]
+) -> FactsFromHosts:
+    """Ask the hosts that this host or the backup knows. Needs root. Raises KubefortError if the state is unreadable.
+
+    `problem` says why no coordinator can be used. `secret` returns the key of the backup, and may prompt for it.
+    """
+    local = await probes.own_state()
+    has_joined = bool(local.ca)
+    has_no_state = local.state == "none"
+    if has_no_state and not options.source:
+        return FactsFromHosts(await cluster_view.gather(local, is_member=has_joined), problem)
+    if local.stored is not None:
+        stored = local.stored
+    elif has_no_state:
+        stored = await _read_backup(options, secret())
+    else:
+        stored = await probes.stored_state()
+
+    control_planes = stored.replica.control_planes
     replicated = stored.replicated
-    if own.state == "none" and own.ca and own.spec:  # the host knows better than an old backup
-        current = {plane.name: plane.address for plane in own.spec.control_planes()}
-        planes = current if own.spec.is_control_plane else planes | current
-        replicated = bool(own.spec.store_epoch)
-    is_member = bool(own.ca) or (own.host in planes and os.path.exists(paths.ETCD_DATA / "member"))
-    names = {canonical(address): name for name, address in planes.items()}
-    coordinator = names.get(canonical(stored.address), "" if replicated else stored.address)
-    hosts = planes | ({coordinator: stored.address} if coordinator else {})
-    if not is_member and own.state == "none" and set(hosts) <= set(lost):
-        hosts = {}  # the restore of a whole cluster itself refuses if they still run
-    return Unserved(
-        view=await cluster_view.gather(own, hosts, stored.cas, is_member),
+    if has_no_state and has_joined and local.spec:  # the host knows better than an old backup
+        in_spec = {host.name: host.address for host in local.spec.control_planes()}
+        control_planes = in_spec if local.spec.is_control_plane else control_planes | in_spec
+        replicated = bool(local.spec.store_epoch)
+    is_member = has_joined or (local.host in control_planes and os.path.exists(paths.ETCD_DATA / "member"))
+
+    coordinator = _coordinator_name(stored.address, control_planes, replicated=replicated)
+    hosts_to_ask = dict(control_planes)
+    if coordinator:
+        hosts_to_ask[coordinator] = stored.address
+    if has_no_state and not is_member and all(name in lost for name in hosts_to_ask):
+        hosts_to_ask = {}  # the restore of a whole cluster itself refuses if they still run
+    view = await cluster_view.gather(local, hosts_to_ask, stored.cas, is_member=is_member)
+    own_addresses = {canonical(address) for address in await this_host.addresses()}
+    return FactsFromHosts(
+        view=view,
         problem=problem,
-        state="restored" if own.state == "single" and stored.unconfirmed else own.state,
+        state="restored" if local.state == "single" and stored.unconfirmed else local.state,
         coordinator=coordinator,
-        is_outside=coordinator not in planes,
-        has_its_address=canonical(stored.address) in map(canonical, await this_host.addresses()),
+        is_outside=coordinator not in control_planes,
+        has_its_address=canonical(stored.address) in own_addresses,
         replicated=replicated,
-        addresses=(stored.address, *planes.values()),
+        addresses=(stored.address, *control_planes.values()),
         snapshots=stored.snapshots,
         saved=clock(stored.saved),
-        unverified=stored.unverified,
+        unverified=stored.unverified or None,
     )
 
 
-async def _of_backup(options: RestoreOptions, secret: str) -> StoredState:
+def _coordinator_name(address: str, control_planes: Mapping[str, str], *, replicated: bool) -> str | None:
+    """Return the name of the control-plane host at the coordinator's address.
+
+    If there is none, return the address for a single coordinator, which can run outside the cluster, or else None.
+    """
+    names_by_address = {canonical(host_address): name for name, host_address in control_planes.items()}
+    if canonical(address) in names_by_address:
+        return names_by_address[canonical(address)]
+    return None if replicated else address
+
+
+async def _read_backup(options: RestoreOptions, secret: str) -> StoredState:
     with restore_cluster.workspace() as work:
-        found = await coordinator_setup.call(
-            "cannot read the backup",
-            *("--state-dir", str(work), "--log-level", "error", "describe"),
-            *("--backup", options.source, "--s3-endpoint", options.s3_endpoint, "--downloads", options.downloads),
-            *options.trust_flags,
-            stdin=f"{secret}\n",
-            timeout=backup.TIMEOUT_S,
+        arguments = ["--state-dir", str(work), "--log-level", "error", "describe", "--backup", options.source]
+        arguments += ["--s3-endpoint", options.s3_endpoint, "--downloads", options.downloads, *options.trust_flags]
+        answer = await coordinator_setup.call(
+            "cannot read the backup", *arguments, stdin=f"{secret}\n", timeout=backup.TIMEOUT_S
         )
-    return document.decode(found, StoredState, "the output of `kubefort-coordinator describe`")
+    return document.decode(answer, StoredState, "the output of `kubefort-coordinator describe`")

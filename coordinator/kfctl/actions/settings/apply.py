@@ -37,13 +37,15 @@ def show(
     file: Path,
     sources: Sources,
     output: Output,
+    *,
     flags: ApplyArguments = NO_FLAGS,
     directories: Sequence[Path] = (),
 ) -> bool:
     """Print the changes that the file would make and the operations that make them. Return whether there are any."""
 
     async def dry_run(client: Client) -> Plan:
-        target = await _upgrade(client, file, sources, _to_stderr, directories)
+        target = await _upgrade_target(client, file, sources, _to_stderr, directories)
+        # A dry run adds no bundle, so tell the coordinator which ones a real run would add.
         awaited = list(target.downloads) if target else []
         awaited += (read_manifest(directory).kubernetes_version for directory in directories)
         return await send(client, file, dry_run=True, flags=replace(flags, awaited_bundles=tuple(awaited)))
@@ -53,9 +55,11 @@ def show(
     for warning in plan.warnings:
         _to_stderr(f"warning: {warning}")
     if output == "json":
-        echo_json({"changed": changed, **_values(plan)})
+        echo_json({"changed": changed, **_json_fields(plan)})
+    elif changed:
+        click.echo(_format_plan(plan))
     else:
-        click.echo(_page(plan) if changed else "\n\n".join(["No changes.", *_omissions(plan)]))
+        click.echo("\n\n".join(["No changes.", *_omitted_settings(plan)]))
     return changed
 
 
@@ -65,6 +69,7 @@ def apply(
     sources: Sources,
     timeout: float,
     output: Output,
+    *,
     flags: ApplyArguments = NO_FLAGS,
     directories: Sequence[Path] = (),
 ) -> None:
@@ -74,54 +79,81 @@ def apply(
     Raises Refused if the answer is no.
     """
     report = reporter(output)
-    target = call(config, lambda client: _upgrade(client, file, sources, report.note, directories))
+    upgrade = call(config, lambda client: _upgrade_target(client, file, sources, report.note, directories))
     for directory in directories:
         call(config, functools.partial(bundles.add, directory=directory))
-    if target and target.downloads:
-        awaiting = replace(flags, awaited_bundles=target.downloads)
-        call(config, lambda client: send(client, file, dry_run=True, flags=awaiting))  # find errors first
-    if target:
-        upgrade_target.download(config, target, sources, report)
+    if upgrade is not None:
+        if upgrade.downloads:  # find errors in the file before the download
+            awaiting_bundles = replace(flags, awaited_bundles=upgrade.downloads)
+            call(config, lambda client: send(client, file, dry_run=True, flags=awaiting_bundles))
+        upgrade_target.download(config, upgrade, sources, report)
 
-    shown = call(config, lambda client: preview(client, file, flags))
-    lost = losses.of(shown.operations) if shown else ()
-    shown = shown if shown and (target or shown.removals or lost) else None
-    if shown:
-        of_etcd = etcd_questions(shown.etcd_steps)
-        topics = {"removals": shown.removals, "steps of etcd": of_etcd, "losses": lost}
-        what = " and ".join(name for name, some in topics.items() if some)
-        _announce(shown, output)
-        if flags.yes:
-            flags = assume_yes(flags, lost)
-        elif what:
-            for part in (*_omissions(shown), *of_etcd) if output == "json" else ():
-                _to_stderr(part)
-            question = f"Apply {file}, with the {what} that are listed above?"
-            if any(operation.kind.startswith("upgrade") for operation in shown.operations) or target:
-                flags = ask_once(flags, question, lost)
-            else:  # only an upgrade drains
-                confirm(losses.question(question, lost, drains=False))
-            flags = replace(flags, confirmed=(*shown.removals, *of_etcd, *(each.message for each in lost)))
+    planned = call(config, lambda client: preview(client, file, flags))
+    is_plan_printed = False
+    if planned is not None and (upgrade is not None or planned.removals or losses.of(planned.operations)):
+        _print_plan(planned, output)
+        is_plan_printed = True
+        flags = _with_consent(flags, planned, file, output, changes_version=upgrade is not None)
 
-    waiting: list[str] = []
-
-    async def run(client: Client) -> Plan:
+    async def start_and_follow(client: Client) -> tuple[Plan, list[str]]:
         plan = await send(client, file, dry_run=False, flags=flags)
         for warning in plan.warnings:
             _to_stderr(f"warning: {warning}")
-        for part in () if shown else _omissions(plan):
-            _to_stderr(part)
+        if not is_plan_printed:
+            for section in _omitted_settings(plan):
+                _to_stderr(section)
         if plan.operations:
             await follow_queue(client, plan.operations[0].id, timeout, output, warn_first=True)
-        if any(operation.kind == "addons" for operation in plan.operations):
-            waiting.extend(addon.name for addon in (await client.overview(NO_HOSTS)).addons if addon.pending)
-        return plan
+        return plan, await _pending_addons(client, plan)
 
-    plan = call(config, run)
+    plan, pending_addons = call(config, start_and_follow)
+    _print_result(file, plan, pending_addons, output)
+
+
+def _with_consent(
+    flags: ApplyArguments, planned: Plan, file: Path, output: Output, *, changes_version: bool
+) -> ApplyArguments:
+    """Ask about the removals, steps of etcd and losses of a printed plan, and return `flags` with them confirmed.
+
+    With `flags.yes`, only list the losses. Raises Refused if the answer is no.
+    """
+    lost = losses.of(planned.operations)
+    if flags.yes:
+        return assume_yes(flags, lost)
+    etcd_steps = etcd_questions(planned.etcd_steps)
+    items_by_topic = {"removals": planned.removals, "steps of etcd": etcd_steps, "losses": lost}
+    topics = [topic for topic, items in items_by_topic.items() if items]
+    if not topics:
+        return flags
+    if output == "json":  # the plan was printed as JSON, and the question refers to these lists
+        for section in (*_omitted_settings(planned), *etcd_steps):
+            _to_stderr(section)
+    question = f"Apply {file}, with the {' and '.join(topics)} that are listed above?"
+    is_upgrade = changes_version or any(operation.kind.startswith("upgrade") for operation in planned.operations)
+    if is_upgrade:  # only an upgrade drains
+        flags = ask_once(flags, question, lost)
+    else:
+        confirm(losses.question(question, lost, drains=False))
+    loss_messages = [loss.message for loss in lost]
+    return replace(flags, confirmed=(*planned.removals, *etcd_steps, *loss_messages))
+
+
+async def _pending_addons(client: Client, plan: Plan) -> list[str]:
+    """Return the add-ons that are not ready, if the plan has changed any."""
+    if not any(operation.kind == "addons" for operation in plan.operations):
+        return []
+    overview = await client.overview(NO_HOSTS)
+    return [addon.name for addon in overview.addons if addon.pending]
+
+
+def _print_result(file: Path, plan: Plan, pending_addons: list[str], output: Output) -> None:
     changed = bool(plan.operations)
-    text = f"The cluster matches {file}." if changed else f"The cluster already matches {file}."
-    if waiting:
-        text = f"Applied {file}, but these add-ons are not ready: {', '.join(waiting)}."
+    if pending_addons:
+        text = f"Applied {file}, but these add-ons are not ready: {', '.join(pending_addons)}."
+    elif changed:
+        text = f"The cluster matches {file}."
+    else:
+        text = f"The cluster already matches {file}."
     status = "applied" if changed else "unchanged"
     reporter(output).result(text, status=status, changed=changed, differences=plan.differences)
 
@@ -133,59 +165,69 @@ async def preview(client: Client, file: Path, flags: ApplyArguments = NO_FLAGS) 
 
 async def send(client: Client, file: Path, *, dry_run: bool, flags: ApplyArguments = NO_FLAGS) -> Plan:
     """Store the files that cluster.yaml names, and return the plan. Unless `dry_run` is set, start it."""
-    content, parsed, current = await _read(client, file)
-    addons = addon_files.read(replace(parsed, pod_network=(current or parsed).pod_network), file.parent)
-    files = host_files.read(parsed, file.parent, current) | power.read(parsed.hosts, file.parent)
-    stored = await client.store_files(files | addons, dry_run)
-    return await client.start_plan("apply", replace(flags, name=str(file), content=content, stored=stored), dry_run)
+    content, parsed, current = await _read_and_parse(client, file)
+    pod_network = parsed.pod_network if current is None else current.pod_network
+    addon_contents = addon_files.read(replace(parsed, pod_network=pod_network), file.parent)
+    contents = host_files.read(parsed, file.parent, current) | power.read(parsed.hosts, file.parent) | addon_contents
+    references = await client.store_files(contents, dry_run=dry_run)
+    request = replace(flags, name=str(file), content=content, stored=references)
+    return await client.start_plan("apply", request, dry_run=dry_run)
 
 
-async def _read(client: Client, file: Path) -> tuple[bytes, loader.ClusterFile, Cluster | None]:
-    """Return the content of a valid file, its settings, and those of the cluster."""
+async def _read_and_parse(client: Client, file: Path) -> tuple[bytes, loader.ClusterFile, Cluster | None]:
+    """Return the content of a valid file, its settings, and those of the cluster (None if there is none yet)."""
     content = loader.read(file)
     overview = await client.overview(NO_HOSTS)
     if overview.redacted:  # the file would be compared with incomplete settings
         raise Refused(f"cannot compare or apply {file}: you need the role admin", "run `kfctl operator list`")
-    return content, loader.parse(content, str(file), overview.cluster)[0], overview.cluster
+    parsed, _ = loader.parse(content, str(file), overview.cluster)
+    return content, parsed, overview.cluster
 
 
-async def _upgrade(
+async def _upgrade_target(
     client: Client, file: Path, sources: Sources, note: Callable[[str], None], directories: Sequence[Path]
 ) -> UpgradeTarget | None:
     """Return the version in the file and the bundles to download for it, or None if the cluster has that version."""
-    content, parsed, current = await _read(client, file)
+    content, parsed, current = await _read_and_parse(client, file)
     if current is None or parsed.kubernetes_version in ("", current.kubernetes_version):
         return None
     target = await upgrade_target.choose(
         client, parsed.kubernetes_version, sources, note, directories, multi_minor=True
     )
-    # A download includes the image of the file's load balancer.
-    wanted = loader.overlay(current, parsed, loader.explicit_settings(content, str(file)))
-    wanted = replace(current, load_balancer=wanted.load_balancer, components=wanted.components)
+    # A download must include the image of the file's load balancer, so take those settings from the file.
+    applied = loader.overlay(current, parsed, loader.explicit_settings(content, str(file)))
+    wanted = replace(current, load_balancer=applied.load_balancer, components=applied.components)
     if target.downloads:
         bundles.require_download_allowed(replace(current, kubernetes_version=target.downloads[0]))
     return dataclasses.replace(target, cluster=wanted)
 
 
-def _announce(plan: Plan, output: Output) -> None:
+def _print_plan(plan: Plan, output: Output) -> None:
     """Print the plan. The text leaves out the losses, which follow on standard error."""
-    values = {"type": "plan", **_values(plan)}
-    click.echo(json.dumps(with_defaults(values)) if output == "json" else f"{_page(plan, with_losses=False)}\n")
+    if output == "json":
+        click.echo(json.dumps(with_defaults({"type": "plan", **_json_fields(plan)})))
+    else:
+        click.echo(f"{_format_plan(plan, with_losses=False)}\n")
 
 
-def _values(plan: Plan) -> dict[str, object]:
+def _json_fields(plan: Plan) -> dict[str, object]:
     return {name: getattr(plan, name) for name in ("differences", "removals", "kept", "operations")}
 
 
-def _omissions(plan: Plan) -> list[str]:
+def _omitted_settings(plan: Plan) -> list[str]:
+    """Return a section each for the settings that stay and that go because the file omits them, if there are any."""
     lists = {"Kept, although the file omits them:": plan.kept, "Removed, or reset to the default:": plan.removals}
     return ["\n  ".join([title, *lines]) for title, lines in lists.items() if lines]
 
 
-def _page(plan: Plan, *, with_losses: bool = True) -> str:
-    parts = ["\n".join(plan.differences)]
-    for state in plan.operations:
-        lines = [*(phase.title for phase in state.phases), *(f"Warning: {warning}." for warning in state.warnings)]
-        parts.append("\n  ".join([f"{state.title}:", *lines]))
-    lost = losses.sections(losses.of(plan.operations)) if with_losses else []
-    return "\n\n".join([*parts, *_omissions(plan), *lost])
+def _format_plan(plan: Plan, *, with_losses: bool = True) -> str:
+    sections = ["\n".join(plan.differences)]
+    for operation in plan.operations:
+        lines = [f"{operation.title}:"]
+        lines += [phase.title for phase in operation.phases]
+        lines += [f"Warning: {warning}." for warning in operation.warnings]
+        sections.append("\n  ".join(lines))
+    sections += _omitted_settings(plan)
+    if with_losses:
+        sections += losses.sections(losses.of(plan.operations))
+    return "\n\n".join(sections)

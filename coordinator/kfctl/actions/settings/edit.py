@@ -25,7 +25,10 @@ HEADER = """\
 
 
 def edit(config: Path, output: Output, apply_file: Callable[[Path, Output], bool]) -> None:
-    """Apply the cluster.yaml that the operator has edited. Raises Refused if the cluster has changed meanwhile."""
+    """Apply the cluster.yaml that the operator has edited. Raises Refused if the cluster has changed meanwhile.
+
+    `apply_file` returns whether it has applied the file, which it does not in a dry run. Otherwise the file is kept.
+    """
     before = call(config, lambda client: client.cluster_file())
     original = HEADER + dump(before, sort_keys=False)
     editor = os.environ.get("KUBE_EDITOR") or None

@@ -118,15 +118,17 @@ if [ -d {DOWNLOADS} ] || ! command -v kfctl >/dev/null; then
 fi
 """
 
-_REQUIRE = 'command -v kfctl >/dev/null || fail "this image has no kfctl; create the user data with --packages"\n'
+_REQUIRE_KFCTL = 'command -v kfctl >/dev/null || fail "this image has no kfctl; create the user data with --packages"\n'
 
-_ENROLLED = paths.IDENTITY / "tls.crt"
-_NAME = f"[ -e {_ENROLLED} ] || hostnamectl set-hostname @PREFIX@-$(sha256sum </etc/machine-id | cut -c1-10)\n"
+_AGENT_CERTIFICATE = paths.IDENTITY / "tls.crt"
+_SET_HOSTNAME = (
+    f"[ -e {_AGENT_CERTIFICATE} ] || hostnamectl set-hostname @PREFIX@-$(sha256sum </etc/machine-id | cut -c1-10)\n"
+)
 
 _JOIN = f"""\
 wait=$(left)
 # An enrolled host no longer needs the token.
-if [ -e {_ENROLLED} ] && [ "$wait" -lt 600 ]; then wait=600; fi
+if [ -e {_AGENT_CERTIFICATE} ] && [ "$wait" -lt 600 ]; then wait=600; fi
 sync
 @JOIN@ \\
   --token-file {TOKEN_FILE} --wait "${{wait}}s" --timeout "$((wait + 1200))s" ||
@@ -180,46 +182,57 @@ def read_source(directory: Path, url: str, keys: Sequence[str]) -> PackageSource
     release = read_release(directory, keys)
     for package in release.packages:
         release.verify_package(package)
-    found = {
-        name: each for name, ending in PLATFORMS.items() for each in release.packages if each.name.endswith(ending)
-    }
-    if not found:
+    packages_by_platform = {}
+    for platform, ending in PLATFORMS.items():
+        for package in release.packages:
+            if package.name.endswith(ending):
+                packages_by_platform[platform] = package
+    if not packages_by_platform:
         raise InvalidInput(f"{directory} has no package for amd64 or arm64", "run `make packages` to build them")
-    return PackageSource(url.rstrip("/"), release.version, found)
+    return PackageSource(url.rstrip("/"), release.version, packages_by_platform)
 
 
 def script(join: Join) -> str:
     """Return the per-boot script. It does not contain the token."""
     command = ["kfctl", "join", join.address, "--ca-cert-hash", join.ca_cert_hash]
-    command += [f"--ignore-preflight-errors={','.join(join.ignored)}"] if join.ignored else []
+    if join.ignored:
+        command.append(f"--ignore-preflight-errors={','.join(join.ignored)}")
     values = {
         "EXPIRES": str(int(join.expires)),
         "LIFETIME": str(int(join.lifetime_s)),
         "PREFIX": shlex.quote(join.hostname_prefix),
         "JOIN": shlex.join(command),
     }
-    if join.source is not None:
+    template = _START
+    if join.source is None:
+        template += _REQUIRE_KFCTL
+    else:
+        template += _INSTALL
         values["URL"] = shlex.quote(join.source.url)
         values["PACKAGES"] = "\n".join(
-            f"  {platform}) name={shlex.quote(each.name)} size={each.size} sum={each.sha256} ;;"
-            for platform, each in join.source.packages.items()
+            f"  {platform}) name={shlex.quote(package.name)} size={package.size} sum={package.sha256} ;;"
+            for platform, package in join.source.packages.items()
         )
-    parts = (_START, _INSTALL if join.source else _REQUIRE, _NAME if join.hostname_prefix else "", _JOIN)
-    return _fill("".join(parts), values)
+    if join.hostname_prefix:
+        template += _SET_HOSTNAME
+    template += _JOIN
+    return _fill(template, values)
 
 
 def user_data(join: Join) -> str:
     """Return the #cloud-config document."""
     boot = _fill(_BOOT, {"TOKEN": join.token, "SCRIPT": script(join)})
-    return (
+    header = (
         "#cloud-config\n"
         "# Installs Kubefort and joins the cluster. Keep this file secret: it contains a join token.\n"
         "# In multi-part user data, a later part with a bootcmd needs this line too, or it replaces the one here.\n"
         f"merge_how: {MERGE}\n"
-        + ("preserve_hostname: true\n" if join.hostname_prefix else "")
-        + f"bootcmd:\n  - |\n{textwrap.indent(boot, '    ')}"
     )
+    if join.hostname_prefix:
+        header += "preserve_hostname: true\n"
+    return f"{header}bootcmd:\n  - |\n{textwrap.indent(boot, '    ')}"
 
 
 def _fill(template: str, values: Mapping[str, str]) -> str:
-    return re.sub(r"@([A-Z]+)@", lambda found: values[found[1]], template)
+    """Replace each @NAME@ in `template` with its value."""
+    return re.sub(r"@([A-Z]+)@", lambda match: values[match[1]], template)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
-from collections.abc import Awaitable, Callable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -20,7 +22,7 @@ from kubefort.model import document
 from kubefort.model.access import TOKEN_LIFETIME_S
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.hosts.status import Check
-from kubefort.model.operations.operation import ApplyArguments, BootstrapArguments, OperationState
+from kubefort.model.operations.operation import BootstrapArguments, OperationState
 from kubefort.model.releases.bundle import MANIFEST, read_manifest
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.model.reports.health import ALLOW_WORKLOADS, COMPLETE_PHASE
@@ -55,6 +57,12 @@ NO_WORKLOAD_HOST = (
     "ordinary pods have nowhere to run until a worker joins. To run them on the control-plane hosts, set\n"
     f"controlPlaneWorkloads, like `kfctl init --control-plane-workloads` does for a new cluster:\n{ALLOW_WORKLOADS}"
 )
+NEXT_STEPS = """\
+Create more join commands:  kfctl token create --role control-plane|worker
+Check the cluster:          kfctl status
+Use the cluster:            kubectl get nodes"""
+
+_OWN_TOKEN_LIFETIME_S = 3600.0
 
 
 async def init(options: InitOptions, timeout: float, output: Output) -> None:
@@ -64,59 +72,162 @@ async def init(options: InitOptions, timeout: float, output: Output) -> None:
     report = reporter(output)
     try:
         with this_host.exclusive_lock("init", "wait for it to finish, or run `kfctl operation watch`"):
-            file, host = read_input(options, report.note)
+            file, host = read_cluster_file(options, report.note)
             address = await own_address(options, file, host)
             await require_one_subnet(options, file, address)
             report.note(f"setting up the coordinator on {host} at {address}")
             operator_credentials = await coordinator_setup.coordinator(address, options.operator_config)
             async with Client(operator_credentials) as client:
-                await _init(options, file, host, address, client, timeout, report)
+                await _InitRun(options, file, host, address, client, timeout, report).run()
     finally:
         report.close()
 
 
-async def _init(
-    options: InitOptions, file: ClusterFile, host: str, address: str, client: Client, timeout: float, report: Reporter
-) -> None:
-    member = enrolled()
-    if member is not None:
-        same_cluster(member, client.operator.identity.ca)
-    overview = await client.overview(NO_HOSTS)
-    earlier = _bootstrap(overview)
-    if earlier is not None and earlier.status == "succeeded" and overview.summary.hosts:
+@dataclasses.dataclass(frozen=True)
+class _InitRun:
+    """The steps of `kfctl init` after the coordinator runs. `host` and `address` are those of this host."""
+
+    options: InitOptions
+    file: ClusterFile
+    host: str
+    address: str
+    client: Client
+    timeout: float
+    report: Reporter
+
+    async def run(self) -> None:
+        """Create the cluster, unless it exists already."""
+        member = enrolled()
+        if member is not None:
+            same_cluster(member, self.client.operator.identity.ca)  # raises if it has joined another cluster
+        overview = await self.client.overview(NO_HOSTS)
+        bootstrap = _newest_bootstrap(overview)
+        if bootstrap is not None and bootstrap.status == "succeeded" and overview.summary.hosts:
+            await self._keep_existing_cluster(member, overview)
+        else:
+            await self._create_cluster(overview)
+
+    async def _keep_existing_cluster(self, member: EnrolledHost | None, overview: Overview) -> None:
+        """Leave the cluster as it is. Only readmit this host if its certificate has expired, or set up kubectl."""
+        host = self.host
         if member is None:
             raise Refused(
                 f"the cluster already exists, and {host} is not a member",
                 f"run `kfctl token create --role control-plane --host {host}`, then run the printed command here",
             )
         if member.identity.lifetime_remaining <= 0:
-            await join_first(client, host, address, options.ignored, report)
-            report.result(f"{host} was readmitted to the cluster.", host=host, status="readmitted")
+            await join_first(self.client, host, self.address, self.options.ignored, self.report)
+            self.report.result(f"{host} was readmitted to the cluster.", host=host, status="readmitted")
             return
-        await kubectl.set_up(report)
-        listed = {addon.name for addon in overview.addons}
-        if options.basic_addons and (absent := " and ".join(each for each in named_addons.BASIC if each not in listed)):
-            report.note(f"warning: --basic-addons is ignored; run `kfctl config edit`, and add {absent} to `addons`")
-        report.result(f"The cluster already exists and was not changed.\n{_next_steps()}", status="unchanged")
-        return
-    operation = await _operation(options, file, host, client, overview, timeout, report)
-    for warning in operation.warnings:
-        report.note(f"warning: {warning}")
-    member = await _enrol_first(client, host, address, options.ignored, report)
-    others = [entry for entry in file.hosts if entry.name != host]
-    await invite(client, address, others, report)  # they can join while this host's agent starts
-    await start_agent(member)
-    last = await follow(lambda: client.states(operation.id), report, timeout)
-    raise_unless_succeeded(last)
-    await kubectl.set_up(report)
-    for each in releases.of_containerd(await client.overview(NO_HOSTS)):
-        report.note(f"warning: {each.message}; {each.detail}")
-    commands = {role: await join_command(client, role) for role in (CONTROL_PLANE, WORKER)}
-    if _lacks_workload_host(overview := await client.overview(NO_HOSTS)):
-        report.note(f"warning: {NO_WORKLOAD_HOST}")
-    if waiting := ", ".join(addon.name for addon in overview.addons if addon.pending):
-        report.note(f"warning: add-ons are not ready: {waiting}. Fix the cause above, then run:\n{named_addons.RETRY}")
-    report.result(_finished(last, commands), status="created", host=host, joinCommands=commands)
+        await kubectl.set_up(self.report)
+        installed_addons = {addon.name for addon in overview.addons}
+        missing_addons = " and ".join(name for name in named_addons.BASIC if name not in installed_addons)
+        if self.options.basic_addons and missing_addons:
+            self.report.note(
+                f"warning: --basic-addons is ignored; run `kfctl config edit`, and add {missing_addons} to `addons`"
+            )
+        self.report.result(f"The cluster already exists and was not changed.\n{NEXT_STEPS}", status="unchanged")
+
+    async def _create_cluster(self, overview: Overview) -> None:
+        bootstrap = await self.ensure_bootstrap(overview)
+        for warning in bootstrap.warnings:
+            self.report.note(f"warning: {warning}")
+        member = await _enrol_this_host(self.client, self.host, self.address, self.options.ignored, self.report)
+        await self._invite_other_hosts()  # they can join while this host's agent starts
+        await start_agent(member)
+        finished = await self._follow(bootstrap)
+        await kubectl.set_up(self.report)
+        await self._print_result(finished)
+
+    async def ensure_bootstrap(self, overview: Overview) -> OperationState:
+        """Return the running bootstrap. Resume a stopped one or start a new one if necessary."""
+        await _add_bundles(self.options, self.file.trusted_keys, self.client, self.report)
+        earlier = _newest_bootstrap(overview)
+        if earlier is None or overview.cluster is None:
+            return await self._start_bootstrap(await self._store_settings())
+        if earlier.status == "running":
+            self.report.note(f"{earlier.title} is already running")
+            return earlier
+        stopped_at_addon = await _is_cluster_complete(self.client, earlier) and overview.addons
+        if stopped_at_addon:
+            if self.options.cluster_file:  # the operator may have fixed the add-on in it
+                await self._apply_file(self.options.cluster_file)
+        elif self.options.configures_cluster:
+            cluster = await self._store_settings()
+            changed_fields = differences(overview.cluster, cluster)
+            if changed_fields or self.file.hosts:
+                changes = ", ".join(changed_fields) or "hosts"
+                self.report.note(f"restarting the unfinished bootstrap with new settings: {changes}")
+                return await self._start_bootstrap(cluster)
+        self.report.note(f"resuming: {earlier.title}")
+        return await self.client.resume(earlier.id, self.options.ignored)
+
+    async def _store_settings(self) -> Cluster:
+        """Store the files that the requested settings name in the coordinator. Return settings that refer to them."""
+        bundle_versions = [bundle.kubernetes_version for bundle in await self.client.bundles()]
+        cluster, warnings = requested_cluster(self.options, self.file, bundle_versions)
+        for warning in warnings:
+            self.report.note(f"warning: {warning}")
+        directory = config_directory(self.options)
+        contents = host_files.read(cluster, directory) | addon_files.read(cluster, directory)
+        references = await self.client.store_files(contents)
+        cluster = with_sources(cluster, lambda source: references.get(source, source))
+        return addon_files.with_stored(cluster, references)
+
+    async def _start_bootstrap(self, cluster: Cluster) -> OperationState:
+        """Store the BMCs' credentials, and start a new bootstrap."""
+        bmc_files = power.read(self.file.hosts, config_directory(self.options))
+        hosts = with_stored_bmcs(self.file.hosts, await self.client.store_files(bmc_files))
+        request = _bootstrap_arguments(self.options, cluster, self.host, hosts)
+        self.report.note(f"creating cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
+        return await self.client.start("bootstrap", request)
+
+    async def _apply_file(self, path: Path) -> None:
+        """Apply cluster.yaml like `kfctl apply`. Raises Refused unless the operator agrees to what that loses."""
+        flags = replace(apply.NO_FLAGS, basic_addons=self.options.basic_addons)
+        preview = await apply.preview(self.client, path, flags)
+        lost = losses.of(preview.operations) if preview else ()
+        for section in losses.sections(lost):
+            click.echo(section, err=True)
+        if lost and not self.options.yes:
+            confirm(f"Apply {path}?")
+        flags = replace(flags, confirmed=tuple(loss.message for loss in lost))
+        plan = await apply.send(self.client, path, dry_run=False, flags=flags)
+        for operation in plan.operations:
+            await self._follow(operation)
+
+    async def _invite_other_hosts(self) -> None:
+        """If cluster.yaml lists other hosts, open the coordinator's ports for them and print their join commands."""
+        other_hosts = [entry for entry in self.file.hosts if entry.name != self.host]
+        if not other_hosts:
+            return
+        await coordinator_setup.open_ports(self.address)
+        names = ", ".join(entry.name for entry in other_hosts)
+        self.report.note(f"the bootstrap also needs {names}; on each host, run the command for its role:")
+        for role, count in Counter(entry.role for entry in other_hosts).items():
+            command = await join_command(self.client, role, uses=count)
+            self.report.note(f"{role}: {command}")
+
+    async def _follow(self, operation: OperationState) -> OperationState:
+        """Follow an operation, and return its last state. Raises KubefortError unless it succeeds."""
+        finished = await follow(partial(self.client.states, operation.id), self.report, self.timeout)
+        raise_unless_succeeded(finished)
+        return finished
+
+    async def _print_result(self, bootstrap: OperationState) -> None:
+        """Print the warnings about the new cluster, and a new join command for each role."""
+        for finding in releases.of_containerd(await self.client.overview(NO_HOSTS)):
+            self.report.note(f"warning: {finding.message}; {finding.detail}")
+        commands = {role: await join_command(self.client, role) for role in (CONTROL_PLANE, WORKER)}
+        overview = await self.client.overview(NO_HOSTS)
+        if _lacks_workload_host(overview):
+            self.report.note(f"warning: {NO_WORKLOAD_HOST}")
+        pending_addons = ", ".join(addon.name for addon in overview.addons if addon.pending)
+        if pending_addons:
+            hint = f"Fix the cause above, then run:\n{named_addons.RETRY}"
+            self.report.note(f"warning: add-ons are not ready: {pending_addons}. {hint}")
+        text = _success_message(bootstrap, commands)
+        self.report.result(text, status="created", host=self.host, joinCommands=commands)
 
 
 def _lacks_workload_host(overview: Overview) -> bool:
@@ -124,145 +235,94 @@ def _lacks_workload_host(overview: Overview) -> bool:
     return cluster is not None and not cluster.control_plane_workloads and not overview.summary.roles.get(WORKER)
 
 
-async def invite(client: Client, address: str, others: Sequence[HostEntry], report: Reporter) -> None:
-    """Open the coordinator's ports at `address` for the hosts that the bootstrap waits for, and print join commands."""
-    if others:
-        await coordinator_setup.open_ports(address)
-        names = ", ".join(entry.name for entry in others)
-        roles = [entry.role for entry in others]
-        report.note(f"the bootstrap also needs {names}; on each host, run the command for its role:")
-        for role in dict.fromkeys(roles):
-            report.note(f"{role}: {await join_command(client, role, roles.count(role))}")
-
-
-def read_input(options: InitOptions, note: Callable[[str], None]) -> tuple[ClusterFile, str]:
+def read_cluster_file(options: InitOptions, note: Callable[[str], None]) -> tuple[ClusterFile, str]:
     """Return cluster.yaml (or the defaults) and this host's name. A file that lists hosts must include this one."""
     host = this_host.hostname()
     bundles.require_for_this_host(options.bundles)
     if options.cluster_file is None:
         return ClusterFile(api_version="kubefort.dev/v1", kind="Cluster"), host
     file, warnings = loader.load(options.cluster_file)
+    # Read the files that it names only to find errors before anything is set up.
     host_files.read(file, config_directory(options))
     power.read(file.hosts, config_directory(options))
     addon_files.read(file, config_directory(options))
     bundles.require_signed(options.bundles, file.trusted_keys)
     for warning in warnings:
         note(f"warning: {warning}")
-    own_entry = next((entry for entry in file.hosts if entry.name == host), None)
+    own_entry = _find_entry(file, host)
     if file.hosts and (own_entry is None or own_entry.role != CONTROL_PLANE):
-        planes = ", ".join(entry.name for entry in file.hosts if entry.role == CONTROL_PLANE)
+        control_planes = ", ".join(entry.name for entry in file.hosts if entry.role == CONTROL_PLANE)
         raise InvalidInput(
-            f"{options.cluster_file}: this host ({host}) is not one of the control-plane hosts ({planes})",
+            f"{options.cluster_file}: this host ({host}) is not one of the control-plane hosts ({control_planes})",
             "run `kfctl init` on one of those hosts, or add this host to the file",
         )
     return file, host
 
 
+def _find_entry(file: ClusterFile, host: str) -> HostEntry | None:
+    for entry in file.hosts:
+        if entry.name == host:
+            return entry
+    return None
+
+
 async def own_address(options: InitOptions, file: ClusterFile, host: str) -> str:
     """Return the advertise address: from the flag or the file, else from an earlier init, else autodetected."""
-    named = options.address or next((entry.address for entry in file.hosts if entry.name == host), "")
-    if named:
-        return await this_host.check_address(named)
+    if options.address:
+        return await this_host.check_address(options.address)
+    own_entry = _find_entry(file, host)
+    if own_entry is not None and own_entry.address:
+        return await this_host.check_address(own_entry.address)
     if options.operator_config.is_file():
-        earlier = credentials.load(options.operator_config).address.rpartition(":")[0].strip("[]")
-        if earlier in await this_host.addresses():
-            return earlier
-    vip = options.vip or (file.vip.address if file.vip else "")
-    endpoint = file.endpoint.rpartition(":")[0].strip("[]")
-    return await this_host.advertise_address(near=(*(entry.address for entry in file.hosts), vip, endpoint))
+        earlier_address = _without_port(credentials.load(options.operator_config).address)
+        if earlier_address in await this_host.addresses():
+            return earlier_address
+    # Prefer the network that the cluster's other addresses are in.
+    cluster_addresses = [entry.address for entry in file.hosts]
+    cluster_addresses.append(options.vip or (file.vip.address if file.vip else ""))
+    cluster_addresses.append(_without_port(file.endpoint))
+    return await this_host.advertise_address(near=tuple(cluster_addresses))
 
 
-async def require_one_subnet(options: InitOptions, file: ClusterFile, own: str) -> None:
+def _without_port(endpoint: str) -> str:
+    return endpoint.rpartition(":")[0].strip("[]")
+
+
+async def require_one_subnet(options: InitOptions, file: ClusterFile, address: str) -> None:
     """Raise Refused if the file puts a layer 2 virtual IP on hosts of several subnets. Each host checks again later."""
     is_layer2 = file.vip.mode == "layer2" if file.vip else bool(options.vip)
-    others = [host for host in file.hosts if host.role == CONTROL_PLANE and host.address not in ("", own)]
-    if not is_layer2 or not others or {"all", "virtualip-subnet"} & {name.lower() for name in options.ignored}:
+    peers = [host for host in file.hosts if host.role == CONTROL_PLANE and host.address not in ("", address)]
+    if not is_layer2 or not peers or _is_ignored("virtualip-subnet", options.ignored):
         return
-    if not network_of(own, await this_host.networks()):  # only a probe shows whether VRRP passes the gateway of a /32
+    if not network_of(address, await this_host.networks()):
+        # The address is a /32. Only a probe shows whether VRRP passes its gateway.
         return
-    for other in others:
-        if await this_host.is_behind_gateway(other.address, own):
+    for peer in peers:
+        if await this_host.is_behind_gateway(peer.address, address):
             raise Refused(
-                f"cannot use a layer 2 virtual IP: this host ({own}) reaches {other.name} ({other.address}) only "
+                f"cannot use a layer 2 virtual IP: this host ({address}) reaches {peer.name} ({peer.address}) only "
                 "through a router",
                 f"{ACROSS_SUBNETS_HINT}; nothing was changed",
             )
 
 
-def _bootstrap(overview: Overview) -> OperationState | None:
+def _is_ignored(check: str, ignored: tuple[str, ...]) -> bool:
+    """Return whether the names from --ignore-preflight-errors cover a check."""
+    return any(name.lower() in ("all", check.lower()) for name in ignored)
+
+
+def _newest_bootstrap(overview: Overview) -> OperationState | None:
     """Return the newest bootstrap or adopt operation, or None if no cluster exists."""
-    found = [
-        operation for operation in overview.operations if operation.kind in ("bootstrap", "adopt") and overview.cluster
-    ]
-    return max(found, key=lambda operation: operation.created, default=None)
-
-
-async def _operation(
-    options: InitOptions,
-    file: ClusterFile,
-    host: str,
-    client: Client,
-    overview: Overview,
-    timeout: float,
-    report: Reporter,
-) -> OperationState:
-    """Return the running bootstrap. Resume a stopped one or start a new one if necessary."""
-    await _add_bundles(options, file.trusted_keys, client, report)
-    earlier = _bootstrap(overview)
-    if earlier is None or overview.cluster is None:
-        return await _start(options, file, host, await _settings(options, file, client, report), client, report)
-    if earlier.status == "running":
-        report.note(f"{earlier.title} is already running")
-        return earlier
-    if await _is_cluster_complete(client, earlier) and overview.addons:  # the bootstrap stopped at an add-on
-        if options.cluster_file:  # which the file may fix
-            flags = replace(apply.NO_FLAGS, basic_addons=options.basic_addons)
-            flags = replace(flags, confirmed=await _confirm_losses(client, options.cluster_file, flags, options.yes))
-            for step in (await apply.send(client, options.cluster_file, dry_run=False, flags=flags)).operations:
-                raise_unless_succeeded(await follow(partial(client.states, step.id), report, timeout))
-    elif options.names_cluster:
-        cluster = await _settings(options, file, client, report)
-        changed = differences(overview.cluster, cluster)
-        if changed or file.hosts:
-            report.note(f"restarting the unfinished bootstrap with new settings: {', '.join(changed) or 'hosts'}")
-            return await _start(options, file, host, cluster, client, report)
-    report.note(f"resuming: {earlier.title}")
-    return await client.resume(earlier.id, options.ignored)
+    if overview.cluster is None:
+        return None
+    bootstraps = [operation for operation in overview.operations if operation.kind in ("bootstrap", "adopt")]
+    return max(bootstraps, key=lambda operation: operation.created, default=None)
 
 
 async def _is_cluster_complete(client: Client, bootstrap: OperationState) -> bool:
-    phases = (await client.whole(bootstrap)).phases
-    return any((phase.name, phase.status) == (COMPLETE_PHASE, "done") for phase in phases)
-
-
-async def _confirm_losses(client: Client, file: Path, flags: ApplyArguments, yes: bool) -> tuple[str, ...]:
-    """List what applying the file loses, and return the messages. Raises Refused unless the operator agrees."""
-    lost = losses.of(plan.operations) if (plan := await apply.preview(client, file, flags)) else ()
-    for section in losses.sections(lost):
-        click.echo(section, err=True)
-    if lost and not yes:
-        confirm(f"Apply {file}?")
-    return tuple(each.message for each in lost)
-
-
-async def _settings(options: InitOptions, file: ClusterFile, client: Client, report: Reporter) -> Cluster:
-    """Return the requested settings, after storing the files that they refer to in the coordinator."""
-    cluster, warnings = requested_cluster(options, file, [b.kubernetes_version for b in await client.bundles()])
-    for warning in warnings:
-        report.note(f"warning: {warning}")
-    directory = config_directory(options)
-    stored = await client.store_files(host_files.read(cluster, directory) | addon_files.read(cluster, directory))
-    return addon_files.with_stored(with_sources(cluster, lambda source: stored.get(source, source)), stored)
-
-
-async def _start(
-    options: InitOptions, file: ClusterFile, host: str, cluster: Cluster, client: Client, report: Reporter
-) -> OperationState:
-    """Store the BMCs' credentials, and start a new bootstrap."""
-    stored = await client.store_files(power.read(file.hosts, config_directory(options)))
-    request = arguments(options, replace(file, hosts=with_stored_bmcs(file.hosts, stored)), cluster, host)
-    report.note(f"creating cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
-    return await client.start("bootstrap", request)
+    """Return whether the bootstrap has built the cluster itself. Only the add-ons come after that."""
+    phases = (await client.with_all_phases(bootstrap)).phases
+    return any(phase.name == COMPLETE_PHASE and phase.status == "done" for phase in phases)
 
 
 def config_directory(options: InitOptions) -> Path:
@@ -270,14 +330,10 @@ def config_directory(options: InitOptions) -> Path:
     return options.cluster_file.absolute().parent if options.cluster_file else Path.cwd()
 
 
-def arguments(options: InitOptions, file: ClusterFile, cluster: Cluster, host: str) -> BootstrapArguments:
-    """Build the bootstrap request."""
-    return BootstrapArguments(
-        cluster=cluster,
-        first=host,
-        hosts=file.hosts,
-        ignored_checks=options.ignored,
-    )
+def _bootstrap_arguments(
+    options: InitOptions, cluster: Cluster, first_host: str, hosts: tuple[HostEntry, ...]
+) -> BootstrapArguments:
+    return BootstrapArguments(cluster=cluster, first=first_host, hosts=hosts, ignored_checks=options.ignored)
 
 
 async def _add_bundles(options: InitOptions, keys: tuple[str, ...], client: Client, report: Reporter) -> None:
@@ -289,146 +345,158 @@ async def _add_bundles(options: InitOptions, keys: tuple[str, ...], client: Clie
 
 async def join_first(client: Client, host: str, address: str, ignored: tuple[str, ...], report: Reporter) -> None:
     """Enrol this host like any other, with a single-use token, and start its agent."""
-    await start_agent(await _enrol_first(client, host, address, ignored, report))
+    await start_agent(await _enrol_this_host(client, host, address, ignored, report))
 
 
-async def _enrol_first(
+async def _enrol_this_host(
     client: Client, host: str, address: str, ignored: tuple[str, ...], report: Reporter
 ) -> EnrolledHost:
+    """Enrol this host with a single-use token, unless the coordinator still accepts an earlier enrolment."""
     member = enrolled()
     if member is not None:
-        try:
-            await own_state(member)
-        except Refused:
-            member = None
-    if member is None:
-        report.note(f"enrolling {host}")
-        token = (await client.create_token(CONTROL_PLANE, 3600.0, 1, host)).token
-        target = JoinTarget(
-            address, paths.ENROLMENT_PORT, token, identity.certificate_hash(client.operator.identity.ca)
-        )
-        member = await enrol(target, address, ignored)
-    return member
+        with contextlib.suppress(Refused):
+            await own_state(member)  # raises Refused if the enrolment is no longer valid
+            return member
+    report.note(f"enrolling {host}")
+    created = await client.create_token(CONTROL_PLANE, _OWN_TOKEN_LIFETIME_S, uses=1, host=host)
+    ca_cert_hash = identity.certificate_hash(client.operator.identity.ca)
+    return await enrol(JoinTarget(address, paths.ENROLMENT_PORT, created.token, ca_cert_hash), address, ignored)
 
 
-async def join_command(client: Client, role: str, uses: int = 1, host: str = "") -> str:
+async def join_command(client: Client, role: str, uses: int = 1, host: str | None = None) -> str:
     """Create a token and return the join command for a new host of `role`, or only for the one named `host`."""
     return (await client.create_token(role, TOKEN_LIFETIME_S, uses, host)).join_command
 
 
-def _finished(last: OperationState, commands: dict[Role, str]) -> str:
+def _success_message(bootstrap: OperationState, commands: dict[Role, str]) -> str:
     lines = [
-        INSTALL_PLUGIN if needs_plugin(last) else "The cluster is ready.",
+        INSTALL_PLUGIN if needs_plugin(bootstrap) else "The cluster is ready.",
         "",
         "To add a host, run one of these commands on it (single use, valid for 24h):",
         "",
     ]
     for role, command in commands.items():
         lines += [f"  {role}:", f"    {command}", ""]
-    return "\n".join([*lines, _next_steps()])
-
-
-def _next_steps() -> str:
-    return "\n".join(
-        (
-            "Create more join commands:  kfctl token create --role control-plane|worker",
-            "Check the cluster:          kfctl status",
-            "Use the cluster:            kubectl get nodes",
-        )
-    )
+    return "\n".join([*lines, NEXT_STEPS])
 
 
 async def dry_init(options: InitOptions, output: Output, sources: Sources | None = None) -> None:
     """Validate the input and print the steps. If the coordinator is already set up, include the phases it plans."""
     report = reporter(output)
-    file, host = read_input(options, report.note)
+    file, host = read_cluster_file(options, report.note)
     address = await own_address(options, file, host)
     await require_one_subnet(options, file, address)
-    known = [read_manifest(directory).kubernetes_version for directory in options.bundles]
-    running = options.operator_config.is_file()
-    phases: list[str] = []
-    stored: list[str] = []
-    if running:
+    given_versions = [read_manifest(directory).kubernetes_version for directory in options.bundles]
+
+    has_coordinator = options.operator_config.is_file()
+    stored_versions: list[str] = []
+    if has_coordinator:
         async with Client(credentials.load(options.operator_config)) as client:
-            overview = await client.overview(NO_HOSTS)
-            earlier = _bootstrap(overview)
+            earlier = _newest_bootstrap(await client.overview(NO_HOSTS))
             if earlier is not None and earlier.status != "aborted":
-                report.result(
-                    f"{earlier.title}: {earlier.status}; `kfctl init` would continue this operation", status="unchanged"
-                )
+                text = f"{earlier.title}: {earlier.status}; `kfctl init` would continue this operation"
+                report.result(text, status="unchanged")
                 return
-            stored = [bundle.kubernetes_version for bundle in await client.bundles()]
-    missing = _missing_version(options, file, known + stored, sources, report)
-    cluster, warnings = requested_cluster(options, file, [missing] if missing else known + stored)
-    if cluster.kubernetes_version in stored:  # the coordinator rejects a dry run without the bundle
-        async with Client(credentials.load(options.operator_config)) as client:
-            planned = await client.start("bootstrap", arguments(options, file, cluster, host), dry_run=True)
-        phases = [phase.title for phase in planned.phases]
-    if missing:
+            stored_versions = [bundle.kubernetes_version for bundle in await client.bundles()]
+
+    available_versions = given_versions + stored_versions
+    download = _resolve_download(options, file, available_versions, sources, report)
+    cluster, warnings = requested_cluster(options, file, [download] if download else available_versions)
+    phases: list[str] = []
+    if cluster.kubernetes_version in stored_versions:  # the coordinator rejects a dry run without the bundle
+        phases = await _planned_phases(options, _bootstrap_arguments(options, cluster, host, file.hosts))
+
+    steps = []
+    if download:
         bundles.require_download_allowed(cluster)
-    steps = [f"download Kubernetes {missing}"] if missing else []
-    steps += [f"set up the coordinator on {host}: {host_port(address, paths.FLEET_PORT)}"] if not running else []
+        steps.append(f"download Kubernetes {download}")
+    if not has_coordinator:
+        steps.append(f"set up the coordinator on {host}: {host_port(address, paths.FLEET_PORT)}")
     steps += [f"add bundle {directory}" for directory in options.bundles]
-    steps += [f"create cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}", *phases]
-    steps += [f"install add-on {addon.name}" for addon in cluster.addons if not phases]
-    cluster = replace(
-        cluster, addons=tuple(replace(addon, values={}) for addon in cluster.addons)
-    )  # they can be secrets
-    text = "\n".join(
-        [*(f"warning: {w}" for w in warnings), "Dry run. These steps would run:", *(f"  {step}" for step in steps)]
-    )
-    report.result(text, status="dry-run", steps=steps, cluster=cluster)
+    steps.append(f"create cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
+    if phases:
+        steps += phases
+    else:
+        steps += [f"install add-on {addon.name}" for addon in cluster.addons]
+    _print_dry_run(cluster, steps, warnings, report)
+
+
+async def _planned_phases(options: InitOptions, request: BootstrapArguments) -> list[str]:
+    """Return the titles of the phases that the coordinator would run for this bootstrap."""
+    async with Client(credentials.load(options.operator_config)) as client:
+        planned = await client.start("bootstrap", request, dry_run=True)
+    return [phase.title for phase in planned.phases]
+
+
+def _print_dry_run(cluster: Cluster, steps: list[str], warnings: list[str], report: Reporter) -> None:
+    lines = [f"warning: {warning}" for warning in warnings]
+    lines.append("Dry run. These steps would run:")
+    lines += [f"  {step}" for step in steps]
+    # The values of an add-on can be secrets.
+    addons = tuple(replace(addon, values={}) for addon in cluster.addons)
+    report.result("\n".join(lines), status="dry-run", steps=steps, cluster=replace(cluster, addons=addons))
 
 
 def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitOptions:
     """Return `options`, with a downloaded bundle if none was given and the coordinator lacks the one it needs."""
     this_host.require_root("init")
     is_member = enrolled() is not None
-    if options.bundles or (is_member and (paths.KUBERNETES / "admin.conf").exists()):
+    if options.bundles:
+        return options
+    if is_member and (paths.KUBERNETES / "admin.conf").exists():  # this host is set up already
         return options
     report = reporter(output)
-    file, host = read_input(options, lambda _: None)  # `init` prints the warnings
-    stored = [path.parent.name for path in (paths.COORDINATOR / "bundles").glob(f"v*/{MANIFEST}")]
-    version = _missing_version(options, file, stored, sources, report)
-    if not version:
+    file, host = read_cluster_file(options, note=lambda _: None)  # `init` prints the warnings
+    stored_versions = [path.parent.name for path in (paths.COORDINATOR / "bundles").glob(f"v*/{MANIFEST}")]
+    version = _resolve_download(options, file, stored_versions, sources, report)
+    if version is None:
         return options
     cluster, _ = requested_cluster(options, file, [version])
     node = Node(host, asyncio.run(own_address(options, file, host)), CONTROL_PLANE)
     if not is_member:
+        # Check the host first, so that the operator does not wait for a download that it cannot use.
         modules = named_addons.modules(cluster.addons)
-        spec = NodeSpec(0, cluster, node, "enrolled", ignored_checks=options.ignored, modules=modules)
-        for each in asyncio.run(check_host(spec)):
-            report.note("warning: " + findings.describe(each, host, "\n    "))
-    return dataclasses.replace(options, bundles=(bundles.download(cluster, sources, report),))
-
-
-def _missing_version(
-    options: InitOptions, file: ClusterFile, stored: list[str], sources: Sources | None, report: Reporter
-) -> str:
-    """Return the full version to download, or "". Requests use the proxy in cluster.yaml from here on."""
-    wanted = version_to_download(options, file, stored)
-    if wanted and file.proxy:
-        bundles.use_proxy(file.proxy, config_directory(options))
-    return wanted and Patches(None if file.trusted_keys else sources, report.note).resolve(wanted)
-
-
-async def check_host(spec: NodeSpec, *more: Awaitable[list[Check]]) -> list[Check]:
-    """Run the agent's preflight checks, and `more`, and return the warnings that `spec` does not ignore.
-
-    Raises Refused for such an error. For a spec without artifacts, the agent runs only the checks that need no bundle.
-    """
-
-    async def ask() -> list[Check]:
-        answer = await run("kubefort-agent", "preflight", stdin=document.encode(spec))
-        return document.decode(answer.stdout.encode(), list[Check], "the output of `kubefort-agent preflight`")
-
-    ignored = {name.lower() for name in spec.ignored_checks}
-    found = chain.from_iterable(await asyncio.gather(ask(), *more))
-    checks = [each for each in found if not ignored & {each.name.lower(), "all"}]
-    if errors := [check for check in checks if check.severity == "error"]:
-        lines = ("  " + findings.describe(error, spec.node.name, "\n    ") for error in errors)
-        raise Refused(
-            "\n".join((f"preflight checks failed on {spec.node.name}:", *lines)),
-            "fix the errors, or pass --ignore-preflight-errors; nothing was changed",
+        spec = NodeSpec(
+            generation=0, cluster=cluster, node=node, stage="enrolled", ignored_checks=options.ignored, modules=modules
         )
+        for warning in asyncio.run(check_host(spec)):
+            report.note("warning: " + findings.describe(warning, host, "\n    "))
+    directory = bundles.download(cluster, sources, report)
+    return dataclasses.replace(options, bundles=(directory,))
+
+
+def _resolve_download(
+    options: InitOptions, file: ClusterFile, available_versions: list[str], sources: Sources | None, report: Reporter
+) -> str | None:
+    """Return the full version to download, or None if none is needed.
+
+    If one is needed, this process uses the proxy in cluster.yaml from here on.
+    """
+    wanted = version_to_download(options, file, available_versions)
+    if wanted is None:
+        return None
+    if file.proxy:
+        bundles.use_proxy(file.proxy, config_directory(options))
+    # A cluster with trusted keys cannot use a download, so do not contact the site.
+    patches = Patches(None if file.trusted_keys else sources, report.note)
+    return patches.resolve(wanted)
+
+
+async def check_host(spec: NodeSpec, *extra_checks: Awaitable[list[Check]]) -> list[Check]:
+    """Run the agent's preflight checks and `extra_checks`, and return the warnings. Raises Refused for errors.
+
+    Checks that `spec` ignores are left out. If it has no artifacts, the agent runs only those that need no bundle.
+    """
+    results = await asyncio.gather(_run_agent_preflight(spec), *extra_checks)
+    checks = [check for check in chain.from_iterable(results) if not _is_ignored(check.name, spec.ignored_checks)]
+    errors = [check for check in checks if check.severity == "error"]
+    if errors:
+        lines = [f"preflight checks failed on {spec.node.name}:"]
+        lines += ["  " + findings.describe(error, spec.node.name, "\n    ") for error in errors]
+        raise Refused("\n".join(lines), "fix the errors, or pass --ignore-preflight-errors; nothing was changed")
     return checks
+
+
+async def _run_agent_preflight(spec: NodeSpec) -> list[Check]:
+    answer = await run("kubefort-agent", "preflight", stdin=document.encode(spec))
+    return document.decode(answer.stdout.encode(), list[Check], "the output of `kubefort-agent preflight`")

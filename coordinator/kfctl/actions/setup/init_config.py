@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 from kubefort.config.loader import ClusterFile
@@ -19,27 +18,27 @@ from kubefort.model.versions import DEFAULT, parse
 
 @dataclass(frozen=True)
 class InitOptions:
-    """The flags of `kfctl init`. An empty value falls back to cluster.yaml, then to the default."""
+    """The flags of `kfctl init`. None or an empty tuple falls back to cluster.yaml, then to the default."""
 
     operator_config: Path
     cluster_file: Path | None
-    address: str
-    vip: str
-    kubernetes_version: str
+    address: str | None
+    vip: str | None
+    kubernetes_version: str | None
     bundles: tuple[Path, ...]
     pod_subnets: tuple[str, ...]
     service_subnets: tuple[str, ...]
     ignored: tuple[str, ...]
-    load_balancer: LoadBalancer | Literal[""] = ""
+    load_balancer: LoadBalancer | None = None
     service_addresses: tuple[str, ...] = ()
     control_plane_workloads: bool = False
-    node_cidr_mask_size_ipv4: int = 0
-    node_cidr_mask_size_ipv6: int = 0
+    node_cidr_mask_size_ipv4: int | None = None
+    node_cidr_mask_size_ipv6: int | None = None
     yes: bool = False
     basic_addons: bool = False
 
     @property
-    def names_cluster(self) -> bool:
+    def configures_cluster(self) -> bool:
         """Whether any flag configures the cluster itself."""
         return bool(
             self.cluster_file
@@ -56,14 +55,20 @@ class InitOptions:
         )
 
 
-def version_to_download(options: InitOptions, file: ClusterFile, stored: list[str]) -> str:
-    """Return the full or minor version to download, or "" if bundles were given or one of `stored` will do.
+def version_to_download(options: InitOptions, file: ClusterFile, available_versions: list[str]) -> str | None:
+    """Return the full or minor version to download, or None if bundles were given or an available one will do.
 
-    A stored patch of a minor version will do, so that a second run continues with the version of the first.
+    Any patch of a minor version will do, so that a second run continues with the version of the first.
     """
-    named = options.kubernetes_version or file.kubernetes_version
-    is_stored = newest_patch(named, stored) if named else stored
-    return "" if options.bundles or is_stored else f"v{named.removeprefix('v')}" if named else DEFAULT
+    requested = options.kubernetes_version or file.kubernetes_version
+    is_available = bool(newest_patch(requested, available_versions) if requested else available_versions)
+    if options.bundles or is_available:
+        return None
+    return _with_v_prefix(requested) if requested else DEFAULT
+
+
+def _with_v_prefix(version: str) -> str:
+    return version if version.startswith("v") else f"v{version}"
 
 
 def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str]) -> tuple[Cluster, list[str]]:
@@ -71,60 +76,75 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
 
     `bundles` lists the available versions; the newest is the default. Raises InvalidInput if the result is invalid.
     """
-    bundles = sorted(set(bundles), key=lambda version: sort_key(parse(version)))
-    version = options.kubernetes_version or file.kubernetes_version or (bundles[-1] if bundles else "")
-    if version and not version.startswith("v"):
-        version = f"v{version}"
-    version = version and (newest_patch(version, bundles) or version)
-    if version not in bundles:
-        available = ", ".join(bundles) or "none"
-        message = (
-            f"no bundle for Kubernetes {version} (available: {available})"
-            if version
-            else "no Kubernetes bundle was given"
+    version = _choose_version(options.kubernetes_version or file.kubernetes_version, bundles)
+    cluster = _with_flags(file.cluster(), options, version)
+    problems = validate(cluster, file.hosts, new=True)
+    errors = [str(problem) for problem in problems if problem.severity == "error"]
+    if errors:
+        raise InvalidInput("\n".join(errors), "run `kfctl config print-defaults` to see these cluster.yaml fields")
+    warnings = [str(problem) for problem in problems if problem.severity == "warning"]
+    addons_from_flag = " and ".join(addon.name for addon in cluster.addons if addon not in file.addons)
+    if options.cluster_file and addons_from_flag:
+        warnings.append(
+            f"add {addons_from_flag} to `addons` in {options.cluster_file}: a list without them removes them"
         )
-        raise InvalidInput(
-            message, f"pass --bundle DIR; to create a bundle, run `kfctl bundle create {version or DEFAULT}`"
-        )
-    cluster = file.cluster()
+    if outdated_warning := outdated.warning("Kubernetes", version):
+        warnings.append(outdated_warning)
+    return cluster, warnings
+
+
+def _choose_version(requested: str, bundles: list[str]) -> str:
+    """Return the newest of `bundles` that matches `requested`: a full or minor version, or empty for any.
+
+    Raises InvalidInput if there is none.
+    """
+    oldest_first = sorted(set(bundles), key=lambda version: sort_key(parse(version)))
+    if not requested and not oldest_first:
+        raise InvalidInput("no Kubernetes bundle was given", _bundle_hint(DEFAULT))
+    wanted = _with_v_prefix(requested or oldest_first[-1])
+    version = newest_patch(wanted, oldest_first) or wanted
+    if version not in oldest_first:
+        available = ", ".join(oldest_first) or "none"
+        raise InvalidInput(f"no bundle for Kubernetes {version} (available: {available})", _bundle_hint(version))
+    return version
+
+
+def _bundle_hint(version: str) -> str:
+    return f"pass --bundle DIR; to create a bundle, run `kfctl bundle create {version}`"
+
+
+def _with_flags(cluster: Cluster, options: InitOptions, version: str) -> Cluster:
+    """Return `cluster` with `version`, and with the value of each flag that was given."""
     vip = cluster.vip
     if options.vip:
         vip = msgspec.structs.replace(vip, address=options.vip) if vip else VirtualIP(address=options.vip)
-    pool = cluster.service_load_balancer
+    service_load_balancer = cluster.service_load_balancer
     if options.service_addresses:
-        pool = (pool or ServiceLoadBalancer()).with_layer2(options.service_addresses)
-    sizes = cluster.node_cidr_mask_size
+        service_load_balancer = (service_load_balancer or ServiceLoadBalancer()).with_layer2(options.service_addresses)
+    mask_sizes = cluster.node_cidr_mask_size
     if options.node_cidr_mask_size_ipv4:
-        sizes = msgspec.structs.replace(sizes, ipv4=options.node_cidr_mask_size_ipv4)
+        mask_sizes = msgspec.structs.replace(mask_sizes, ipv4=options.node_cidr_mask_size_ipv4)
     if options.node_cidr_mask_size_ipv6:
-        sizes = msgspec.structs.replace(sizes, ipv6=options.node_cidr_mask_size_ipv6)
-    cluster = msgspec.structs.replace(
+        mask_sizes = msgspec.structs.replace(mask_sizes, ipv6=options.node_cidr_mask_size_ipv6)
+    return msgspec.structs.replace(
         cluster,
         kubernetes_version=version,
         vip=vip,
-        service_load_balancer=pool,
+        service_load_balancer=service_load_balancer,
         load_balancer=options.load_balancer or cluster.load_balancer,
         pod_subnets=options.pod_subnets or cluster.pod_subnets,
         service_subnets=options.service_subnets or cluster.service_subnets,
         control_plane_workloads=options.control_plane_workloads or cluster.control_plane_workloads,
-        node_cidr_mask_size=sizes,
+        node_cidr_mask_size=mask_sizes,
         addons=cluster.with_basic_addons if options.basic_addons else cluster.addons,
     )
-    found = validate(cluster, file.hosts, new=True)
-    errors = [str(problem) for problem in found if problem.severity == "error"]
-    if errors:
-        raise InvalidInput("\n".join(errors), "run `kfctl config print-defaults` to see these cluster.yaml fields")
-    warnings = [str(problem) for problem in found if problem.severity == "warning"]
-    if options.cluster_file and (added := [addon.name for addon in cluster.addons if addon not in file.addons]):
-        warnings.append(
-            f"add {' and '.join(added)} to `addons` in {options.cluster_file}: a list without them removes them"
-        )
-    return cluster, list(filter(None, (*warnings, outdated.warning("Kubernetes", version))))
 
 
-def differences(one: Cluster, other: Cluster) -> list[str]:
+def differences(old: Cluster, new: Cluster) -> list[str]:
     """Return the cluster.yaml fields in which two clusters differ. An empty endpoint is unknown and is ignored."""
-    left = msgspec.to_builtins(one)
-    right = msgspec.to_builtins(other)
-    names = sorted(name for name in {*left, *right} if left.get(name) != right.get(name))
-    return [name for name in names if name != "endpoint" or (one.endpoint and other.endpoint)]
+    old_fields = msgspec.to_builtins(old)
+    new_fields = msgspec.to_builtins(new)
+    names = old_fields.keys() | new_fields.keys()
+    if not old.endpoint or not new.endpoint:
+        names.discard("endpoint")
+    return sorted(name for name in names if old_fields.get(name) != new_fields.get(name))

@@ -31,23 +31,28 @@ from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, repo
 
 T = TypeVar("T")
 
-_JOINING = ("bootstrap", "adopt", "join")
-PROGRESS_S = 60.0
+_JOINING_KINDS = ("bootstrap", "adopt", "join")
+NOTE_INTERVAL_S = 60.0
 ELECTION_WAIT_S = 30.0
 
 
 @dataclass(frozen=True)
 class JoinOptions:
-    """The arguments of `kfctl join`. An empty `address` is autodetected. `wait_s` bounds the wait for a coordinator.
+    """The arguments of `kfctl join`.
 
-    `others` are further coordinators, for the case that `target` is no longer the leader.
+    Attributes:
+        target: The coordinator to try first.
+        address: The advertise address of this host, or None to detect it.
+        ignored: The preflight checks whose errors are only warnings.
+        wait_s: How long to wait for a coordinator that does not answer.
+        fallback_targets: Further coordinators, in case `target` is no longer the leader.
     """
 
     target: JoinTarget
-    address: str
+    address: str | None
     ignored: tuple[str, ...]
     wait_s: float = 0.0
-    others: tuple[JoinTarget, ...] = ()
+    fallback_targets: tuple[JoinTarget, ...] = ()
 
 
 class NoLeader(Unavailable):
@@ -55,56 +60,71 @@ class NoLeader(Unavailable):
 
 
 async def at_leader(options: JoinOptions, attempt: Callable[[JoinOptions], Awaitable[T]]) -> T:
-    """Try each coordinator in turn, because only the leader listens. Raises Unavailable with all causes.
+    """Call `attempt` with one coordinator after another until one answers, because only the leader listens.
 
-    If the first does not answer, also try the control-plane hosts that have joined since the command was printed.
+    Raises Unavailable with all causes if none answers.
     """
-    errors = list[Unavailable]()
-    targets = [options.target, *options.others]
-    for target in targets:
+    errors: list[Unavailable] = []
+    named_targets = (options.target, *options.fallback_targets)
+    try:
+        return await attempt(replace(options, fallback_targets=()))
+    except Unavailable as error:
+        errors.append(error)
+    for target in await _other_coordinators(options):
         try:
-            return await attempt(replace(options, target=target, others=()))
+            return await attempt(replace(options, target=target, fallback_targets=()))
         except Unavailable as error:
             errors.append(error)
         except identity.UnknownCA:
-            if target in (options.target, *options.others):
+            # A wrong CA is the operator's concern only at an address in the command, not at a discovered one.
+            if target in named_targets:
                 raise
-        if target is options.target:
-            found = await enrolment.control_planes([each.host for each in targets])
-            known = (*(replace(target, host=each) for each in found), *targets)
-            targets[1:] = (fromkey for fromkey in dict.fromkeys(known) if fromkey != target)
     if len(errors) == 1:
         raise errors[0]
-    raise NoLeader("; ".join(dict.fromkeys(each.message for each in errors)), errors[0].hint)
+    distinct_messages = dict.fromkeys(error.message for error in errors)
+    raise NoLeader("; ".join(distinct_messages), errors[0].hint)
+
+
+async def _other_coordinators(options: JoinOptions) -> list[JoinTarget]:
+    """Return the coordinators to try after `options.target`.
+
+    The control-plane hosts are looked up, because more may have joined since the command was printed.
+    """
+    named_hosts = [target.host for target in (options.target, *options.fallback_targets)]
+    discovered = [replace(options.target, host=host) for host in await enrolment.control_planes(named_hosts)]
+    distinct_targets = dict.fromkeys((*discovered, *options.fallback_targets))
+    return [target for target in distinct_targets if target != options.target]
 
 
 async def when_available(attempt: Callable[[], Awaitable[T]], wait_s: float, note: Callable[[str], None]) -> T:
-    """Repeat an attempt for up to `wait_s` seconds while it raises Unavailable. Notes the cause every PROGRESS_S.
+    """Repeat `attempt` for up to `wait_s` seconds while it raises Unavailable, and return its result.
 
-    An election is always waited for.
+    During an election, this waits for at least ELECTION_WAIT_S. It calls `note` with the cause every
+    NOTE_INTERVAL_S.
     """
     began = time.monotonic()
     pauses = backoff(1.0, 15.0)
-    next_note = 0.0
+    next_note_at = 0.0
     while True:
         try:
             return await attempt()
         except Unavailable as error:
-            wait_s = max(wait_s, ELECTION_WAIT_S) if isinstance(error, NoLeader) else wait_s
-            now = time.monotonic()
-            end = began + wait_s
-            if not wait_s:
+            if isinstance(error, NoLeader):
+                wait_s = max(wait_s, ELECTION_WAIT_S)
+            if wait_s == 0:
                 raise
-            if now >= end:
+            now = time.monotonic()
+            deadline = began + wait_s
+            if now >= deadline:
                 message = f"timed out after {duration(wait_s)} waiting for the coordinator: {error.message}"
                 raise Unavailable(message, error.hint) from error
-            if now >= next_note:
-                note(f"waiting up to {duration(end - now)} for the coordinator: {error.message}")
-                next_note = now + PROGRESS_S
-        await asyncio.sleep(min(next(pauses), end - now))
+            if now >= next_note_at:
+                note(f"waiting up to {duration(deadline - now)} for the coordinator: {error.message}")
+                next_note_at = now + NOTE_INTERVAL_S
+        await asyncio.sleep(min(next(pauses), deadline - now))
 
 
-async def _own_address(options: JoinOptions) -> str:
+async def _advertise_address(options: JoinOptions) -> str:
     if options.address:
         return await this_host.check_address(options.address)
     return await this_host.advertise_address(options.target.host)
@@ -117,32 +137,45 @@ async def join(options: JoinOptions, timeout: float, output: Output) -> None:
     name = this_host.hostname()
     report = reporter(output)
 
-    async def start(chosen: JoinOptions) -> tuple[EnrolledHost, OperationState | None]:
+    async def enrol_and_start_agent(chosen: JoinOptions) -> tuple[EnrolledHost, OperationState | None]:
         async with this_host.wait_for_lock("join", "re-run the command in a moment to follow the same join"):
-            member, state = await ensure_enrolled(chosen, name, report)
+            member, last_operation = await ensure_enrolled(chosen, name, report)
             await start_agent(member)
-        return member, state
+        return member, last_operation
 
     try:
-        member, state = await when_available(lambda: at_leader(options, start), options.wait_s, report.note)
-        if member.node:
+        member, last_operation = await when_available(
+            lambda: at_leader(options, enrol_and_start_agent), options.wait_s, report.note
+        )
+        if member.node:  # it is an existing node, so no operation follows
             report.result(f"{name} was readmitted to the cluster.", host=name, status="readmitted")
-            return
-        if state is not None and (state.status == "succeeded" or state.kind not in _JOINING):
+        elif last_operation is not None and _has_joined(last_operation):
             await kubectl.set_up(report)
             report.result(f"{name} is already a member of the cluster.", host=name, status="unchanged")
-            return
-        last = await watch_own(member, options.ignored, timeout, report)
-        if last.kind == "adopt":
-            report.result(
-                f"{name} is enrolled. See the output of `kfctl adopt` for the next step.", host=name, status="enrolled"
-            )
-            return
-        await kubectl.set_up(report)
-        ready = ". It is Ready once your network plugin runs on it." if needs_plugin(last) else " and is Ready."
-        report.result(f"{name} joined the cluster{ready}", host=name, status="joined")
+        else:
+            operation = await follow_own_operation(member, options.ignored, timeout, report)
+            await _finish(operation, name, report)
     finally:
         report.close()
+
+
+def _has_joined(last_operation: OperationState) -> bool:
+    """Return whether a host's newest operation shows that its join is complete."""
+    return last_operation.status == "succeeded" or last_operation.kind not in _JOINING_KINDS
+
+
+async def _finish(operation: OperationState, name: str, report: Reporter) -> None:
+    """Set up kubectl, except in an adoption, and print the result of the operation that has just succeeded."""
+    if operation.kind == "adopt":
+        text = f"{name} is enrolled. See the output of `kfctl adopt` for the next step."
+        report.result(text, host=name, status="enrolled")
+        return
+    await kubectl.set_up(report)
+    if needs_plugin(operation):
+        text = f"{name} joined the cluster. It is Ready once your network plugin runs on it."
+    else:
+        text = f"{name} joined the cluster and is Ready."
+    report.result(text, host=name, status="joined")
 
 
 def needs_plugin(operation: OperationState) -> bool:
@@ -153,56 +186,65 @@ def needs_plugin(operation: OperationState) -> bool:
 async def ensure_enrolled(
     options: JoinOptions, name: str, report: Reporter
 ) -> tuple[EnrolledHost, OperationState | None]:
-    """Enrol this host unless its stored enrolment is still valid. Return the member and its newest operation."""
+    """Enrol this host unless its stored enrolment is still valid.
+
+    Return the member and its newest operation, which is None after a new enrolment.
+    """
     member = enrolled()
     if member is not None and await can_verify(member, options.target):
         member = await enrolment.follow(member, options.target)
         try:
-            state = await own_state(member)
+            last_operation = await own_state(member)
         except Refused as error:
             report.note(f"the enrolment stored on this host is no longer valid: {error.message}")
             await enrolment.wait_for_cleanup(report.note)
         except Unavailable:
-            if len(fleet_ca.certificates(member.identity.ca)) == 1:
+            is_rotating_fleet_ca = len(fleet_ca.certificates(member.identity.ca)) > 1
+            if not is_rotating_fleet_ca:
                 raise
-            # A coordinator restored from before this rotation of the fleet CA responds, but rejects the handshake.
+            # A coordinator that was restored from before the rotation responds, but rejects the handshake.
+            # Enrol again in that case. If the coordinator is really down, this call raises.
             await asyncio.to_thread(identity.fetch_ca, options.target.address, options.target.ca_cert_hash)
         else:
             report.note(f"{name} is already enrolled")
-            return member, state
-    member = await enrol(options.target, await _own_address(options), options.ignored)
+            return member, last_operation
+    member = await enrol(options.target, await _advertise_address(options), options.ignored)
     report.note(f"{name} is enrolled with {member.fleet_address}")
     return member, None
 
 
-async def watch_own(member: EnrolledHost, ignored: tuple[str, ...], timeout: float, report: Reporter) -> OperationState:
+async def follow_own_operation(
+    member: EnrolledHost, ignored: tuple[str, ...], timeout: float, report: Reporter
+) -> OperationState:
     """Follow this host's operation, resuming it if it failed earlier. Raises KubefortError unless it succeeds."""
-    resume = member.earlier
-    shown = set[str]()
+    may_resume = member.earlier
+    printed_warnings: set[str] = set()
 
     async def states() -> AsyncIterator[OperationState]:
-        nonlocal resume
-        once = resume
-        resume = False
-        async for state in own_states(member, once, ignored):
-            for warning in (each for each in state.warnings if each not in shown and state.kind == "join"):
-                report.note(f"warning: {warning}")
-            shown.update(state.warnings)
+        # `follow` calls this again after a lost connection. Only the first call may resume the operation.
+        nonlocal may_resume
+        resume = may_resume
+        may_resume = False
+        async for state in own_states(member, resume, ignored):
+            for warning in state.warnings:
+                if state.kind == "join" and warning not in printed_warnings:
+                    report.note(f"warning: {warning}")
+            printed_warnings.update(state.warnings)
             yield state
 
-    beginning = "the coordinator to start this host's operation (`kfctl init` or another operation may be running)"
-    last = await follow(states, report, timeout, beginning)
-    raise_unless_succeeded(last)
-    return last
+    waiting_for = "the coordinator to start this host's operation (`kfctl init` or another operation may be running)"
+    operation = await follow(states, report, timeout, waiting_for)
+    raise_unless_succeeded(operation)
+    return operation
 
 
 async def dry_join(options: JoinOptions, output: Output) -> None:
     """Run the checks that change nothing, and print what `join` would do."""
-    await at_leader(options, lambda chosen: _dry_join(chosen, output))
+    await at_leader(options, lambda chosen: _dry_join_at(chosen, output))
 
 
-async def _dry_join(options: JoinOptions, output: Output) -> None:
-    address = await _own_address(options)
+async def _dry_join_at(options: JoinOptions, output: Output) -> None:
+    address = await _advertise_address(options)
     name = this_host.hostname()
     member = enrolled()
     if member is not None and await can_verify(member, options.target):
@@ -210,9 +252,10 @@ async def _dry_join(options: JoinOptions, output: Output) -> None:
         print_result(output, text, "dry-run", host=name, enrolled=True)
         return
     await asyncio.to_thread(identity.fetch_ca, options.target.address, options.target.ca_cert_hash)
+    token_id = options.target.token.partition(".")[0]
     text = (
         f"the coordinator at {options.target.address} is reachable and its CA certificate hash matches\n"
-        f"would enrol {name} ({address}) with token {options.target.token.split('.')[0]}\n"
+        f"would enrol {name} ({address}) with token {token_id}\n"
         "would start kubefort-agent and run preflight checks before changing anything else"
     )
     print_result(output, text, "dry-run", host=name, enrolled=False)

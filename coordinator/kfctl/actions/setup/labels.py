@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import InvalidInput
 from kubefort.model.settings.cluster import Taint
+
+
+class TaintChanges(NamedTuple):
+    """The taints to add, and the names ("key" or "key:effect") of those to remove."""
+
+    added: tuple[Taint, ...]
+    removed: tuple[str, ...]
 
 
 def labels_of(words: Iterable[str]) -> dict[str, str | None]:
@@ -14,20 +22,24 @@ def labels_of(words: Iterable[str]) -> dict[str, str | None]:
     labels: dict[str, str | None] = {}
     for word in words:
         key, equals, value = word.partition("=")
-        if not equals and not word.endswith("-"):
+        if equals:
+            labels[key] = value
+        elif word.endswith("-"):
+            labels[word.removesuffix("-")] = None
+        else:
             raise InvalidInput(f'invalid label "{word}"', "use KEY=VALUE to set a label, or KEY- to remove it")
-        labels[key if equals else word[:-1]] = value if equals else None
     return labels
 
 
-def taints_of(words: Iterable[str]) -> tuple[tuple[Taint, ...], tuple[str, ...]]:
-    """Return the taints to add, and the names ("key" or "key:effect") of those to remove. Raises InvalidInput."""
+def taints_of(words: Iterable[str]) -> TaintChanges:
+    """Parse KEY=VALUE:EFFECT, which adds a taint, and KEY- or KEY:EFFECT-, which remove one. Raises InvalidInput."""
     added = []
     removed = []
     for word in words:
+        is_removal = word.endswith("-")
         name, colon, effect = word.removesuffix("-").partition(":")
         key, _, value = name.partition("=")
-        if word.endswith("-") and not colon:
+        if is_removal and not colon:
             removed.append(key)
             continue
         try:
@@ -38,8 +50,8 @@ def taints_of(words: Iterable[str]) -> tuple[tuple[Taint, ...], tuple[str, ...]]
                 "use KEY=VALUE:EFFECT to add a taint, or KEY:EFFECT- to remove it; "
                 "EFFECT is NoSchedule, PreferNoSchedule or NoExecute",
             ) from error
-        if word.endswith("-"):
+        if is_removal:
             removed.append(f"{key}:{effect}")
         else:
             added.append(taint)
-    return tuple(added), tuple(removed)
+    return TaintChanges(tuple(added), tuple(removed))

@@ -62,13 +62,18 @@ def use_proxy(proxy: Proxy | None, directory: Path) -> None:
 
     `directory` is that of cluster.yaml or, if the coordinator has stored the password, its state directory.
     """
-    given = {name.lower(): value for name, value in os.environ.items() if value}
-    if proxy is None or given.keys() & {"http_proxy", "https_proxy"} or given.get("no_proxy") == "*":
+    environment = {name.lower(): value for name, value in os.environ.items() if value}
+    has_own_proxy = "http_proxy" in environment or "https_proxy" in environment
+    if proxy is None or has_own_proxy or environment.get("no_proxy") == "*":
         return
-    name = proxy.password_file
-    file = directory / (f"secrets/{secret_name(name)}" if is_stored(name) else name)
-    direct = filter(None, (*http_proxy.LOOPBACK, *proxy.no_proxy, given.get("no_proxy")))
-    for variable, value in http_proxy.variables(proxy, read_file(file) if proxy.username else b"", direct).items():
+    if is_stored(proxy.password_file):
+        password_file = directory / f"secrets/{secret_name(proxy.password_file)}"
+    else:
+        password_file = directory / proxy.password_file
+    password = read_file(password_file) if proxy.username else b""
+    no_proxy = (*http_proxy.LOOPBACK, *proxy.no_proxy, environment.get("no_proxy"))
+    direct_hosts = [entry for entry in no_proxy if entry]
+    for variable, value in http_proxy.variables(proxy, password, direct_hosts).items():
         os.environ[variable.lower()] = value
 
 
@@ -91,7 +96,13 @@ def require_download_allowed(cluster: Cluster) -> None:
 
 
 def download(
-    cluster: Cluster, sources: Sources, report: Reporter, current: str = "", keep: Iterable[str] = (), etcd: str = ""
+    cluster: Cluster,
+    sources: Sources,
+    report: Reporter,
+    *,
+    current: str | None = None,
+    keep: Iterable[str] = (),
+    etcd: str | None = None,
 ) -> Path:
     """Download the bundle that `cluster` needs to this host, or continue an earlier download, and return it.
 
@@ -100,42 +111,59 @@ def download(
     Call this outside the event loop, which would delay Ctrl-C.
     """
     from kfctl.bundle.create import BundleContents, balancer_images, create, own_architecture
-    from kfctl.bundle.download import require_reachable
 
     version = cluster.kubernetes_version
     require_download_allowed(cluster)
     directory = _download_directory(version)
-    base = paths.COORDINATOR / "bundles" / current
-    has_base = bool(current) and (base / MANIFEST).is_file()
-    contents = BundleContents(
-        version, own_architecture(), balancer_images(cluster), base=base if has_base else None, etcd=etcd
-    )
-    what, flags = (f"etcd {etcd}", f" --etcd {etcd}") if etcd else (f"Kubernetes {version}", "")
+    base = _stored_bundle(current) if current else None
+    contents = BundleContents(version, own_architecture(), balancer_images(cluster), base=base, etcd=etcd or "")
+    if etcd:
+        release = f"etcd {etcd}"
+        create_command = f"kfctl bundle create {version} --etcd {etcd}"
+    else:
+        release = f"Kubernetes {version}"
+        create_command = f"kfctl bundle create {version}"
     with this_host.exclusive_lock("bundle create", "wait for its download to finish"):
-        try:
-            for url in (
-                f"{sources.binaries}/release/stable.txt",
-                f"{sources.registry}/v2/",
-                sources.github,
-                sources.helm,
-            ):
-                require_reachable(url)
-        except Unavailable as error:
-            raise KubefortError(
-                f"there is no bundle for {what}, and this host cannot download one: {error.message}",
-                "behind a proxy, run `sudo https_proxy=URL kfctl ...`; for mirrors, see --help\n"
-                f"without internet access, run `kfctl bundle create {version}{flags}` on another machine, copy the "
-                "directory here, and pass it with --bundle",
-            ) from error
+        _require_sites_reachable(sources, release, create_command)
         files.make_directory(paths.INCOMING, 0o700)
-        for other in set(paths.INCOMING.glob("v*")) - {directory, *map(Path, keep)}:
-            shutil.rmtree(other)
-        needed = DOWNLOAD_BYTES - sum(each.stat().st_size for each in directory.rglob("*"))
-        if (free := shutil.disk_usage(paths.INCOMING).free) < needed:
-            raise Refused(
-                f"cannot download {what}: {paths.STATE} has {size(free)} free, expected {size(needed)}",
-                "free up disk space",
-            )
-        report.note(f"downloading {what}; if this is interrupted, run the command again to continue")
+        kept_directories = {directory, *map(Path, keep)}
+        for stale_download in set(paths.INCOMING.glob("v*")) - kept_directories:
+            shutil.rmtree(stale_download)
+        _require_disk_space(directory, release)
+        report.note(f"downloading {release}; if this is interrupted, run the command again to continue")
         create(contents, directory, sources, report.note)
     return directory
+
+
+def _stored_bundle(version: str) -> Path | None:
+    """Return the directory in which this host's coordinator has the bundle for `version`, or None."""
+    directory = paths.COORDINATOR / "bundles" / version
+    return directory if (directory / MANIFEST).is_file() else None
+
+
+def _require_sites_reachable(sources: Sources, release: str, create_command: str) -> None:
+    from kfctl.bundle.download import require_reachable
+
+    urls = (f"{sources.binaries}/release/stable.txt", f"{sources.registry}/v2/", sources.github, sources.helm)
+    try:
+        for url in urls:
+            require_reachable(url)
+    except Unavailable as error:
+        raise KubefortError(
+            f"there is no bundle for {release}, and this host cannot download one: {error.message}",
+            "behind a proxy, run `sudo https_proxy=URL kfctl ...`; for mirrors, see --help\n"
+            f"without internet access, run `{create_command}` on another machine, copy the "
+            "directory here, and pass it with --bundle",
+        ) from error
+
+
+def _require_disk_space(directory: Path, release: str) -> None:
+    """Raise Refused unless the rest of the download to `directory` fits on the disk."""
+    downloaded = sum(path.stat().st_size for path in directory.rglob("*"))
+    needed = DOWNLOAD_BYTES - downloaded
+    free = shutil.disk_usage(paths.INCOMING).free
+    if free < needed:
+        raise Refused(
+            f"cannot download {release}: {paths.STATE} has {size(free)} free, expected {size(needed)}",
+            "free up disk space",
+        )

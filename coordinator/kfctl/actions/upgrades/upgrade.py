@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import click
 import msgspec
@@ -28,6 +29,7 @@ from kubefort.model.operations.operation import (
 from kubefort.model.releases import outdated
 from kubefort.model.reports.fleet import BRIEF_HOSTS, NO_HOSTS
 from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import printable_lines
 from kubefort.model.versions import Version, parse
 from msgspec.structs import replace
@@ -49,8 +51,24 @@ U = TypeVar("U", bound=UpgradeArguments)
 KINDS = ("upgrade", "upgrade-component")
 MAX_ROWS = 100
 """A plan with more hosts groups them, and a plan with more steps omits those in the middle."""
-_MIDDLE = slice(40, -5)
+_OMITTED_STEPS = slice(40, -5)
 SYMBOLS = {"pending": "·", "running": "▶", "done": "✔", "failed": "✘"}
+
+
+class BundleChoice(NamedTuple):
+    """The version of a bundle, and why the cluster cannot be upgraded to it, or None if it can."""
+
+    version: str
+    blocker: str | None
+
+
+class _PlannedHost(NamedTuple):
+    """A row in the table of an upgrade plan."""
+
+    name: str
+    role: str
+    old_version: str
+    new_version: str
 
 
 def members(overview: Overview) -> list[HostOverview]:
@@ -58,101 +76,147 @@ def members(overview: Overview) -> list[HostOverview]:
     return [host for host in overview.hosts if host.stage == "node"]
 
 
-def _newest(overview: Overview) -> OperationState | None:
+def _find_newest(overview: Overview) -> OperationState | None:
     """Return the upgrade that is running, or else the one that started last. Queued upgrades have not started."""
     upgrades = [
         operation for operation in overview.operations if operation.kind in KINDS and operation.status != "queued"
     ]
-    succeeded = {upgrade.id for upgrade in upgrades if upgrade.status == "succeeded"}
-    due = [upgrade for upgrade in upgrades if upgrade.phases or not upgrade.after or upgrade.after in succeeded]
-    return max(due, key=lambda each: (each.status == "running", each.created), default=None)
+    succeeded_ids = {upgrade.id for upgrade in upgrades if upgrade.status == "succeeded"}
+    started = []
+    for upgrade in upgrades:
+        # An upgrade that is stopped while it is still in a queue has another status, but has not started either.
+        was_due = not upgrade.after or upgrade.after in succeeded_ids
+        if upgrade.phases or was_due:
+            started.append(upgrade)
+    running = [upgrade for upgrade in started if upgrade.status == "running"]
+    return max(running or started, key=lambda upgrade: upgrade.created, default=None)
 
 
 def newest(overview: Overview) -> OperationState:
     """Return the newest upgrade. Raises Refused if there is none."""
-    operation = _newest(overview)
+    operation = _find_newest(overview)
     if operation is None:
         raise Refused("no upgrade found", "run `kfctl upgrade apply VERSION` to start one")
     return operation
 
 
-def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
-    """Return (version, blocker) for each bundle newer than the cluster. The blocker is "" if the upgrade is allowed."""
-    newer = sorted((parse(bundle) for bundle in bundles), key=rules.sort_key)
-    return [
-        (str(each), rules.blocker(current, each) or "")
-        for each in newer
-        if rules.sort_key(each) > rules.sort_key(current)
-    ]
+def targets(current: Version, bundles: list[str]) -> list[BundleChoice]:
+    """Return a choice for each bundle that is newer than the cluster, oldest first."""
+    choices = []
+    for version in sorted(map(parse, bundles), key=rules.sort_key):
+        if rules.sort_key(version) > rules.sort_key(current):
+            choices.append(BundleChoice(str(version), rules.blocker(current, version) or None))
+    return choices
 
 
 async def _may_change_etcd(client: Client, request: UpgradeArguments, *, multi_minor: bool) -> bool:
     """Return whether this is an allowed upgrade whose bundles can bring another version of etcd."""
-    etcd = {bundle.kubernetes_version: bundle.etcd_version for bundle in await client.bundles()}
-    if (
-        request.rollback
-        or len(set(etcd.values())) < 2
-        or (cluster := (await client.overview(NO_HOSTS)).cluster) is None
-    ):
+    etcd_by_bundle = {bundle.kubernetes_version: bundle.etcd_version for bundle in await client.bundles()}
+    has_several_etcd_versions = len(set(etcd_by_bundle.values())) > 1
+    if request.rollback or not has_several_etcd_versions:
         return False
+    cluster = (await client.overview(NO_HOSTS)).cluster
+    if cluster is None:
+        return False
+    if multi_minor:
+        return True
     old = cluster.kubernetes_version
     new = request.version
-    return multi_minor or (etcd.get(old) != etcd.get(new) and not rules.blocker(parse(old), parse(new)))
+    if etcd_by_bundle.get(old) == etcd_by_bundle.get(new):
+        return False
+    return not rules.blocker(parse(old), parse(new))
 
 
-async def _start(
-    client: Client,
-    request: UpgradeArguments,
-    *,
-    multi_minor: bool = False,
-    dry_run: bool = False,
-    yes: bool = False,
-    repeat_warnings: bool = False,
+async def _is_admin(client: Client) -> bool:
+    return not (await client.overview(NO_HOSTS)).redacted  # the coordinator redacts it for all other roles
+
+
+@dataclass(frozen=True)
+class _UpgradeSender:
+    """Sends an upgrade to the coordinator: as one operation or, if it `needs_plan`, as a plan of several."""
+
+    client: Client
+    needs_plan: bool
+    is_admin: bool
+
+    @classmethod
+    async def create(cls, client: Client, request: UpgradeArguments, *, multi_minor: bool) -> _UpgradeSender:
+        may_change_etcd = await _may_change_etcd(client, request, multi_minor=multi_minor)
+        return cls(client, needs_plan=may_change_etcd or multi_minor, is_admin=await _is_admin(client))
+
+    async def send(
+        self, request: UpgradeArguments, *, dry_run: bool, yes: bool = False, confirmed: tuple[str, ...] = ()
+    ) -> Plan:
+        """Return the operations of the upgrade. The first has the warnings about all of them.
+
+        `confirmed` has the steps of etcd that the operator has agreed to; `yes` agrees to all.
+        """
+        if not self.is_admin:
+            request = _without_drain_consent(request)
+        if not self.needs_plan:
+            operation = await self.client.start("upgrade", request, dry_run=dry_run)
+            return Plan((operation,))
+        arguments = UpgradePlanArguments(**msgspec.structs.asdict(request), confirmed=confirmed, yes=yes)
+        plan = await self.client.start_plan("multi-minor-upgrade", arguments, dry_run=dry_run)
+        warnings: list[str] = []
+        for operation in plan.operations:
+            warnings += operation.warnings
+        warnings += plan.warnings
+        return _with_first_warnings(plan, tuple(dict.fromkeys(warnings)))
+
+
+def _with_first_warnings(plan: Plan, warnings: tuple[str, ...]) -> Plan:
+    """Return `plan` with these warnings on its first operation."""
+    first, *later = plan.operations
+    return replace(plan, operations=(replace(first, warnings=warnings), *later))
+
+
+async def _dry_run(client: Client, request: UpgradeArguments, *, multi_minor: bool = False) -> Plan:
+    sender = await _UpgradeSender.create(client, request, multi_minor=multi_minor)
+    return await sender.send(request, dry_run=True)
+
+
+async def _confirm_and_start(
+    client: Client, request: UpgradeArguments, *, multi_minor: bool, yes: bool, repeat_warnings: bool
 ) -> Plan:
-    """Request the upgrade, and return its operations. The first has the warnings about all of them.
+    """Ask once about the steps of etcd and the losses, or with `yes` only print them. Then start the upgrade.
 
-    Ask once about the steps of etcd and the losses, or with `yes` only print them. Raises Refused if the answer is no.
-    The result leaves out the warnings that were printed on standard error, unless `repeat_warnings` is set.
+    Raises Refused if the answer is no. The first operation of the result has the warnings that are left to report:
+    those that were not printed on standard error here, or all of them with `repeat_warnings`.
     """
-    needs_plan = await _may_change_etcd(client, request, multi_minor=multi_minor) or multi_minor
-    is_admin = not (await client.overview(NO_HOSTS)).redacted
+    sender = await _UpgradeSender.create(client, request, multi_minor=multi_minor)
+    planned = await try_dry_run(sender.send(request, dry_run=True, yes=yes), yes=yes) or Plan()
+    planned_warnings = planned.operations[0].warnings if planned.operations else ()
+    lost = _losses_to_confirm(planned, is_admin=sender.is_admin)
+    etcd_steps_to_confirm = etcd_questions(planned.etcd_steps)
+    needs_consent = bool(etcd_steps_to_confirm or lost)
 
-    async def send(request: UpgradeArguments, dry_run: bool, confirmed: tuple[str, ...] = ()) -> Plan:
-        if not is_admin:
-            request = _keeping_data(request)
-        if not needs_plan:
-            return Plan((await client.start("upgrade", request, dry_run),))
-        planned = UpgradePlanArguments(**msgspec.structs.asdict(request), confirmed=confirmed, yes=yes)
-        plan = await client.start_plan("multi-minor-upgrade", planned, dry_run)
-        first, *later = plan.operations
-        warnings = (*(warning for operation in plan.operations for warning in operation.warnings), *plan.warnings)
-        return replace(plan, operations=(replace(first, warnings=tuple(dict.fromkeys(warnings))), *later))
-
-    if dry_run:
-        return await send(request, dry_run)
-    shown = await try_dry_run(send(request, True), yes=yes) or Plan()
-    warnings = shown.operations[0].warnings if shown.operations else ()
-    lost = _confirmable(shown, is_admin=is_admin)
-    of_etcd = etcd_questions(shown.etcd_steps)
-    prints_plan = yes or bool(of_etcd or lost)
-    if prints_plan:
-        for warning in warnings:
+    prints_warnings = yes or needs_consent
+    if prints_warnings:
+        for warning in planned_warnings:
             _note(f"Warning: {warning}.")
     if yes:
         request = assume_yes(request, lost)
-    elif of_etcd or lost:
-        if of_etcd:
-            _note(_etcd_section(shown.etcd_steps))
-        what = f"{'Roll back' if request.rollback else 'Upgrade'} to {request.version}"
-        request = ask_once(request, f"{what}, with these steps of etcd?" if of_etcd else f"{what}?", lost)
-    plan = await send(request, False, () if yes else of_etcd)
-    first, *later = plan.operations
-    new = tuple(each for each in first.warnings if each not in warnings)
-    unreported = new if prints_plan and not repeat_warnings else warnings + new
-    return replace(plan, operations=(replace(first, warnings=unreported), *later))
+    elif needs_consent:
+        request = _ask_to_upgrade(request, planned, lost)
+
+    plan = await sender.send(request, dry_run=False, yes=yes, confirmed=() if yes else etcd_steps_to_confirm)
+    new_warnings = tuple(warning for warning in plan.operations[0].warnings if warning not in planned_warnings)
+    if prints_warnings and not repeat_warnings:
+        return _with_first_warnings(plan, new_warnings)
+    return _with_first_warnings(plan, planned_warnings + new_warnings)
 
 
-def _confirmable(plan: Plan, *, is_admin: bool) -> tuple[Loss, ...]:
+def _ask_to_upgrade(request: UpgradeArguments, planned: Plan, lost: Sequence[Loss]) -> UpgradeArguments:
+    """Return the request with its drains confirmed. Raises Refused if the answer is no."""
+    question = f"Roll back to {request.version}" if request.rollback else f"Upgrade to {request.version}"
+    if etcd_questions(planned.etcd_steps):
+        _note(_etcd_section(planned.etcd_steps))
+        question += ", with these steps of etcd"
+    return ask_once(request, f"{question}?", lost)
+
+
+def _losses_to_confirm(plan: Plan, *, is_admin: bool) -> tuple[Loss, ...]:
     """Return the losses to ask about. Raises Refused if there are some that the caller's role cannot confirm.
 
     An upgrade also drains the trusted hosts, whose data only an admin may delete.
@@ -160,12 +224,13 @@ def _confirmable(plan: Plan, *, is_admin: bool) -> tuple[Loss, ...]:
     lost = losses.of(plan.operations)
     if is_admin:
         return lost
-    # A drain causes no loss of the kind "data", and "downtime" deletes nothing.
+    # Any role may confirm these two kinds: no drain causes a loss of the kind "data", and "downtime" deletes nothing.
     confirmable = tuple(loss for loss in lost if loss.kind in ("data", "downtime"))
-    others = [loss for loss in lost if loss not in confirmable]
-    for section in losses.sections(others):
+    admin_only = [loss for loss in lost if loss not in confirmable]
+    for section in losses.sections(admin_only):
         _note(section)
-    if any(loss.kind != "unchecked" for loss in others):
+    # An "unchecked" entry only says that the list may be incomplete, so it does not stop the upgrade.
+    if any(loss.kind != "unchecked" for loss in admin_only):
         raise Refused(
             "cannot start the upgrade: you need the role admin to confirm these losses",
             "nothing was changed; ask an admin to run the command",
@@ -173,7 +238,7 @@ def _confirmable(plan: Plan, *, is_admin: bool) -> tuple[Loss, ...]:
     return confirmable
 
 
-def _keeping_data(request: U) -> U:
+def _without_drain_consent(request: U) -> U:
     """Return the request without the consent to delete emptyDir data, which needs the role admin in an upgrade."""
     return replace(request, drain=replace(request.drain, confirmed=False))
 
@@ -190,31 +255,44 @@ async def show_choices(config: Path, sources: Sources, output: Output) -> bool:
     if overview.cluster is None:
         raise Refused("no cluster exists yet", "run `kfctl init` to create one")
     current = overview.cluster.kubernetes_version
-    warnings = ["; ".join(filter(None, (each.message, each.detail))) for each in outdated_releases(overview)]
+    warnings = [
+        f"{finding.message}; {finding.detail}" if finding.detail else finding.message
+        for finding in outdated_releases(overview)
+    ]
     use_proxy_of(overview.cluster)
     choices = targets(parse(current), bundles)
     releases = newer_releases(current, Patches(sources, _note))
     if output == "json":
-        rows = [{"version": version, "blocker": why} for version, why in choices]
+        rows = [{"version": choice.version, "blocker": choice.blocker or ""} for choice in choices]
         echo_json({"current": current, "targets": rows, "newerReleases": releases, "warnings": warnings})
         return bool(choices)
     click.echo(f"The cluster is at {current}.")
-    click.echo("\nBundles on the coordinator:" if choices else "\nThe coordinator has no bundle of a newer version.")
-    for choice, why in choices:
-        click.echo(f"  {choice}: " + (why or f"kfctl upgrade plan {choice}"))
-    click.echo("\nNewer releases:" if releases else "\nNo newer release is known.")
-    for release in releases:
-        kind = "newest patch" if parse(release).minor == parse(current).minor else "next minor version"
-        click.echo(f"  {release} ({kind}): kfctl upgrade apply {release}")
-    if set(releases) - set(bundles):
-        click.echo(
-            "trustedKeys is set, so pass a signed bundle with --bundle."
-            if overview.cluster.trusted_keys
-            else "As root on the coordinator's host, that command downloads the bundle. Otherwise, pass --bundle."
-        )
+    _print_bundle_choices(choices)
+    _print_newer_releases(releases, overview.cluster, bundles)
     for warning in warnings:
         click.echo(f"\nWarning: {warning}.")
     return bool(choices)
+
+
+def _print_bundle_choices(choices: Sequence[BundleChoice]) -> None:
+    click.echo("\nBundles on the coordinator:" if choices else "\nThe coordinator has no bundle of a newer version.")
+    for choice in choices:
+        advice = choice.blocker or f"kfctl upgrade plan {choice.version}"
+        click.echo(f"  {choice.version}: {advice}")
+
+
+def _print_newer_releases(releases: Sequence[str], cluster: Cluster, bundles: Sequence[str]) -> None:
+    click.echo("\nNewer releases:" if releases else "\nNo newer release is known.")
+    for release in releases:
+        is_same_minor = parse(release).minor == parse(cluster.kubernetes_version).minor
+        kind = "newest patch" if is_same_minor else "next minor version"
+        click.echo(f"  {release} ({kind}): kfctl upgrade apply {release}")
+    if all(release in bundles for release in releases):
+        return
+    if cluster.trusted_keys:
+        click.echo("trustedKeys is set, so pass a signed bundle with --bundle.")
+    else:
+        click.echo("As root on the coordinator's host, that command downloads the bundle. Otherwise, pass --bundle.")
 
 
 def _note(text: str) -> None:
@@ -227,8 +305,8 @@ async def show_plan(
     options: UpgradeArguments,
     sources: Sources,
     output: Output,
-    directories: tuple[Path, ...] = (),
     *,
+    directories: tuple[Path, ...] = (),
     multi_minor: bool = False,
 ) -> bool:
     """Print the upgrade plan and return whether there is work to do. With several minors, list the first's steps."""
@@ -236,19 +314,21 @@ async def show_plan(
         target = await choose(client, wanted, sources, _note, directories, multi_minor=multi_minor)
         overview = await client.overview(BRIEF_HOSTS)
         current = target.cluster.kubernetes_version
-        if {target.version} == {current, *(host.kubernetes_version for host in members(overview))}:
+        hosts_are_at_target = all(host.kubernetes_version == target.version for host in members(overview))
+        if current == target.version and hosts_are_at_target:
             if output == "json":
                 echo_json({"hosts": [], "phases": [], "etcdSteps": [], "warnings": [], "losses": []})
             else:
                 click.echo(f"The cluster is already at {current}. Nothing to do.")
             return False
         request = replace(options, version=target.version)
+        # The steps of etcd are known only once the coordinator has the bundles for Kubernetes.
         etcd_steps = [] if target.downloads else await steps_of_etcd(client, target)
         if target.downloads or any(step.missing for step in etcd_steps):
             plan = _download_plan(target, etcd_steps)
             print_plan(overview, request, plan, output, multi_minor=multi_minor)
             return True
-        plan = await _start(client, request, multi_minor=multi_minor, dry_run=True)
+        plan = await _dry_run(client, request, multi_minor=multi_minor)
         overview = await _with_all_phases(client, overview)
     print_plan(overview, request, plan, output, multi_minor=multi_minor and len(plan.operations) > 1)
     return True
@@ -257,19 +337,28 @@ async def show_plan(
 def _download_plan(target: UpgradeTarget, etcd_steps: Sequence[EtcdStep]) -> Plan:
     """Return the steps and warnings that are known without the bundles, which the coordinator needs for a dry run."""
     require_download_allowed(replace(target.cluster, kubernetes_version=target.version))
-    missing = [step for step in etcd_steps if step.missing]
-    steps = [PhaseState("download", f"Download Kubernetes {download}") for download in target.downloads]
-    steps += (PhaseState("download", f"Download etcd {each.new}, as bundle {each.bundle}") for each in missing)
-    first = f"{missing[0].bundle} --etcd {missing[0].new}" if missing else target.downloads[0]
-    unchecked = (
-        "the upgrade can be checked only with its bundle; to see its steps and warnings first, run "
-        f"`kfctl bundle create {first}` and `kfctl bundle add`"
-    )
-    warnings = tuple(filter(None, (outdated.warning("Kubernetes", target.version), unchecked)))
     title = f"Upgrade to {target.version}"
-    steps += [PhaseState("upgrade-component", f"Upgrade etcd to {step.new}") for step in etcd_steps if step.is_separate]
-    steps.append(PhaseState("upgrade", title))
-    operation = OperationState("", "upgrade", title, "queued", tuple(steps), warnings=warnings)
+    missing_etcd = [step for step in etcd_steps if step.missing]
+
+    phases = [PhaseState("download", f"Download Kubernetes {version}") for version in target.downloads]
+    for step in missing_etcd:
+        phases.append(PhaseState("download", f"Download etcd {step.new}, as bundle {step.bundle}"))
+    for step in etcd_steps:
+        if step.is_separate:
+            phases.append(PhaseState("upgrade-component", f"Upgrade etcd to {step.new}"))
+    phases.append(PhaseState("upgrade", title))
+
+    warnings = []
+    if outdated_warning := outdated.warning("Kubernetes", target.version):
+        warnings.append(outdated_warning)
+    first_bundle = f"{missing_etcd[0].bundle} --etcd {missing_etcd[0].new}" if missing_etcd else target.downloads[0]
+    warnings.append(
+        "the upgrade can be checked only with its bundle; to see its steps and warnings first, run "
+        f"`kfctl bundle create {first_bundle}` and `kfctl bundle add`"
+    )
+    operation = OperationState(
+        id="", kind="upgrade", title=title, status="queued", phases=tuple(phases), warnings=tuple(warnings)
+    )
     return Plan((operation,), etcd_steps=tuple(etcd_steps))
 
 
@@ -282,42 +371,72 @@ def print_plan(
     multi_minor: bool = False,
 ) -> None:
     """Print the result of a dry run. Only the first operation has phases."""
-    operation, *later = plan.operations
-    took = durations(overview)
-    warnings = operation.warnings
+    first, *later = plan.operations
+    durations = _last_durations(overview)
+    hosts = _planned_hosts(overview, request)
     lost = losses.of(plan.operations)
+    warnings = list(first.warnings)
     if later:
-        queued = ", then ".join(each.title for each in later)
-        warnings += (
-            f'these steps are for "{operation.title}". Queued after it, each checked when it starts: {queued}',
-        )
-    unreachable = [host.name for host in members(overview) if host.role == "worker" and not host.connected]
-    staying = dict.fromkeys(unreachable if request.skip_unreachable else (), "(stays)")
-    hosts = [(h.name, h.role, h.kubernetes_version, staying.get(h.name, request.version)) for h in members(overview)]
+        queued = ", then ".join(operation.title for operation in later)
+        warnings.append(f'these steps are for "{first.title}". Queued after it, each checked when it starts: {queued}')
     if output == "json":
-        rows = [{"host": n, "role": r, "from": a, "to": b} for n, r, a, b in hosts]
-        phases = [{"title": p.title, "host": p.host, "lastTook": took.get(p.name, 0.0)} for p in operation.phases]
+        rows = [
+            {"host": host.name, "role": host.role, "from": host.old_version, "to": host.new_version} for host in hosts
+        ]
+        phases = [
+            {"title": phase.title, "host": phase.host, "lastTook": durations.get(phase.name, 0.0)}
+            for phase in first.phases
+        ]
         echo_json({"hosts": rows, "phases": phases, "etcdSteps": plan.etcd_steps, "warnings": warnings, "losses": lost})
         return
-    click.echo(columns([("HOST", "ROLE", "FROM", "TO"), *(_grouped(hosts) if len(hosts) > MAX_ROWS else hosts)]))
-    click.echo("\nSteps" + (" (with durations from the previous upgrade):" if took else ":"))
-    steps = [
-        f"{number:4}. {phase.title}" + (f" ({duration(took[phase.name])})" if phase.name in took else "")
-        for number, phase in enumerate(operation.phases, 1)
-    ]
-    if len(steps) > MAX_ROWS:
-        steps[_MIDDLE] = [f"      ... {len(steps[_MIDDLE])} more steps. To list all hosts and steps, add -o json."]
-    click.echo("\n".join(steps))
+
+    if len(hosts) > MAX_ROWS:
+        hosts = _group_hosts(hosts)
+    click.echo(columns([("HOST", "ROLE", "FROM", "TO"), *hosts]))
+    _print_steps(first.phases, durations)
     if plan.etcd_steps:
         click.echo(f"\n{_etcd_section(plan.etcd_steps)}")
     for warning in warnings:
         click.echo(f"\nWarning: {warning}.")
     for section in losses.sections(lost):
         click.echo(f"\n{section}")
-    total = sum(took.get(phase.name, 0.0) for phase in operation.phases)
-    click.echo(f"\nEstimated duration: {duration(total)}." if took else "")
-    target = f"{request.version} --multi-minor" if multi_minor else request.version
-    command = "rollback" if request.rollback else f"apply {target}"
+    click.echo()
+    if durations:
+        total = sum(durations.get(phase.name, 0.0) for phase in first.phases)
+        click.echo(f"Estimated duration: {duration(total)}.")
+    _print_how_to_proceed(request, multi_minor=multi_minor)
+
+
+def _planned_hosts(overview: Overview, request: UpgradeArguments) -> list[_PlannedHost]:
+    planned = []
+    for host in members(overview):
+        is_skipped = request.skip_unreachable and host.role == "worker" and not host.connected
+        new_version = "(stays)" if is_skipped else request.version
+        planned.append(_PlannedHost(host.name, host.role, host.kubernetes_version, new_version))
+    return planned
+
+
+def _print_steps(phases: Sequence[PhaseState], durations: dict[str, float]) -> None:
+    click.echo("\nSteps (with durations from the previous upgrade):" if durations else "\nSteps:")
+    lines = []
+    for number, phase in enumerate(phases, start=1):
+        line = f"{number:4}. {phase.title}"
+        if phase.name in durations:
+            line += f" ({duration(durations[phase.name])})"
+        lines.append(line)
+    if len(lines) > MAX_ROWS:
+        omitted = len(lines[_OMITTED_STEPS])
+        lines[_OMITTED_STEPS] = [f"      ... {omitted} more steps. To list all hosts and steps, add -o json."]
+    click.echo("\n".join(lines))
+
+
+def _print_how_to_proceed(request: UpgradeArguments, *, multi_minor: bool) -> None:
+    if request.rollback:
+        command = "rollback"
+    elif multi_minor:
+        command = f"apply {request.version} --multi-minor"
+    else:
+        command = f"apply {request.version}"
     click.echo(f"Nothing was changed. To proceed, run: kfctl upgrade {command}")
     if flags := _given_flags():
         click.echo(f"Pass these flags again: {', '.join(flags)}")
@@ -328,44 +447,55 @@ def _given_flags() -> list[str]:
     context = click.get_current_context(silent=True)
     if context is None:
         return []
-    options = (param for param in context.command.params if isinstance(param, click.Option))
-    given = (
-        option for option in options if context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
-    )
-    return sorted({max(each.opts, key=len) for each in given} - {"--dry-run", "--output", "--multi-minor"})
+    flags = set()
+    for parameter in context.command.params:
+        is_given = context.get_parameter_source(parameter.name or "") is ParameterSource.COMMANDLINE
+        if isinstance(parameter, click.Option) and is_given:
+            long_name = max(parameter.opts, key=len)
+            flags.add(long_name)
+    return sorted(flags - {"--dry-run", "--output", "--multi-minor"})
 
 
-def _grouped(hosts: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:
+def _group_hosts(hosts: Sequence[_PlannedHost]) -> list[_PlannedHost]:
     """Merge the rows that differ only in the host's name."""
-    groups: dict[tuple[str, ...], list[str]] = {}
-    for row in hosts:
-        groups.setdefault(row[1:], []).append(row[0])
-    return [(f"{first} and {len(more)} more" if more else first, *rest) for rest, (first, *more) in groups.items()]
+    groups: dict[tuple[str, str, str], list[_PlannedHost]] = {}
+    for host in hosts:
+        groups.setdefault((host.role, host.old_version, host.new_version), []).append(host)
+    rows = []
+    for first, *others in groups.values():
+        name = f"{first.name} and {len(others)} more" if others else first.name
+        rows.append(first._replace(name=name))
+    return rows
 
 
 async def _with_all_phases(client: Client, overview: Overview) -> Overview:
     """Return the overview with complete upgrades instead of their summaries."""
     operations = [
-        await client.whole(operation) if operation.kind in KINDS else operation for operation in overview.operations
+        await client.with_all_phases(operation) if operation.kind in KINDS else operation
+        for operation in overview.operations
     ]
     return replace(overview, operations=tuple(operations))
 
 
-def durations(overview: Overview) -> dict[str, float]:
+def _last_durations(overview: Overview) -> dict[str, float]:
     """Map each phase name to its duration in seconds in the most recent upgrade that completed it."""
-    upgrades = sorted((o for o in overview.operations if o.kind == "upgrade"), key=lambda o: o.created)
-    done = (phase for operation in upgrades for phase in operation.phases if phase.status == "done")
-    return {phase.name: phase.ended - phase.started for phase in done}
+    upgrades = [operation for operation in overview.operations if operation.kind == "upgrade"]
+    durations = {}
+    for upgrade in sorted(upgrades, key=lambda operation: operation.created):
+        for phase in upgrade.phases:
+            if phase.status == "done":
+                durations[phase.name] = phase.ended - phase.started
+    return durations
 
 
 async def apply(
     config: Path,
     version: str,
     options: UpgradeArguments,
-    directories: tuple[Path, ...],
     timeout: float,
     output: Output,
     *,
+    directories: tuple[Path, ...],
     multi_minor: bool,
     yes: bool,
 ) -> None:
@@ -373,8 +503,8 @@ async def apply(
     async with connect(config) as client:
         for directory in directories:
             await add_bundle(client, directory)
-        version = (await choose(client, version, None, _note)).version
-        request = replace(options, version=version)
+        target = await choose(client, version, sources=None, note=_note)
+        request = replace(options, version=target.version)
         await _start_and_follow(client, request, timeout, output, multi_minor=multi_minor, yes=yes)
 
 
@@ -385,38 +515,41 @@ async def of_component(
     async with connect(config) as client:
         for directory in directories:
             await add_bundle(client, directory)
-        if component != "containerd" or re.fullmatch(r"v1\.\d+", version):  # otherwise it can be a package's version
-            version = Patches(None, _note).resolve(
-                version, [bundle.kubernetes_version for bundle in await client.bundles()]
-            )
+        # For containerd, anything but a minor version of Kubernetes can be the version of a package.
+        names_bundle = component != "containerd" or re.fullmatch(r"v1\.\d+", version)
+        if names_bundle:
+            bundle_versions = [bundle.kubernetes_version for bundle in await client.bundles()]
+            version = Patches(sources=None, note=_note).resolve(version, bundle_versions)
         rollout = replace(options, version=version)
     return ComponentUpgradeArguments(**msgspec.structs.asdict(rollout), component=component)
 
 
 async def apply_component(
-    config: Path, request: ComponentUpgradeArguments, timeout: float, dry_run: bool, output: Output, *, yes: bool
+    config: Path, request: ComponentUpgradeArguments, timeout: float, output: Output, *, dry_run: bool, yes: bool
 ) -> None:
     """Upgrade one component. Unless `yes` is set, ask first if it is etcd, or if there is something to lose."""
     plan = Plan()
     async with connect(config) as client:
-        is_admin = not (await client.overview(NO_HOSTS)).redacted
+        is_admin = await _is_admin(client)
         if not is_admin:
-            request = _keeping_data(request)
+            request = _without_drain_consent(request)
         if request.component != "etcd" and not dry_run:
             plan = await preview(client, "upgrade-component", request, yes=yes)
-    lost = _confirmable(plan, is_admin=is_admin)
+    lost = _losses_to_confirm(plan, is_admin=is_admin)
     if yes:
         request = assume_yes(request, lost)
     elif lost:
         request = ask_once(request, f"{plan.operations[0].title}?", lost)
     if not is_admin:  # again, because a confirmation includes emptyDir data
-        request = _keeping_data(request)
+        request = _without_drain_consent(request)
     ask = confirm if request.component == "etcd" and not yes else None
-    await perform(config, "upgrade-component", request, timeout, dry_run, output, ask, plan.warnings)
+    await perform(
+        config, "upgrade-component", request, timeout, output, dry_run=dry_run, ask=ask, printed_warnings=plan.warnings
+    )
 
 
 async def rollback(
-    config: Path, options: UpgradeArguments, timeout: float, dry_run: bool, output: Output, *, yes: bool
+    config: Path, options: UpgradeArguments, timeout: float, output: Output, *, dry_run: bool, yes: bool
 ) -> None:
     """Roll back to the version that the cluster had before the newest upgrade."""
     async with connect(config) as client:
@@ -428,7 +561,7 @@ async def rollback(
         request = replace(options, version=overview.previous_version, rollback=True)
         if dry_run:
             overview = await _with_all_phases(client, overview)
-            print_plan(overview, request, await _start(client, request, dry_run=True), output)
+            print_plan(overview, request, await _dry_run(client, request), output)
             return
         await _start_and_follow(client, request, timeout, output, yes=yes)
 
@@ -443,49 +576,58 @@ async def _start_and_follow(
     yes: bool = False,
 ) -> None:
     # A script reads the warnings from the JSON stream.
-    plan = await _start(client, request, multi_minor=multi_minor, yes=yes, repeat_warnings=output == "json")
-    (first, *later), report = plan.operations, reporter(output)
+    plan = await _confirm_and_start(client, request, multi_minor=multi_minor, yes=yes, repeat_warnings=output == "json")
+    first, *later = plan.operations
+    report = reporter(output)
     for step in plan.etcd_steps:
         report.note(str(step))
     for warning in first.warnings:
         report.note(f"warning: {warning}")
-    for each in later:
-        report.note(f"queued: {each.title} ({each.id})")
+    for operation in later:
+        report.note(f"queued: {operation.title} ({operation.id})")
 
-    reaches_version = multi_minor or bool(later) or not first.next  # otherwise it attached to a queue that goes further
+    # A request for one upgrade can attach to a queue that exists already, and that ends at a later version.
+    is_in_longer_queue = bool(first.next) and not later and not multi_minor
 
-    def result(last: OperationState) -> str:
-        took = duration(last.ended - first.created)
-        return f"The cluster is now at {request.version} ({took})." if reaches_version else f"{last.title}: done."
+    def final_message(last: OperationState) -> str:
+        if is_in_longer_queue:
+            return f"{last.title}: done."
+        return f"The cluster is now at {request.version} ({duration(last.ended - first.created)})."
 
-    await follow_queue(client, first.id, timeout, output, result)
+    await follow_queue(client, first.id, timeout, output, final_message)
 
 
 async def show_status(config: Path, output: Output) -> None:
     """Print the newest upgrade and the hosts' versions."""
     async with connect(config) as client:
         overview = await client.overview(BRIEF_HOSTS)
-        overview = await _with_all_phases(client, overview) if output == "json" else overview
-    last = _newest(overview)
+        if output == "json":
+            overview = await _with_all_phases(client, overview)
+    upgrade = _find_newest(overview)
     queued = [
         operation for operation in overview.operations if operation.kind in KINDS and operation.status == "queued"
     ]
     hosts = members(overview)
     if output == "json":
-        versions = {h.name: {"version": h.kubernetes_version, "upgradingTo": h.upgrading_to} for h in hosts}
-        echo_json({"operation": last, "queued": queued, "hosts": versions})
+        versions = {host.name: {"version": host.kubernetes_version, "upgradingTo": host.upgrading_to} for host in hosts}
+        echo_json({"operation": upgrade, "queued": queued, "hosts": versions})
         return
-    rows = [(h.name, h.role, h.kubernetes_version, f"→ {h.upgrading_to}" if h.upgrading_to else "") for h in hosts]
-    click.echo(columns([("HOST", "ROLE", "KUBERNETES", ""), *rows]))
-    click.echo("\nThe cluster was never upgraded." if last is None else "\n" + tree(last, overview.time))
-    for each in queued:
-        click.echo(f"{each.title} ({each.id}): queued after {each.after}")
+    rows = [("HOST", "ROLE", "KUBERNETES", "")]
+    for host in hosts:
+        next_version = f"→ {host.upgrading_to}" if host.upgrading_to else ""
+        rows.append((host.name, host.role, host.kubernetes_version, next_version))
+    click.echo(columns(rows))
+    click.echo()
+    click.echo("The cluster was never upgraded." if upgrade is None else tree(upgrade, overview.time))
+    for operation in queued:
+        click.echo(f"{operation.title} ({operation.id}): queued after {operation.after}")
 
 
 def tree(operation: OperationState, now: float) -> str:
     """Format an operation and its phases, with the duration of each and what the running phase is waiting for."""
     lines = [f"{operation.title} ({operation.id}): {operation.status}, started {clock(operation.created)}"]
-    lines += [f"  {SYMBOLS['done']} {operation.earlier_phases} earlier phases"] if operation.earlier_phases else []
+    if operation.earlier_phases:
+        lines.append(f"  {SYMBOLS['done']} {operation.earlier_phases} earlier phases")
     for phase in operation.phases:
         line = f"  {SYMBOLS.get(phase.status, '?')} {phase.title}"
         if phase.status in ("done", "failed"):
@@ -495,7 +637,10 @@ def tree(operation: OperationState, now: float) -> str:
             if phase.waiting_for and operation.status == "running":
                 line += f"\n      waiting for {phase.waiting_for}"
         lines.append(line)
-    lines += [f"  {SYMBOLS['pending']} {operation.later_phases} later phases"] if operation.later_phases else []
-    lines += [f"{operation.error}"] if operation.error else []
-    lines += [f"{operation.hint}"] if operation.hint and operation.status != "succeeded" else []
+    if operation.later_phases:
+        lines.append(f"  {SYMBOLS['pending']} {operation.later_phases} later phases")
+    if operation.error:
+        lines.append(operation.error)
+    if operation.hint and operation.status != "succeeded":
+        lines.append(operation.hint)
     return printable_lines("\n".join(lines))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 from collections.abc import Callable, Sequence
@@ -45,32 +44,41 @@ async def choose(
     wanted: str,
     sources: Sources | None,
     note: Callable[[str], None],
-    given: Sequence[Path] = (),
+    given_bundles: Sequence[Path] = (),
     *,
     multi_minor: bool = False,
 ) -> UpgradeTarget:
     """Resolve `wanted`, a full or minor version, for the running cluster. Changes nothing.
 
-    The download site is not used if bundles are `given` or must be signed. An unfinished upgrade keeps its patch.
+    The download site is not used without `sources`, with `given_bundles`, or if bundles must be signed.
     """
     overview = await client.overview(NO_HOSTS)
-    stored = [bundle.kubernetes_version for bundle in await client.bundles()]
+    available = [bundle.kubernetes_version for bundle in await client.bundles()]
     cluster = overview.cluster
     if cluster is None:
         raise Refused("no cluster exists yet", "run `kfctl init` to create one")
-    stored += (read_manifest(directory).kubernetes_version for directory in given)
+    available += [read_manifest(directory).kubernetes_version for directory in given_bundles]
     bundles.use_proxy_of(cluster)
-    patches = Patches(None if given or cluster.trusted_keys else sources, note)
-    version = newest_patch(wanted, filter(None, [overview.upgrading_to]))
-    version = version or patches.resolve(wanted, [*stored, cluster.kubernetes_version])
-    if given or os.geteuid() != 0 or not paths.COORDINATOR.is_dir():
+    stays_offline = given_bundles or cluster.trusted_keys
+    patches = Patches(None if stays_offline else sources, note)
+
+    # An unfinished upgrade keeps its patch, even if a newer one has been published since.
+    unfinished = [overview.upgrading_to] if overview.upgrading_to else []
+    version = newest_patch(wanted, unfinished)
+    if not version:
+        version = patches.resolve(wanted, [*available, cluster.kubernetes_version])
+
+    is_root_on_coordinator = os.geteuid() == 0 and paths.COORDINATOR.is_dir()
+    if given_bundles or not is_root_on_coordinator:
         return UpgradeTarget(cluster, version)
     current = parse(overview.upgrading_to or cluster.kubernetes_version)
-    between = range(current.minor + 1, parse(version).minor) if multi_minor else ()
-    if not between and blocker(current, parse(version)):
-        return UpgradeTarget(cluster, version)
-    path = [*(patches.resolve(f"v1.{minor}", stored) for minor in between), version]
-    return UpgradeTarget(cluster, version, tuple(each for each in path if each not in stored), not cluster.trusted_keys)
+    intermediate_minors = range(current.minor + 1, parse(version).minor) if multi_minor else ()
+    if not intermediate_minors and blocker(current, parse(version)):
+        return UpgradeTarget(cluster, version)  # download nothing for an upgrade that will be refused
+    upgrade_path = [patches.resolve(f"v1.{minor}", available) for minor in intermediate_minors]
+    upgrade_path.append(version)
+    downloads = tuple(step for step in upgrade_path if step not in available)
+    return UpgradeTarget(cluster, version, downloads, can_download=not cluster.trusted_keys)
 
 
 async def missing_etcd(client: Client, target: UpgradeTarget) -> list[EtcdStep]:
@@ -80,41 +88,48 @@ async def missing_etcd(client: Client, target: UpgradeTarget) -> list[EtcdStep]:
 
 async def steps_of_etcd(client: Client, target: UpgradeTarget) -> list[EtcdStep]:
     """Return all steps of etcd, with or without a bundle, if this host may have to download one."""
-    if target.can_download and len({minor_of(bundle.etcd_version) for bundle in await client.bundles()}) > 1:
-        with contextlib.suppress(Refused):  # the upgrade itself is refused too, and says why
-            request = UpgradePlanArguments(target.version, etcd_only=True)
-            plan = await client.start_plan("multi-minor-upgrade", request, True)
-            return list(plan.etcd_steps)
-    return []
+    if not target.can_download:
+        return []
+    etcd_minors = {minor_of(bundle.etcd_version) for bundle in await client.bundles()}
+    if len(etcd_minors) < 2:  # then etcd cannot need a version in between
+        return []
+    request = UpgradePlanArguments(target.version, etcd_only=True)
+    try:
+        plan = await client.start_plan("multi-minor-upgrade", request, dry_run=True)
+    except Refused:  # the upgrade itself is refused too, and says why
+        return []
+    return list(plan.etcd_steps)
 
 
 def download(config: Path, target: UpgradeTarget, sources: Sources, report: Reporter) -> None:
     """Download and add the bundles that `target` and its steps of etcd lack. Call this outside the event loop."""
 
-    def add(version: str, etcd: str = "") -> None:
+    def download_and_add(version: str, etcd: str | None = None) -> None:
         cluster = replace(target.cluster, kubernetes_version=version)
-        directory = bundles.download(cluster, sources, report, target.cluster.kubernetes_version, (), etcd)
+        directory = bundles.download(cluster, sources, report, current=target.cluster.kubernetes_version, etcd=etcd)
         call(config, functools.partial(bundles.add, directory=directory))
 
     for version in target.downloads:
-        add(version)
+        download_and_add(version)
     for step in call(config, lambda client: missing_etcd(client, target)):
-        add(step.bundle, step.new)
+        download_and_add(step.bundle, etcd=step.new)
 
 
 def newer_releases(current: str, patches: Patches) -> list[str]:
     """Return the newest patch of this minor version and of the next, if they are newer than `current`."""
-    found = []
-    problem = ""
-    now = parse(current)
-    for minor in (now.minor, now.minor + 1):
-        version = pinned(f"v1.{minor}") if minor in PATCHES else ""
+    releases = []
+    lookup_errors = []
+    current_version = parse(current)
+    for minor in (current_version.minor, current_version.minor + 1):
+        built_in = pinned(f"v1.{minor}") if minor in PATCHES else None
         try:
-            version = patches.published(minor) or version
+            newest = patches.published(minor) or built_in
         except KubefortError as error:
-            problem = problem or (error.message if version else "")  # the next minor version may not exist yet
-        if version and sort_key(parse(version)) > sort_key(now):
-            found.append(version)
-    if problem:
-        patches.note(f"cannot look up newer releases ({problem}); using those that kfctl knows")
-    return found
+            newest = built_in
+            if built_in is not None:  # otherwise, this minor version may not exist yet
+                lookup_errors.append(error.message)
+        if newest and sort_key(parse(newest)) > sort_key(current_version):
+            releases.append(newest)
+    if lookup_errors:
+        patches.note(f"cannot look up newer releases ({lookup_errors[0]}); using those that kfctl knows")
+    return releases

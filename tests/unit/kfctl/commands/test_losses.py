@@ -135,10 +135,10 @@ def test_yes_without_a_plan_covers_no_workload(
     kfctl: Kfctl, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, command: str, error: KubefortError
 ) -> None:
     def without_dry_runs(start: Any) -> Any:
-        async def failing(client: Client, kind: str, arguments: Any, dry_run: bool = False) -> Any:
+        async def failing(client: Client, kind: str, arguments: Any, *, dry_run: bool = False) -> Any:
             if dry_run:
                 raise error
-            return await start(client, kind, arguments, dry_run)
+            return await start(client, kind, arguments)
 
         return failing
 

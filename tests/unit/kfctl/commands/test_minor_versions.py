@@ -71,7 +71,7 @@ def downloaded(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.Monkey
     fake.plan = Plan(tuple(fake.states))
     found: list[str] = []
 
-    def download(cluster: Cluster, *_: object) -> Path:
+    def download(cluster: Cluster, *_: object, **__: object) -> Path:
         found.append(cluster.kubernetes_version)
         bundle(tmp_path, cluster.kubernetes_version)
         return tmp_path
@@ -194,8 +194,8 @@ def test_upgrade_downloads_the_bundle_of_an_etcd_step_unless_it_must_be_signed(
 ) -> None:
     found: list[tuple[str, object]] = []
 
-    def download(cluster: Cluster, *more: object) -> Path:
-        found.append((cluster.kubernetes_version, more[-1]))
+    def download(cluster: Cluster, *_: object, etcd: str | None = None, **__: object) -> Path:
+        found.append((cluster.kubernetes_version, etcd or ""))
         bundle(tmp_path, cluster.kubernetes_version)
         return tmp_path
 

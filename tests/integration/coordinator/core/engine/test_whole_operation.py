@@ -17,4 +17,4 @@ async def test_a_summarized_operation_can_be_fetched_with_all_phases(world: Worl
     async with Client(Operator(world.fleet_address, world.operator)) as client:
         (summary,) = (await client.overview()).operations
         assert (summary.earlier_phases, summary.phases) == (9995, phases[-5:])
-        assert await client.whole(summary) == state
+        assert await client.with_all_phases(summary) == state

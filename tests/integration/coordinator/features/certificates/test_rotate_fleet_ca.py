@@ -80,7 +80,7 @@ class Fleet:
         return config
 
     async def rotate(self, arguments: RotateFleetCAArguments = RotateFleetCAArguments()) -> None:  # noqa: B008
-        await perform(self.config, KIND, arguments, LONG, False, "json")
+        await perform(self.config, KIND, arguments, LONG, "json")
 
     def state(self) -> OperationState | None:
         return next((each for each in reversed(self.world.server.runner.states()) if each.kind == KIND), None)

@@ -259,10 +259,10 @@ async def test_prometheus_keeps_scraping_through_a_rotation_of_the_fleet_ca(serv
         await scraped(1)
         for each in prometheus.dashboard_queries():
             await asyncio.to_thread(prometheus.query, address, each)
-        await perform(config, "rotate-fleet-ca", RotateFleetCAArguments(until="use"), LONG, False, "json")
+        await perform(config, "rotate-fleet-ca", RotateFleetCAArguments(until="use"), LONG, "json")
         await scraped(1)
         await metrics.setup(config, directory, "prometheus", "", dry_run=False)
-        await perform(config, "rotate-fleet-ca", RotateFleetCAArguments(), LONG, False, "json")
+        await perform(config, "rotate-fleet-ca", RotateFleetCAArguments(), LONG, "json")
         assert served.world.coordinator.records.fleet_ca().version == 2
         await scraped(1)
         served.world.coordinator.records.delete_operator("prometheus")

@@ -98,5 +98,5 @@ def test_flag_overrides_only_its_family() -> None:
     sizes = NodeCidrMaskSize(25, 72)
     file = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster", node_cidr_mask_size=sizes)
     options = InitOptions(Path(), None, "", "", "", (), (), (), (), node_cidr_mask_size_ipv4=26)
-    assert options.names_cluster
+    assert options.configures_cluster
     assert requested_cluster(options, file, ["v1.36.2"])[0].node_cidr_mask_size == NodeCidrMaskSize(26, 72)

@@ -63,7 +63,7 @@ async def test_an_old_cluster_is_refused_before_anything_changes(
     monkeypatch.setattr(coordinator_setup, "coordinator", setup := mock.AsyncMock())
     options = adopt.AdoptOptions(tmp_path / "config", None, (), ("all",), proceed=True)
     with pytest.raises(Refused) as refused:
-        await adopt.adopt(options, 1.0, dry_run, "text")
+        await adopt.adopt(options, 1.0, "text", dry_run=dry_run)
     assert "kubeadm upgrade" in refused.value.hint
     setup.assert_not_called()
 

@@ -38,7 +38,7 @@ def test_a_host_that_has_lost_its_address_stays_on_the_loopback(
 )
 def test_only_a_small_script_goes_with_its_operation(tmp_path: Path, content: bytes, is_copied: bool) -> None:
     files.write(tmp_path / "gate", content, 0o755)
-    assert rollout_options._script(str(tmp_path / "gate")) == (content.decode() if is_copied else "")
+    assert rollout_options._read_script(str(tmp_path / "gate")) == (content.decode() if is_copied else None)
 
 
 @pytest.mark.parametrize(("planes", "answer", "store"), [(3, "\n", "auto"), (3, "n\n", "sqlite"), (2, "", "auto")])

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from kfctl.actions.recovery.restore_decision import (
     ControlPlane,
-    Facts,
+    FactsFromCoordinator,
+    FactsFromHosts,
     RestoreChoices,
+    RestoreFacts,
     RestoreRefusal,
-    Served,
-    Unserved,
     decide,
-    found,
+    describe,
 )
 from kfctl.local.probes import AddressResponse
 from kubefort.model.operations.operation import PhaseState
@@ -27,24 +27,26 @@ from tests.support.kfctl.fake_coordinator import operation
 NAMES = ("cp1", "cp2", "cp3")
 BACKUP, GONE = "/root/backup.tar", ("cp2", "cp3")
 
-NEW = Unserved(views.view(views.DOWN, views.DOWN, views.DOWN, host="new1", is_member=False), "", coordinator="cp1")
+NEW = FactsFromHosts(
+    views.view(views.DOWN, views.DOWN, views.DOWN, host="new1", is_member=False), "", coordinator="cp1"
+)
 SURVIVOR = replace(NEW, view=views.view(views.DOWN, views.UP, views.UP, host="cp2"))
 WORKER = replace(SURVIVOR, view=replace(SURVIVOR.view, host="w1"))
-REPLICA = Unserved(views.view(views.follower(), views.DOWN, views.DOWN), "", "replica", snapshots=("good",))
+REPLICA = FactsFromHosts(views.view(views.follower(), views.DOWN, views.DOWN), "", "replica", snapshots=("good",))
 ALL_UP, FOLLOWERS = dict.fromkeys(NAMES, views.UP), dict.fromkeys(NAMES, views.follower())
 ETCD_SURVIVES = dict.fromkeys(GONE, views.UP)
 
 
-def seeing(facts: Unserved, answers: dict[str, AddressResponse], **changes: Any) -> Unserved:
+def seeing(facts: FactsFromHosts, answers: dict[str, AddressResponse], **changes: Any) -> FactsFromHosts:
     return replace(facts, view=replace(facts.view, answers={**facts.view.answers, **answers}, **changes))
 
 
-def served(*planes: dict[str, Any], **changes: Any) -> Served:
+def served(*planes: dict[str, Any], **changes: Any) -> FactsFromCoordinator:
     hosts = tuple(ControlPlane(f"cp{number}", **each) for number, each in enumerate(planes, 1))
-    return Served("10.0.0.1", hosts, snapshots=("good",), newest_snapshot="good", **changes)
+    return FactsFromCoordinator("10.0.0.1", hosts, snapshots=("good",), newest_snapshot="good", **changes)
 
 
-def no_quorum(*planes: dict[str, Any], **changes: Any) -> Served:
+def no_quorum(*planes: dict[str, Any], **changes: Any) -> FactsFromCoordinator:
     return served(*planes, has_quorum=False, **changes)
 
 
@@ -55,7 +57,7 @@ HEALTHY, ALONE = served(UP, UP, UP), no_quorum(UP, OFF, OFF)
 ON_CP2 = operation("failed", phases=(PhaseState("join-etcd", "Add cp2", host="cp2"),))
 THREE_OF_FIVE = ("cp3", "cp4", "cp5")
 
-CASES: dict[str, tuple[Facts, RestoreChoices, str]] = {
+CASES: dict[str, tuple[RestoreFacts, RestoreChoices, str]] = {
     "healthy": (HEALTHY, RestoreChoices(), "nothing"),
     "healthy, with a backup": (HEALTHY, RestoreChoices(BACKUP, NAMES), "nothing"),
     "healthy, with a snapshot": (HEALTHY, RestoreChoices(snapshot="good"), "HasQuorum"),
@@ -201,14 +203,14 @@ CASES: dict[str, tuple[Facts, RestoreChoices, str]] = {
 }
 
 
-def outcome(facts: Facts, request: RestoreChoices, *done: Any) -> str:
+def outcome(facts: RestoreFacts, request: RestoreChoices, *done: Any) -> str:
     step = decide(facts, request, done)
     return (
         "nothing"
         if step is None
         else step.reason
         if isinstance(step, RestoreRefusal)
-        else f"{step.action} {step.host}".strip()
+        else f"{step.action} {step.host or ''}".strip()
     )
 
 
@@ -216,7 +218,7 @@ def outcome(facts: Facts, request: RestoreChoices, *done: Any) -> str:
 def test_next_step(case: str) -> None:
     facts, request, expected = CASES[case]
     assert outcome(facts, request) == expected
-    assert all(name in "".join(found(facts)) for name in facts.silent)
+    assert all(name in "".join(describe(facts)) for name in facts.silent)
 
 
 def test_etcd_is_restored_only_once_in_a_run() -> None:
@@ -252,7 +254,7 @@ def test_the_refusal_names_the_flag_that_goes_on() -> None:
         (replace(ALONE, running=("cp2",)), "NotConnected"),
     ],
 )
-def test_a_host_that_runs_is_named_and_not_offered_as_lost(facts: Facts, reason: str) -> None:
+def test_a_host_that_runs_is_named_and_not_offered_as_lost(facts: RestoreFacts, reason: str) -> None:
     refusal = decide(facts, RestoreChoices(BACKUP))
     assert isinstance(refusal, RestoreRefusal)
     assert (refusal.reason, "cp2" in refusal.message + refusal.hint, "--lost" in refusal.hint) == (reason, True, False)

@@ -56,7 +56,7 @@ def options(tmp_path: Path) -> InitOptions:
     directory.mkdir()
     manifest = {"kubernetesVersion": "v1.36.2", "etcdVersion": "3.6.13", "artifacts": []}
     (directory / "manifest.json").write_text(json.dumps(manifest))
-    return InitOptions(tmp_path / "kfctl.json", None, "", "", "", (directory,), (), (), ())
+    return InitOptions(tmp_path / "kfctl.json", None, None, None, None, (directory,), (), (), ())
 
 
 @pytest.fixture
@@ -368,8 +368,8 @@ async def test_dry_run_without_a_bundle_only_names_the_download(
 def test_version_to_download(options: InitOptions, flag: str, in_file: str, stored: list[str], expected: str) -> None:
     file = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster", kubernetes_version=in_file)
     options = dataclasses.replace(options, kubernetes_version=flag)
-    assert version_to_download(options, file, stored) == ""
-    assert version_to_download(dataclasses.replace(options, bundles=()), file, stored) == expected
+    assert version_to_download(options, file, stored) is None
+    assert version_to_download(dataclasses.replace(options, bundles=()), file, stored) == (expected or None)
 
 
 async def test_bundle_for_another_architecture_changes_nothing(host: list[str], options: InitOptions) -> None:
@@ -441,6 +441,7 @@ async def test_a_resumed_init_asks_before_the_losses_of_a_changed_addon(
     options = dataclasses.replace(options, cluster_file=Path("cluster.yaml"), yes=yes)
     stopped = msgspec.structs.replace(overview("failed"), addons=(Mock(),))
     with contextlib.nullcontext() if answer or yes else pytest.raises(Refused):
-        await init_action._operation(options, Mock(), "cp1", AsyncMock(), stopped, 1.0, Mock())
+        run = init_action._InitRun(options, Mock(), "cp1", "10.0.0.1", AsyncMock(), 1.0, Mock())
+        await run.ensure_bootstrap(stopped)
     started = [each.kwargs["flags"].confirmed for each in send.call_args_list if not each.kwargs["dry_run"]]
     assert started == ([("the broken add-on",)] if answer or yes else [])
