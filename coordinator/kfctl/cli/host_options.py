@@ -59,7 +59,7 @@ def query_of(role: Any, **fields: Any) -> HostQuery:
     from kubefort.model.reports.fleet import HostQuery
 
     query = HostQuery(role=role or "", **fields)
-    selector.parse(query.selector)
+    selector.parse(query.selector)  # only to raise for a bad selector
     return query
 
 

@@ -128,6 +128,9 @@ def cluster_file(state: KubeadmState) -> Object:
         flags = components["kube-controller-manager"].setdefault("extraArgs", {})
         flags.setdefault("allocate-node-cidrs", "false")
     control_plane_nodes = [node for node in state.nodes if _is_control_plane(state, node)]
+    runs_workloads = not any(_has_control_plane_taint(node) for node in control_plane_nodes)
+    endpoint_is_an_api_server = endpoint in state.endpoints.values()
+    components = {name: settings for name, settings in components.items() if settings}
     hosts = [_host_entry(state, node) for node in state.nodes]
     hosts.sort(key=lambda host: (host["role"], host["name"]))
     document = {
@@ -137,7 +140,7 @@ def cluster_file(state: KubeadmState) -> Object:
         "name": config["clusterName"],
         "domain": network["dnsDomain"],
         "endpoint": endpoint,
-        "loadBalancer": "none" if endpoint in state.endpoints.values() else "external",
+        "loadBalancer": "none" if endpoint_is_an_api_server else "external",
         "podNetwork": "external",
         "podSubnets": pod_subnets,
         "serviceSubnets": service_subnets,
@@ -146,9 +149,9 @@ def cluster_file(state: KubeadmState) -> Object:
         "etcdCertSans": _extra_sans(state, cluster, "etcd/", adopt_fields.etcd_cert_sans(config)),
         "certificateAuthorities": _ca_files(state),
         "externalEtcd": config["etcd"].get("external", {}).get("endpoints"),
-        "components": {name: settings for name, settings in components.items() if settings},
+        "components": components,
         **node_settings(config, state.addons, state.kubelet, proxy),
-        "controlPlaneWorkloads": not any(_has_control_plane_taint(node) for node in control_plane_nodes),
+        "controlPlaneWorkloads": runs_workloads,
         "hosts": hosts,
     }
     document = {key: value for key, value in document.items() if value}

@@ -51,6 +51,7 @@ async def reconnect(config: Path, address: str, wait_s: float, output: Output, *
             lambda: _verify(member, host_port(host, port)), wait_s, lambda note: click.echo(note, err=True)
         )
     except Unavailable as error:
+        # Go on without an answer only if the operator did not ask to wait for one, and this host has moved too.
         if wait_s or not await enrolment.lost_address():
             raise
         addresses.append(stored_member.fleet_address)

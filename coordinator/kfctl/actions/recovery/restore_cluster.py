@@ -40,7 +40,11 @@ CLEAN = f"run `kfctl reset`, `systemctl stop kubefort-coordinator` and `mv {path
 
 @dataclasses.dataclass(frozen=True)
 class RestoreOptions:
-    """The backup, and the settings of this host. See RestoreRequest. An empty `address` is autodetected."""
+    """The backup, and the settings of this host. An empty `address` is autodetected.
+
+    Most fields are copied to a RestoreRequest, which describes them. As there, a setting that was not given is
+    empty.
+    """
 
     operator_config: Path
     source: str
