@@ -136,11 +136,11 @@ async def converge(
     immediately before its replacement is applied, to keep the gap short.
 
     Args:
-        is_due: Returns whether a resource must be compared. Once one has been applied, all later ones are
-    compared
+        is_due: Returns whether a resource must be compared. Once one has been applied, all later ones are compared
             anyway, because they may depend on it.
         repair: Whether all resources have been in sync before. A failure then holds back nothing.
         vip: The keys of the resources of the virtual IP.
+        before_apply: Hooks that run in order just before each resource is applied.
     """
     outcome = Outcome()
     for _, group in itertools.groupby(resources, key=_concurrency_group):

@@ -72,9 +72,7 @@ class GracePeriods:
         return False
 
     def _is_stopped(self, subject: str) -> bool:
-        """Return whether a signal has stopped the subject's process, so that it would not answer on an idle host
-        either.
-        """
+        """Return whether a signal has stopped the subject's process. It then cannot answer even on an idle host."""
         with contextlib.suppress(OSError):
             pids = processes.named(_PROCESS_NAMES.get(subject, subject), self._root)
             return any(processes.is_stopped(pid, self._root) for pid in pids)

@@ -1,8 +1,7 @@
 """The reconcile loop: take a spec, make the host match it, report the status. Level-triggered: it needs no history.
 
 One attempt to make the host match its spec is a *pass*. `Reconciler.run` decides when a pass runs, `cycle` runs
-one and
-reports its outcome, and `_run_pass` chooses its work by the spec's stage.
+one and reports its outcome, and `_run_pass` chooses its work by the spec's stage.
 """
 
 from __future__ import annotations
@@ -376,6 +375,7 @@ class Reconciler:
             is_due=lambda _: True,
             repair=False,
             vip=vip_resources.keys(),
+            before_apply=self._desired.before_apply,
         )
         for change in outcome.applied:
             self.report.applied(change.key, change.diff, reason)

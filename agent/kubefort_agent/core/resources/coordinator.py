@@ -22,8 +22,7 @@ from kubefort_agent.system import Host
 def keep_replica(host: Host, term: int) -> Path | None:
     """Back up the replica's database and keys to REPLACED. Return the new directory, or None if there is no replica.
 
-    A coordinator that starts a new term overwrites them with its own, which may be older, for example from a
-    backup.
+    A coordinator that starts a new term overwrites them with its own, which may be older, for example from a backup.
     """
     source = host.path(COORDINATOR)
     target = REPLACED / f"coordinator-{term}"

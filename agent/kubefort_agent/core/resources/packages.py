@@ -18,7 +18,7 @@ from kubefort_agent.system import Host
 
 @dataclass(frozen=True)
 class StagedPackages(Resource):
-    """Packages staged in the `self_upgrade` directory, package with the checksum from the spec.
+    """Packages staged in the `self_upgrade` directory, each with the checksum from the spec.
 
     Undo removes that whole directory, so it must follow the installer's undo: without its state, the installer would
     start over.

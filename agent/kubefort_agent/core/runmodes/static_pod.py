@@ -54,7 +54,6 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
 
 def manifest(component: Component, context: Context) -> dict[str, object]:
     """Return the Pod manifest with the operator's patch applied."""
-
     mounts = sorted(component.mounts, key=lambda mount: mount.name)
     metadata: dict[str, object] = {
         "labels": {"component": component.name, "tier": "control-plane"},

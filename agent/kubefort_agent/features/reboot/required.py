@@ -6,7 +6,7 @@ from kubefort_agent.core.watchers.watcher import HostWatcher
 
 
 class RebootWatcher(HostWatcher):
-    """Refreshes the reboot status. The status becomes unknown by itself when packages or kernels change."""
+    """Refreshes the reboot status. It needs no `forget`: a change of packages or kernels makes the status unknown."""
 
     name = "reboot-required"
     interval_s = 10.0
