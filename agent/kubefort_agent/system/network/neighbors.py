@@ -65,7 +65,8 @@ def _send_probes(pinger: Pinger, targets: Collection[str], seconds: float) -> No
         pinger.echo(target, _ANY_HOPS_SIZE)
     pinger.wait(seconds)
     # A host behind a router may ignore ICMP, so try TCP to learn whether it is up.
-    silent = [target for target in pinger.expired if not pinger.has_answered(target)]
+    # Iterate over a copy, because `has_answered` reads more packets, which can add to `expired`.
+    silent = [target for target in list(pinger.expired) if not pinger.has_answered(target)]
     if silent:
         for target in silent:
             pinger.connect(target, kubelet.PORT)
