@@ -123,7 +123,7 @@ async def _last_error(ctr_output: str) -> str | None:
         lines = errors(ctr_output.splitlines())
     if not lines or blames_the_host(lines[-1:]):
         return None
-    return lines[-1]
+    return lines[-1] or None  # an empty message confirms nothing
 
 
 def blocker(host: Host, store: ContainerdStore, damage: ContainerdDamage, error: str) -> Check | None:

@@ -124,8 +124,9 @@ class Containerd:
         table = await self._ctr("images", "ls", filter)
         rows = []
         for line in table.splitlines()[1:]:
-            # The columns are REF, TYPE, DIGEST, SIZE, PLATFORMS and LABELS.
-            if columns := line.split():
+            # The columns are REF, TYPE, DIGEST, SIZE, PLATFORMS and LABELS. A line break in a label adds other lines.
+            columns = line.split()
+            if len(columns) >= 3:
                 rows.append(_ImageRow(name=columns[0], digest=columns[2], labels=set(columns[-1].split(","))))
         return rows
 
