@@ -32,7 +32,12 @@ class Access:
     @property
     def organizations(self) -> tuple[str, ...]:
         """The certificate organizations that may call the RPC."""
-        return (*((identity.AGENTS,) if self.hosts else ()), *((identity.OPERATORS,) if self.role else ()))
+        organizations = []
+        if self.hosts:
+            organizations.append(identity.AGENTS)
+        if self.role:
+            organizations.append(identity.OPERATORS)
+        return tuple(organizations)
 
 
 ACCESS: dict[str, Access] = {
@@ -75,8 +80,14 @@ ACCESS: dict[str, Access] = {
     "/kubefort.v1.ControlService/IssueKubeconfig": Access(role="admin"),
     "/kubefort.v1.ControlService/GetClusterFile": Access(role="admin", audited=False),
     "/kubefort.v1.ControlService/StoreFile": Access(role="admin"),
-    "/kubefort.v1.ControlService/UploadFile": Access(role="admin", audited=False),  # the request that uses it is
+    # The request that uses the upload is audited instead.
+    "/kubefort.v1.ControlService/UploadFile": Access(role="admin", audited=False),
     "/kubefort.v1.ControlService/RecordBackup": Access(role="admin"),
     "/kubefort.v1.ControlService/AddBundle": Access(role="admin"),
     "/kubefort.v1.ControlService/ListBundles": Access(role="viewer", audited=False),
 }
+
+
+def short_name(method: str) -> str:
+    """Return the last part of an RPC's full name: "Connect" for "/kubefort.v1.FleetService/Connect"."""
+    return method.rpartition("/")[2]

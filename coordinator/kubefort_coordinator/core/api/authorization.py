@@ -22,7 +22,7 @@ from kubefort.pki.enrolment_state import readmission_hint
 from kubefort.system import log
 from kubefort.system.retry import within
 
-from kubefort_coordinator.core.api.access import ACCESS
+from kubefort_coordinator.core.api.access import ACCESS, short_name
 from kubefort_coordinator.core.api.live_calls import Call, LiveCalls
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.util.sampled_log import SampledLog
@@ -53,6 +53,19 @@ class Caller:
     key: str = ""
     expires: float = field(default=0.0, compare=False)
 
+    @classmethod
+    def anonymous(cls, address: str) -> Caller:
+        """Return a caller without a client certificate."""
+        return cls(organization="", name="", address=address)
+
+    @property
+    def is_host(self) -> bool:
+        return self.organization == identity.AGENTS
+
+    @property
+    def is_operator(self) -> bool:
+        return self.organization == identity.OPERATORS
+
 
 CALLER: contextvars.ContextVar[Caller] = contextvars.ContextVar("caller")
 
@@ -63,7 +76,8 @@ def identify(certificate: str, address: str) -> Caller:
     presented = identity.load_certificate(certificate)
     key = identity.public_key_hash(presented)
     expires = presented.not_valid_after_utc.timestamp()
-    return Caller(*identity.subject_names(presented), address, key, expires)
+    organization, name = identity.subject_names(presented)
+    return Caller(organization, name, address, key, expires)
 
 
 def authorise(method: str, certificate: str, address: str, records: Records) -> Caller:
@@ -72,18 +86,19 @@ def authorise(method: str, certificate: str, address: str, records: Records) -> 
     Raises Unavailable if the call must wait for the confirmation of a restore. An agent then does what it does without
     a coordinator: it retries, and signs its own certificates if it has the CA key.
     """
-    allowed = ACCESS.get(method)
-    if allowed is None:
+    access = ACCESS.get(method)
+    if access is None:
         raise Refused(f"access denied: {method} is not in the access table")
-    if allowed.token:
-        return Caller("", "", address)
+    if access.token:
+        return Caller.anonymous(address)
     if not certificate:
         raise Refused("a client certificate is required", "run `kfctl join`, or `kfctl init` on the first host")
     caller = identify(certificate, address)
-    if caller.organization not in allowed.organizations:
-        raise Refused(f"{caller.name} ({caller.organization}) may not call {method.rpartition('/')[2]}")
+    if caller.organization not in access.organizations:
+        raise Refused(f"{caller.name} ({caller.organization}) may not call {short_name(method)}")
     _check_record(method, caller, records)
-    if allowed.hosts and not allowed.unconfirmed and awaits_confirmation(caller, records):
+    needs_confirmation = access.hosts and not access.unconfirmed
+    if needs_confirmation and awaits_confirmation(caller, records):
         raise Unavailable(
             f"{caller.name} gets no secret, certificate or file until the restored state is confirmed",
             f"run `kfctl restore` as root on the coordinator's host, {records.settings().address}",
@@ -99,20 +114,22 @@ def awaits_confirmation(caller: Caller, records: Records) -> bool:
     """
     if not records.are_operators_unconfirmed():
         return False
-    if caller.organization == identity.OPERATORS:
+    if caller.is_operator:
         return role_of(caller, records) != "admin"
     record = records.require_cluster()
-    own = canonical(records.settings().address)
-    is_new = record.reverted_term == record.term  # the restore has replaced every record with this address
-    is_local = canonical(caller.address) in (own, "127.0.0.1", "::1")
-    return not (canonical(records.require_host(caller.name).address) == own and (is_new or is_local))
+    coordinator_address = canonical(records.settings().address)
+    if canonical(records.require_host(caller.name).address) != coordinator_address:
+        return True
+    is_record_new = record.reverted_term == record.term  # the restore has replaced every record with this address
+    is_local_call = canonical(caller.address) in (coordinator_address, "127.0.0.1", "::1")
+    return not (is_record_new or is_local_call)
 
 
 def _check_record(method: str, caller: Caller, records: Records) -> None:
     """Raise Refused if the caller's record does not allow the call. This can change during a call."""
     check_key(caller, records)
-    leaving = caller.organization == identity.AGENTS and records.require_host(caller.name).leaving
-    if leaving and method.rpartition("/")[2] not in _WHILE_LEAVING:
+    is_leaving = caller.is_host and records.require_host(caller.name).leaving
+    if is_leaving and short_name(method) not in _WHILE_LEAVING:
         hint = "wait for the reset to finish, then join again"
         raise Refused(f"{caller.name} is being removed from the cluster", hint)
 
@@ -122,46 +139,59 @@ def role_of(caller: Caller, records: Records) -> OperatorRole | None:
 
     A backup brings back revoked operators. Until its restore is confirmed, all but the local root are viewers.
     """
-    operator = records.operator(caller.name) if caller.organization == identity.OPERATORS else None
+    if not caller.is_operator:
+        return None
+    operator = records.operator(caller.name)
     if operator is None or caller.key not in operator.key_hashes:
         return None
-    return operator.role if caller.key == operator.local_key or not records.are_operators_unconfirmed() else "viewer"
+    is_local_root = caller.key == operator.local_key
+    if not is_local_root and records.are_operators_unconfirmed():
+        return "viewer"
+    return operator.role
 
 
-def require_role(caller: Caller, required: OperatorRole, what: str, records: Records) -> None:
-    """Raise Refused unless the caller has at least the role `required`. `what` names the request."""
-    if not includes(role := role_of(caller, records), required):
-        if records.are_operators_unconfirmed():
-            hint = f"run `kfctl restore` as root on the coordinator's host, {records.settings().address}"
-            raise Refused(f"{what} is refused: only root may act until the restored state is confirmed", hint)
-        raise Refused(
-            f"{what} needs the role {required}, but {caller.name} has the role {role or 'none'}",
-            f"ask an admin to do it, or to run `kfctl operator set-role {caller.name} {required}`",
-        )
+def require_role(caller: Caller, required: OperatorRole, action: str, records: Records) -> None:
+    """Raise Refused unless the caller has at least the role `required`. `action` names the request in the error."""
+    role = role_of(caller, records)
+    if includes(role, required):
+        return
+    if records.are_operators_unconfirmed():
+        hint = f"run `kfctl restore` as root on the coordinator's host, {records.settings().address}"
+        raise Refused(f"{action} is refused: only root may act until the restored state is confirmed", hint)
+    raise Refused(
+        f"{action} needs the role {required}, but {caller.name} has the role {role or 'none'}",
+        f"ask an admin to do it, or to run `kfctl operator set-role {caller.name} {required}`",
+    )
 
 
 def check_key(caller: Caller, records: Records) -> None:
     """Raise Refused if the caller is unknown, or its key was replaced or revoked."""
-    if caller.organization == identity.OPERATORS:
+    if caller.is_operator:
         hint = "run `kfctl init` as root on a host that runs a coordinator to issue a new client certificate"
         operator = records.operator(caller.name)
-        known = operator.key_hashes if operator else None
+        valid_keys = operator.key_hashes if operator else None
     else:
         host = records.host(caller.name)
         hint = readmission_hint(caller.name) if host else "run `kfctl token create` to get a new join command"
-        known = host.key_hashes if host else None
-    if known is None:
+        valid_keys = host.key_hashes if host else None
+    if valid_keys is None:
         raise Refused(f"{caller.name} is unknown or was removed", hint)
-    if caller.key not in known:
+    if caller.key not in valid_keys:
         raise Refused(f"the client certificate of {caller.name} was replaced or revoked", hint)
 
 
+def connection_name(peer: str) -> str:
+    """Return the name of the Connection in a gRPC peer string, which is "unix-abstract:" and that name."""
+    return urllib.parse.unquote(peer.partition(":")[2])
+
+
 def address_of(peer: str) -> str:
-    """Return the client's IP address in a gRPC peer string, which is unix-abstract: and the name of a Connection."""
-    return urllib.parse.unquote(peer.partition(":")[2]).rpartition("_")[0]
+    """Return the client's IP address in a gRPC peer string. The name of a Connection is the address, "_" and an ID."""
+    return connection_name(peer).rpartition("_")[0]
 
 
 def _certificate_of(context: Any) -> str:
+    """Return the PEM client certificate of a call, or "" if there is none."""
     pems: list[bytes] = context.auth_context().get("x509_pem_cert") or [b""]
     return pems[0].decode()
 
@@ -178,9 +208,13 @@ def status_of(error: KubefortError) -> tuple[grpc.StatusCode, str]:
 
     The newline is there even without a hint. It tells kfctl that the coordinator sent the error, not gRPC itself.
     """
-    code = next((code for kind, code in _CODES if isinstance(error, kind)), grpc.StatusCode.INTERNAL)
+    message = error.message.replace("\n", "; ")
     hint = error.hint.replace("\n", " ")
-    return code, "\n".join((error.message.replace("\n", "; "), hint))
+    details = f"{message}\n{hint}"
+    for error_class, code in _CODES:
+        if isinstance(error, error_class):
+            return code, details
+    return grpc.StatusCode.INTERNAL, details
 
 
 Handler = Callable[[Any, Any], Any]
@@ -242,7 +276,7 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
             raise
 
     async def _enter(self, method: str, context: Any, *, awaits_hello: bool = False) -> None:
-        """Set CALLER, or abort the call if it is not allowed."""
+        """Set CALLER, or abort the call if it is not allowed. For `awaits_hello`, see HELLO_S."""
         self.counts.started[method] += 1
         try:
             CALLER.set(self._admit(method, context))
@@ -254,31 +288,36 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
             await self._abort(method, context, error)
 
     def _track(self, method: str, context: Any) -> contextlib.AbstractContextManager[Call]:
+        """Return a context that ends the call as soon as its caller loses its access."""
         caller = CALLER.get()
         return self._calls.track(caller.name, lambda: self._recheck(method, caller, context))
 
     def _unary(self, method: str, inner: Handler) -> Handler:
+        """Wrap a handler that has a single response."""
+
         async def call(request: Any, context: Any) -> Any:
             await self._enter(method, context)
-            begin = time.monotonic()
+            started = time.monotonic()
             try:
-                with self._track(method, context) as live:
-                    answer = await live.run(lambda: inner(request, context))
+                with self._track(method, context) as live_call:
+                    answer = await live_call.run(lambda: inner(request, context))
                 await self._records.store.durable()
                 return answer
             except KubefortError as error:
                 await self._abort(method, context, error)
             finally:
-                self.counts.finished(method, time.monotonic() - begin)
+                self.counts.finished(method, time.monotonic() - started)
 
         return call
 
     def _stream(self, method: str, inner: Handler, *, awaits_hello: bool = False) -> Handler:
+        """Wrap a handler that has a stream of responses."""
+
         async def call(request: Any, context: Any) -> AsyncIterator[Any]:
             await self._enter(method, context, awaits_hello=awaits_hello)
             try:
-                with self._track(method, context) as live:
-                    async with contextlib.aclosing(live.stream(inner(request, context))) as answers:
+                with self._track(method, context) as live_call:
+                    async with contextlib.aclosing(live_call.stream(inner(request, context))) as answers:
                         async for answer in answers:
                             await self._records.store.durable()
                             check_key(CALLER.get(), self._records)  # it may have been revoked just now
@@ -311,10 +350,11 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
         return grpc.unary_unary_rpc_method_handler(self._unary(method, handler.unary_unary), **serializers)
 
     async def _abort(self, method: str, context: Any, error: KubefortError) -> None:
+        """End the call with the error once the state is durable, or with the store's error if the state is lost."""
         try:
             await self._records.store.durable()
-        except Unavailable as lost:
-            error = lost
+        except Unavailable as store_error:
+            error = store_error
         code, details = status_of(error)
         self.counts.errors[method, code.name] += 1
         await context.abort(code, details)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import canonical, service_address
 from kubefort.model.network import bgp
@@ -20,19 +22,19 @@ NODE_TIMEOUT_S = 10.0
 
 def check_token_name(token: TokenRecord, name: str) -> None:
     """Raise Refused if the token is bound to another host name."""
-    if token.host not in ("", name):
+    if token.host and token.host != name:
         raise Refused(
             f"this token is for the host {token.host}, but this host is named {name}",
             f"run the command on {token.host}, or run `kfctl token create` to get a token for a new host",
         )
 
 
-def check_replacement(token: TokenRecord, known: HostRecord) -> None:
+def check_replacement(token: TokenRecord, host: HostRecord) -> None:
     """Raise Refused unless an operator created the token to give this enrolled host a new key."""
-    if token.host != known.name:
+    if token.host != host.name:
         raise Refused(
-            f"{known.name} is already enrolled, and this token is only for new hosts",
-            f"run `kfctl node readmit {known.name}` on a control-plane host, then run the command that it prints",
+            f"{host.name} is already enrolled, and this token is only for new hosts",
+            f"run `kfctl node readmit {host.name}` on a control-plane host, then run the command that it prints",
         )
 
 
@@ -42,10 +44,11 @@ def check_labels(record: ClusterRecord, token: TokenRecord, name: str) -> None:
     A removed host leaves its labels to the next host of that name, and with them the pods that select them. The tokens
     that `kfctl init` prints admit the hosts in cluster.yaml until the bootstrap has finished.
     """
-    trusted = sorted(filter(is_privileged_label, record.labels_and_taints_of(name).labels))
-    if trusted and record.bootstrapped and token.role != CONTROL_PLANE and token.host != name:
+    trusted_labels = sorted(filter(is_privileged_label, record.labels_and_taints_of(name).labels))
+    if trusted_labels and record.bootstrapped and token.role != CONTROL_PLANE and token.host != name:
+        label = trusted_labels[0]
         raise Refused(
-            f"the name {name} is reserved for a node with the label {trusted[0]}, and this token is for any new host",
+            f"the name {name} is reserved for a node with the label {label}, and this token is for any new host",
             f"run `kfctl token create --role {token.role} --host {name}`, then run the command that it prints",
         )
 
@@ -53,11 +56,12 @@ def check_labels(record: ClusterRecord, token: TokenRecord, name: str) -> None:
 def check_passwords(record: ClusterRecord, token: TokenRecord, name: str, records: Records) -> None:
     """Raise Refused if a new host's name or labels select a BGP password, unless an admin created the token."""
     labels = {**token.labels, **record.labels_and_taints_of(name).labels}
-    settings = record.cluster.bgp
-    own, common = (
-        bgp.passwords_of(settings, each) for each in (HostEntry(name, WORKER, labels=labels), HostEntry("", WORKER))
-    )
-    if own - common and (creator := records.operator(token.created_by)) and creator.role != "admin":
+    passwords_of_host = bgp.passwords_of(record.cluster.bgp, HostEntry(name, WORKER, labels=labels))
+    passwords_of_any_worker = bgp.passwords_of(record.cluster.bgp, HostEntry("", WORKER))
+    if passwords_of_host <= passwords_of_any_worker:
+        return
+    creator = records.operator(token.created_by)
+    if creator is not None and creator.role != "admin":
         raise Refused(
             f"{name} would receive the password of a BGP peer, and this token was not created by an admin",
             "ask an admin to run `kfctl token create`, then run the command that it prints",
@@ -90,14 +94,20 @@ async def check_no_node(coordinator: Coordinator, token: TokenRecord, name: str)
 
 
 async def _is_node(coordinator: Coordinator, name: str) -> bool:
+    """Return whether Kubernetes has a Node of this name."""
     if not coordinator.records.require_cluster().bootstrapped:
-        origins = [
-            operation
-            for operation in coordinator.records.operations()
-            if operation.state.kind in ("bootstrap", "adopt")
-        ]
-        return any(origin.state.kind == "adopt" and name in origin.hosts for origin in origins[-1:])
-    return bool(coordinator.hosts.control_planes()) and await coordinator.kubernetes().get("Node", name) is not None
+        return _is_being_adopted(coordinator.records, name)
+    if not coordinator.hosts.control_planes():
+        return False
+    return await coordinator.kubernetes().get("Node", name) is not None
+
+
+def _is_being_adopted(records: Records, name: str) -> bool:
+    """Return whether the latest attempt to create the cluster is an adoption that includes this host."""
+    for operation in reversed(records.operations()):
+        if operation.state.kind in ("bootstrap", "adopt"):
+            return operation.state.kind == "adopt" and name in operation.hosts
+    return False
 
 
 def check_addresses(record: ClusterRecord, host: HostRecord, records: Records) -> None:
@@ -106,19 +116,48 @@ def check_addresses(record: ClusterRecord, host: HostRecord, records: Records) -
     Addresses end up in certificates and routes. A host runs its own preflight checks, so those prove nothing.
     """
     cluster = record.cluster
-    owners = [(service_address(cluster, 1), "the kubernetes Service")]
-    owners += [(vip.address.partition("/")[0], "the virtual IP") for vip in record.vips]
-    owners += [(each.address, each.name) for each in record.awaited if each.address and not records.host(each.name)]
-    for other in records.similar_hosts(host.name, host.address, host.facts):
-        owners += [(other.address, other.name), (second_address(cluster, other) or "", other.name)]
-    for other in records.control_plane_hosts():  # etcd may still list the member there
-        owners += [(each, other.name) for each in other.previous_addresses]
-    own = {canonical(each) for each in (host.address, second_address(cluster, host)) if each}
-    owners += [(each, "serviceLoadBalancer") for each in own if in_pool(cluster.service_load_balancer, each)]
-    for address, owner in owners:
-        if address and owner != host.name and canonical(address) in own:
+    host_addresses = {canonical(address) for address in (host.address, second_address(cluster, host)) if address}
+    used_addresses = _used_addresses(record, host, records)
+    for address in host_addresses:
+        if in_pool(cluster.service_load_balancer, address):
+            used_addresses.append(_UsedAddress(address, "serviceLoadBalancer"))
+    for address, owner in used_addresses:
+        if address and owner != host.name and canonical(address) in host_addresses:
             raise Refused(f"address {address} is already used by {owner}", "give this host another address")
-    # The released virtual IPs and endpoints stay there, and a worker's serving certificate cannot have them.
+    _check_not_in_cert_sans(record, host, records)
+
+
+class _UsedAddress(NamedTuple):
+    """An address, and the name of the host or the thing that has it."""
+
+    address: str
+    owner: str
+
+
+def _used_addresses(record: ClusterRecord, host: HostRecord, records: Records) -> list[_UsedAddress]:
+    """Return the addresses of the API, and those of hosts that could conflict with `host`."""
+    used = [_UsedAddress(service_address(record.cluster, 1), "the kubernetes Service")]
+    for vip in record.vips:
+        used.append(_UsedAddress(vip.address.partition("/")[0], "the virtual IP"))
+    for entry in record.awaited:
+        if entry.address and not records.host(entry.name):
+            used.append(_UsedAddress(entry.address, entry.name))
+    for similar_host in records.similar_hosts(host.name, host.address, host.facts):
+        used.append(_UsedAddress(similar_host.address, similar_host.name))
+        if address := second_address(record.cluster, similar_host):
+            used.append(_UsedAddress(address, similar_host.name))
+    for control_plane in records.control_plane_hosts():
+        for address in control_plane.previous_addresses:  # etcd may still list the member there
+            used.append(_UsedAddress(address, control_plane.name))
+    return used
+
+
+def _check_not_in_cert_sans(record: ClusterRecord, host: HostRecord, records: Records) -> None:
+    """Raise Refused if a new worker's address is in certSans, because its serving certificate cannot have those.
+
+    Virtual IPs and endpoints stay in certSans after they are released, so such an address can look free.
+    """
+    cluster = record.cluster
     is_new_worker = record.bootstrapped and host.role != CONTROL_PLANE and records.host(host.name) is None
     is_verified = cluster.kubelet_serving_certificates == "verified"
     if is_new_worker and is_verified and canonical(host.address) in map(canonical, cluster.cert_sans):

@@ -43,11 +43,13 @@ def mark(coordinator: Coordinator, name: str, evidence: str) -> None:
 
 
 def turned_away(coordinator: Coordinator, caller: Caller) -> None:
-    """Judge an agent whose stream was refused, for its key or because the host's quota is used up."""
+    """Mark a host as contested if the refusal of its agent's stream proves that a second machine has its key."""
     host = coordinator.records.host(caller.name)
-    if host is not None and caller.key in host.key_hashes:
+    if host is None:
+        return
+    if caller.key in host.key_hashes:  # the key is valid, so the host's quota was used up
         mark(coordinator, host.name, f"other connections or calls locked out the agent at {caller.address}")
-    elif host is not None and caller.key in host.replaced_keys:
+    elif caller.key in host.replaced_keys:
         mark(coordinator, host.name, f"a renewal replaced the key that the agent at {caller.address} still uses")
 
 
@@ -56,14 +58,15 @@ class Stream:
     """An open Connect call.
 
     Attributes:
+        ping_s: The interval at which the agent pings, from its hello.
         challenge: The ID of a health check that only this stream is asked for, while a newer one is open.
-        held: The last status that it sent while another stream was open.
+        held_status: The last status that it sent while another stream was open.
     """
 
     connection: Connection
     ping_s: float
-    challenge: str = ""
-    held: NodeStatus | None = None
+    challenge: str | None = None
+    held_status: NodeStatus | None = None
 
 
 class Streams:
@@ -76,51 +79,69 @@ class Streams:
 
     @contextlib.contextmanager
     def track(self, host: str, ping_s: float) -> Iterator[Stream]:
-        """Register the caller's stream for the duration of the block. `ping_s` is from its hello."""
-        stream = Stream(CONNECTION.get(), ping_s)
+        """Register the caller's stream for the duration of the block, and test whether older ones are still alive."""
+        new_stream = Stream(CONNECTION.get(), ping_s)
         streams = self._open.setdefault(host, [])
-        older = [each for each in streams if not each.connection.closed]
-        watch = asyncio.create_task(self._outlast(host, older[-1], stream)) if older else None
-        streams.append(stream)
+        older_streams = [stream for stream in streams if not stream.connection.closed]
+        timeout_task = None
+        if older_streams:
+            timeout_task = asyncio.create_task(self._mark_if_still_open(host, older_streams[-1], new_stream))
+        streams.append(new_stream)
         try:
-            for each in older:
-                each.challenge = each.challenge or secrets.token_hex(8)
-                self._coordinator.publisher.notifier(host).notify()
-            if len(older) >= MAX_STREAMS:
-                self._mark(host, older[0], stream)
-                older[0].connection.close()  # so that the newcomer, which may be the real agent, is served
-            yield stream
+            self._challenge(host, older_streams)
+            if len(older_streams) >= MAX_STREAMS:
+                oldest = older_streams[0]
+                self._mark(host, oldest, new_stream)
+                oldest.connection.close()  # so that the newcomer, which may be the real agent, is served
+            yield new_stream
         finally:
-            if watch is not None:
-                watch.cancel()
-            streams.remove(stream)
-            if not streams:
-                del self._open[host]
-            elif len(streams) == 1:  # later, because the last one may be ending too
-                asyncio.get_running_loop().call_soon(self._release, host, streams[0])
+            if timeout_task is not None:
+                timeout_task.cancel()
+            self._remove(host, new_stream)
+
+    def _challenge(self, host: str, streams: list[Stream]) -> None:
+        """Have each of these streams send a health check. Only an agent that is still there can answer it."""
+        for stream in streams:
+            if stream.challenge is None:
+                stream.challenge = secrets.token_hex(8)
+            self._coordinator.publisher.notifier(host).notify()
+
+    def _remove(self, host: str, stream: Stream) -> None:
+        streams = self._open[host]
+        streams.remove(stream)
+        if not streams:
+            del self._open[host]
+        elif len(streams) == 1:
+            # Not at once, because the remaining stream may be ending too.
+            asyncio.get_running_loop().call_soon(self._accept_held_status, host, streams[0])
 
     def status(self, host: str, stream: Stream, status: NodeStatus) -> None:
         """Accept a status, or hold it until its stream is the only one."""
-        stream.held = status
-        self._release(host, stream)
+        stream.held_status = status
+        self._accept_held_status(host, stream)
 
-    def answered(self, host: str, id: str) -> None:
-        """Check whether the answer to a health check comes from a stream that should be dead."""
+    def check_answer(self, host: str, question_id: str) -> None:
+        """Mark the host as contested if it answers the challenge of a stream that should be dead."""
         streams = self._open.get(host, [])
-        for each in streams[:-1]:
-            if id and id == each.challenge:
-                self._mark(host, each, streams[-1])
+        for older_stream in streams[:-1]:
+            if question_id == older_stream.challenge:
+                self._mark(host, older_stream, streams[-1])
 
-    def _release(self, host: str, stream: Stream) -> None:
-        if self._open.get(host) == [stream]:
-            status = stream.held
-            stream.held = None
-            stream.challenge = ""
-            record = self._coordinator.records.host(host)
-            if status and record and stream.connection.key in record.key_hashes and not record.contested:
-                self._accept(host, status)
+    def _accept_held_status(self, host: str, stream: Stream) -> None:
+        """Pass on the stream's status, if the host has no other stream and is neither revoked nor contested."""
+        if self._open.get(host) != [stream]:
+            return
+        status = stream.held_status
+        stream.held_status = None
+        stream.challenge = None
+        record = self._coordinator.records.host(host)
+        if status is None or record is None:
+            return
+        if stream.connection.key in record.key_hashes and not record.contested:
+            self._accept(host, status)
 
-    async def _outlast(self, host: str, older: Stream, newer: Stream) -> None:
+    async def _mark_if_still_open(self, host: str, older: Stream, newer: Stream) -> None:
+        """Mark the host as contested if the older stream outlasts the time in which a dead connection is closed."""
         for _ in range(round(silence_limit(older.ping_s) + MARGIN_S)):
             await asyncio.sleep(TICK_S)  # in steps, so that a stall of the coordinator counts as only one
         if older in self._open[host] and not older.connection.closed:

@@ -59,15 +59,19 @@ class Control(ControlServiceServicer):
         self._runner = runner
         self._overviews = Overviews(coordinator, runner)
         self._planners = planners(installed_features(coordinator))
-        for each in installed_features(coordinator):
-            vars(self).update(each.calls(coordinator, runner))
+        for installed_feature in installed_features(coordinator):
+            for rpc_name, handler in installed_feature.calls(coordinator, runner).items():
+                setattr(self, rpc_name, handler)
 
     async def StartOperation(self, request: wire.StartOperationRequest, context: Any) -> wire.StartOperationResponse:
         kind = self._runner.kind(request.kind)
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
         await kind.admission.refresh_state(self._coordinator)
         if await kind.admission.is_satisfied_live(arguments, self._coordinator):
-            unchanged = OperationState("", kind.name, kind.title(arguments), "succeeded", ())
+            # There is nothing to do, so no operation is started, and the answer has no ID.
+            unchanged = OperationState(
+                id="", kind=kind.name, title=kind.title(arguments), status="succeeded", phases=()
+            )
             return wire.StartOperationResponse(operation=document.encode(unchanged))
         operator = f"operator/{CALLER.get().name}"
         state = await off_loop.run(
@@ -78,22 +82,22 @@ class Control(ControlServiceServicer):
         return wire.StartOperationResponse(operation=document.encode(state))
 
     async def StartPlan(self, request: wire.StartPlanRequest, context: Any) -> wire.StartPlanResponse:
-        chosen = self._planners.get(request.kind)
-        if chosen is None:
+        plan_type = self._planners.get(request.kind)
+        if plan_type is None:
             raise InvalidInput(f"unknown kind of plan {request.kind!r}", f"choose from {', '.join(self._planners)}")
-        arguments = document.decode(request.arguments, chosen.arguments, f"arguments of {request.kind}")
-        if chosen.refresh_state:
-            await chosen.refresh_state(self._coordinator)
-        found = await chosen.live_warnings(arguments, self._coordinator) if chosen.live_warnings else ()
+        arguments = document.decode(request.arguments, plan_type.arguments, f"arguments of {request.kind}")
+        if plan_type.refresh_state:
+            await plan_type.refresh_state(self._coordinator)
+        live_warnings = await plan_type.live_warnings(arguments, self._coordinator) if plan_type.live_warnings else ()
         if request.dry_run:
-            plan = await planner.preview(chosen, arguments, self._runner, self._coordinator)
+            plan = await planner.preview(plan_type, arguments, self._runner, self._coordinator)
         else:
-            await planner.require_consent(chosen, arguments, self._runner, self._coordinator)
+            await planner.require_consent(plan_type, arguments, self._runner, self._coordinator)
             operator = f"operator/{CALLER.get().name}"
             plan = await off_loop.run(
-                lambda: planner.start(chosen, arguments, self._runner, self._coordinator, operator)
+                lambda: planner.start(plan_type, arguments, self._runner, self._coordinator, operator)
             )
-        plan = msgspec.structs.replace(plan, warnings=(*plan.warnings, *found))
+        plan = msgspec.structs.replace(plan, warnings=(*plan.warnings, *live_warnings))
         return wire.StartPlanResponse(plan=document.encode(plan))
 
     async def WatchOperation(
@@ -124,20 +128,20 @@ class Control(ControlServiceServicer):
     async def WatchEvents(
         self, request: wire.WatchEventsRequest, context: Any
     ) -> AsyncIterator[wire.WatchEventsResponse]:
-        last = 0
+        last_number = 0
         while True:
-            seen = self._coordinator.changed.count
-            for number, event in self._coordinator.records.events(last):
-                last = number
-                if request.host in ("", event.host):
+            change_count = self._coordinator.changed.count
+            for number, event in self._coordinator.records.events(last_number):
+                last_number = number
+                if not request.host or request.host == event.host:
                     yield wire.WatchEventsResponse(event=document.encode(event))
             if not request.follow:
                 return
-            await self._coordinator.changed.wait(seen)
+            await self._coordinator.changed.wait(change_count)
 
     async def ReadLog(self, request: wire.ReadLogRequest, context: Any) -> AsyncIterator[wire.ReadLogResponse]:
         query = document.decode(request.query, LogQuery, "the log query")
-        if query.component == support.COMPONENT:
+        if query.component == support.COMPONENT:  # every host has the files for a support bundle
             self._coordinator.records.require_host(request.host)
         else:
             require_run_mode(self._coordinator.publisher.spec(request.host), query.component)
@@ -192,8 +196,9 @@ class Control(ControlServiceServicer):
         )
 
     async def DeleteToken(self, request: wire.DeleteTokenRequest, context: Any) -> wire.DeleteTokenResponse:
-        if not self._coordinator.records.delete_token(request.id.partition(".")[0]):
-            raise Refused(f"token {request.id.partition('.')[0]} not found", "run `kfctl token list`")
+        token_id = request.id.partition(".")[0]  # the request may have the whole token, ID.SECRET
+        if not self._coordinator.records.delete_token(token_id):
+            raise Refused(f"token {token_id} not found", "run `kfctl token list`")
         return wire.DeleteTokenResponse()
 
     async def RevokeHost(self, request: wire.RevokeHostRequest, context: Any) -> wire.RevokeHostResponse:
@@ -212,13 +217,15 @@ class Control(ControlServiceServicer):
     async def PauseHost(self, request: wire.PauseHostRequest, context: Any) -> wire.PauseHostResponse:
         coordinator = self._coordinator
         name = request.name
-        who = CALLER.get().name
+        operator = CALLER.get().name
         if not coordinator.records.require_host(name).joined:
             raise Refused(f"{name} has not joined the cluster yet", "run `kfctl nodes` to see its state")
-        until = coordinator.clock() + request.seconds if request.seconds > 0 else 0.0
-        coordinator.publisher.update_host(name, paused_until=until)
-        what = f"paused {name} for {request.seconds:.0f} s" if until else f"unpaused {name}"
-        coordinator.events.record(name, "Paused" if until else "Unpaused", f"{who} {what}")
+        if request.seconds > 0:
+            coordinator.publisher.update_host(name, paused_until=coordinator.clock() + request.seconds)
+            coordinator.events.record(name, "Paused", f"{operator} paused {name} for {request.seconds:.0f} s")
+        else:
+            coordinator.publisher.update_host(name, paused_until=0.0)
+            coordinator.events.record(name, "Unpaused", f"{operator} unpaused {name}")
         try:
             await within(LIVENESS_TIMEOUT_S, self._wait_until_observed(name))
         except TimeoutError as error:
@@ -231,14 +238,13 @@ class Control(ControlServiceServicer):
     async def _wait_until_observed(self, name: str) -> None:
         """Wait until a host's agent has observed its latest spec."""
         changed = self._coordinator.changed
-        sessions = self._coordinator.sessions
         while True:
-            seen = changed.count
-            session = sessions.session(name)
-            newest = self._coordinator.publisher.spec(name).generation
-            if session.connections and session.status is not None and session.status.observed_generation >= newest:
+            change_count = changed.count
+            status = self._coordinator.sessions.status_of(name)
+            generation = self._coordinator.publisher.generation(name)
+            if status is not None and status.observed_generation >= generation:
                 return
-            await changed.wait(seen)
+            await changed.wait(change_count)
 
     async def IssueKubeconfig(self, request: wire.IssueKubeconfigRequest, context: Any) -> wire.IssueKubeconfigResponse:
         coordinator = self._coordinator
@@ -250,19 +256,18 @@ class Control(ControlServiceServicer):
             users.check(request.user, request.groups)
             user = request.user
             groups = tuple(dict.fromkeys(request.groups))
-            default_s = USER_LIFETIME_S
+            default_lifetime_s = USER_LIFETIME_S
         elif admin := certificate("admin.conf", cluster, node_of(cluster, control_planes[0])):
             user = admin.common_name
             groups = admin.organizations
-            default_s = CERTIFICATE_LIFETIME.total_seconds()
+            default_lifetime_s = CERTIFICATE_LIFETIME.total_seconds()
         else:
             raise Refused("cannot issue a kubeconfig: no certificate is defined for admin.conf")
         clocks.require_undisputed(coordinator, "issue a kubeconfig")
         ca = coordinator.credentials.ca("kubernetes")
+        lifetime = users.lifetime(request.lifetime_s or default_lifetime_s, ca)
         return wire.IssueKubeconfigResponse(
-            certificate=ca.sign(
-                request.csr, user, groups, lifetime=users.lifetime(request.lifetime_s or default_s, ca)
-            ),
+            certificate=ca.sign(request.csr, user, groups, lifetime=lifetime),
             ca=ca.certificate,
             server=f"https://{cluster.endpoint}",
             cluster_name=cluster.name,
@@ -275,6 +280,7 @@ class Control(ControlServiceServicer):
         return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version, not_copied=not_copied)
 
     async def UploadFile(self, request: wire.UploadFileRequest, context: Any) -> wire.UploadFileResponse:
+        """Store a piece of an uploaded file. A request without a file name deletes the upload."""
         uploads = self._coordinator.uploads
         if not request.name:
             await asyncio.to_thread(uploads.remove, request.upload)
@@ -291,23 +297,23 @@ class Control(ControlServiceServicer):
         return wire.ListBundlesResponse(
             bundles=[
                 wire.Bundle(
-                    kubernetes_version=each.kubernetes_version,
-                    etcd_version=each.etcd_version,
-                    artifacts=len(each.artifacts),
-                    size=each.size,
+                    kubernetes_version=manifest.kubernetes_version,
+                    etcd_version=manifest.etcd_version,
+                    artifacts=len(manifest.artifacts),
+                    size=manifest.size,
                 )
-                for each in self._coordinator.bundles.all()
+                for manifest in self._coordinator.bundles.all()
             ]
         )
 
     async def ListOperators(self, request: wire.ListOperatorsRequest, context: Any) -> wire.ListOperatorsResponse:
-        own = CALLER.get().name
+        caller_name = CALLER.get().name
         return wire.ListOperatorsResponse(
             operators=[
                 wire.Operator(
                     name=operator.name,
                     keys=len(operator.key_hashes),
-                    caller=operator.name == own,
+                    caller=operator.name == caller_name,
                     role=operator.role,
                     created_by=operator.created_by,
                 )
@@ -319,14 +325,14 @@ class Control(ControlServiceServicer):
         coordinator = self._coordinator
         name = request.name
         role = operators.parse_role(request.role)
-        who = CALLER.get()
+        creator = CALLER.get()
         operators.check_new(coordinator.records, name)
         certificate = coordinator.pki.fleet_ca.sign(request.csr, name, (identity.OPERATORS,))
         if request.dry_run:
             return wire.CreateOperatorResponse()
         key_hash = identity.certificate_hash(certificate)
-        coordinator.records.put_operator(OperatorRecord(name, (key_hash,), role, created_by=who.name))
-        coordinator.events.record("", "OperatorCreated", f"{who.name} created {name} with the role {role}")
+        coordinator.records.put_operator(OperatorRecord(name, (key_hash,), role, created_by=creator.name))
+        coordinator.events.record("", "OperatorCreated", f"{creator.name} created {name} with the role {role}")
         return wire.CreateOperatorResponse(certificate=certificate)
 
     async def SetOperatorRole(self, request: wire.SetOperatorRoleRequest, context: Any) -> wire.SetOperatorRoleResponse:
@@ -340,7 +346,7 @@ class Control(ControlServiceServicer):
 
     async def RevokeOperator(self, request: wire.RevokeOperatorRequest, context: Any) -> wire.RevokeOperatorResponse:
         records = self._coordinator.records
-        tokens = operators.set_role(records, request.name, None, force=request.force, dry_run=request.dry_run)
+        tokens = operators.set_role(records, request.name, role=None, force=request.force, dry_run=request.dry_run)
         if not request.dry_run:
             message = f"{CALLER.get().name} revoked {request.name}"
             self._coordinator.events.record("", "OperatorRevoked", message, warning=True)
@@ -350,11 +356,15 @@ class Control(ControlServiceServicer):
     async def ReadAudit(self, request: wire.ReadAuditRequest, context: Any) -> wire.ReadAuditResponse:
         if request.limit < 0:
             raise InvalidInput(f"the limit is {request.limit}, expected 0 or more")
+        # A page begins below the (time, ID) of the last entry of the previous page. The first begins at the newest.
         before = (math.inf, "")
         if request.page:
             before = document.decode(request.page, tuple[float, str], "the page of the audit log")
         limit = min(request.limit or AUDIT_PAGE, AUDIT_PAGE)
-        found = await self._coordinator.audit.read(request.user, request.since, before, limit + 1)
-        entries = found[:limit]
-        following = document.encode((entries[-1].time, entries[-1].id)) if len(found) > limit else b""
-        return wire.ReadAuditResponse(entries=document.encode(entries), next_page=following)
+        # One more entry than the limit shows whether there is another page.
+        entries = await self._coordinator.audit.read(request.user, request.since, before, limit + 1)
+        page = entries[:limit]
+        response = wire.ReadAuditResponse(entries=document.encode(page))
+        if len(entries) > limit:
+            response.next_page = document.encode((page[-1].time, page[-1].id))
+        return response

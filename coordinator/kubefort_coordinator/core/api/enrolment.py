@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import msgspec
 from kubefort.config.validation import check_host_name
@@ -33,22 +34,23 @@ DISCONNECT_TIMEOUT_S = 35.0
 
 def check_unique(facts: Facts, hosts: list[HostRecord]) -> HostRecord | None:
     """Return the host's record if it enrolled before. Raises Refused if another has its name, machine-id or address."""
-    for other in hosts:
-        same = other.name == facts.hostname, bool(facts.machine_id) and other.facts.machine_id == facts.machine_id
-        if all(same):
-            return other
-        if same[0]:
+    for host in hosts:
+        has_same_name = host.name == facts.hostname
+        has_same_machine_id = bool(facts.machine_id) and host.facts.machine_id == facts.machine_id
+        if has_same_name and has_same_machine_id:
+            return host
+        if has_same_name:
             raise Refused(
                 f"another host named {facts.hostname} already exists with a different machine-id",
-                f"rename this host, or remove the other one with `kfctl node remove {other.name} --no-drain`",
+                f"rename this host, or remove the other one with `kfctl node remove {host.name} --no-drain`",
             )
-        if same[1]:
+        if has_same_machine_id:
             raise Refused(
-                f"this host has the same machine-id as {other.name}",
+                f"this host has the same machine-id as {host.name}",
                 "run `rm /etc/machine-id /var/lib/dbus/machine-id; systemd-machine-id-setup`, then reboot",
             )
-        if canonical(other.address) == canonical(facts.address):
-            raise Refused(f"address {facts.address} is already used by {other.name}", "give this host another address")
+        if canonical(host.address) == canonical(facts.address):
+            raise Refused(f"address {facts.address} is already used by {host.name}", "give this host another address")
     return None
 
 
@@ -62,6 +64,41 @@ def check_families(cluster: Cluster, host: HostRecord) -> None:
         )
 
 
+@dataclass(frozen=True)
+class _Applicant:
+    """A host that asks to enrol, as its request describes it.
+
+    Attributes:
+        token: The join token, not yet checked.
+        key_hash: The hash of the public key in the host's CSR.
+        is_bare: Whether the host has no cluster state on its disk.
+    """
+
+    facts: Facts
+    token: str
+    key_hash: str
+    ignored_checks: tuple[str, ...]
+    is_bare: bool
+
+    @property
+    def name(self) -> str:
+        return self.facts.hostname
+
+
+class _Authentication(NamedTuple):
+    """A valid token. `is_retry` is set if the host has already enrolled with this key, but missed the response."""
+
+    token: TokenRecord
+    is_retry: bool
+
+
+class _EnrolledHost(NamedTuple):
+    """A stored host. `operation_id` names its join, and is None if it does not need one."""
+
+    host: HostRecord
+    operation_id: str | None
+
+
 class Enrolment(EnrolmentServiceServicer):
     """The enrolment service. Callers authenticate with a join token instead of a client certificate."""
 
@@ -71,106 +108,79 @@ class Enrolment(EnrolmentServiceServicer):
 
     async def Enrol(self, request: wire.EnrolRequest, context: Any) -> wire.EnrolResponse:
         coordinator = self._coordinator
-        check_message(request)
-        facts = enrolment_facts(request.facts, CALLER.get().address)
-        key_hash = identity.public_key_hash(load_csr(request.csr))
-        token, is_retry = self._authenticate(request.token, facts.hostname, key_hash)
-        check_clock(facts.hostname, request.time, coordinator.clock())
-        check_host_name(facts.hostname)
-        version = coordinator.records.require_cluster().cluster.kubernetes_version
-        for bundle in coordinator.bundles.all():  # after a restore of the coordinator, there is none yet
-            if bundle.kubernetes_version == version:
-                bundle.require_architecture(facts.hostname, facts.architecture)
-        known = self._known(facts)
-        if known is None:
-            await claims.check_no_node(coordinator, token, facts.hostname)
-        elif not is_retry:
-            claims.check_replacement(token, known)
-            await self._wait_for_disconnect(facts.hostname)
-        # No awaits from here on, so the state cannot change between the checks and the update.
-        token, is_retry = self._authenticate(request.token, facts.hostname, key_hash)
+        applicant = _parse_request(request)
+        await self._check_applicant(applicant, host_time=request.time)
+
+        # The checks have waited, so some are repeated. With no await from here on, the state cannot change again.
+        token, is_retry = self._authenticate(applicant)
         cluster = coordinator.records.require_cluster()
-        known = self._known(facts)
-        if known is not None and not is_retry:
-            claims.check_replacement(token, known)
-        if known is not None and (known.leaving or known.stage == "absent"):
-            raise Refused(
-                f"cannot enrol {known.name}: it is being removed from the cluster",
-                f"finish the removal with `kfctl node remove {known.name} --force --no-drain`, then join again",
-            )
-        certificate = coordinator.pki.fleet_ca.sign(request.csr, facts.hostname, (identity.AGENTS,))
-        with coordinator.publisher.transaction():
-            if known is not None and is_retry:
-                host = known  # a retry repeats the response, and changes nothing that the first call recorded
-            else:
-                coordinator.tokens.consume(token)
-                host = self._record(facts, token, cluster, known, key_hash, tuple(request.ignored_checks))
-                check_families(cluster.cluster, host)
-                claims.check_addresses(cluster, host, coordinator.records)
-            host = msgspec.structs.replace(host, certificate_not_after=identity.not_after(certificate))
-            replace_failed = request.bare and not is_retry and self._must_rejoin(cluster, host)
-            if replace_failed:
-                host = msgspec.structs.replace(host, stage="enrolled", joined=False, etcd=None, adopted=False)
-            if host.role == CONTROL_PLANE and (replace_failed or known is None):
-                host = self._at_running_version(cluster, host)
-            coordinator.records.put_host(host)
-            if is_retry:
-                operation = self._same_operation(host, tuple(request.ignored_checks))
-            else:
-                operation = self._operation(cluster, host, replace_failed=replace_failed)
-        if not is_retry:
-            self._record_event(host, known)
+        existing = self._find_existing_host(applicant.facts)
+        if existing is not None:
+            if not is_retry:
+                claims.check_replacement(token, existing)
+            _check_not_leaving(existing)
+
+        certificate = coordinator.pki.fleet_ca.sign(request.csr, applicant.name, (identity.AGENTS,))
+        not_after = identity.not_after(certificate)
+        if existing is not None and is_retry:
+            host, operation_id = self._repeat_enrolment(applicant, existing, not_after)
+        else:
+            host, operation_id = self._enrol(applicant, token, cluster, existing, not_after)
+            self._record_event(host, existing)
         return wire.EnrolResponse(
             certificate=certificate,
             ca=coordinator.pki.fleet_bundle,
             fleet_address=coordinator.fleet_address,
-            operation_id=operation,
-            member=host.joined and not operation,
+            operation_id=operation_id or "",
+            member=host.joined and operation_id is None,
         )
 
-    def _known(self, facts: Facts) -> HostRecord | None:
+    async def _check_applicant(self, applicant: _Applicant, host_time: float) -> None:
+        """Raise an error if the host may not enrol. Changes nothing, but can wait for the API or a disconnect."""
+        coordinator = self._coordinator
+        token, is_retry = self._authenticate(applicant)
+        check_clock(applicant.name, host_time, coordinator.clock())
+        check_host_name(applicant.name)
+        version = coordinator.records.require_cluster().cluster.kubernetes_version
+        for bundle in coordinator.bundles.all():  # after a restore of the coordinator, there is none yet
+            if bundle.kubernetes_version == version:
+                bundle.require_architecture(applicant.name, applicant.facts.architecture)
+        existing = self._find_existing_host(applicant.facts)
+        if existing is None:
+            await claims.check_no_node(coordinator, token, applicant.name)
+        elif not is_retry:
+            claims.check_replacement(token, existing)
+            await self._wait_for_disconnect(applicant.name)
+
+    def _find_existing_host(self, facts: Facts) -> HostRecord | None:
+        """Return the host's record if it enrolled before. Raises Refused if it conflicts with another host."""
         return check_unique(facts, self._coordinator.records.similar_hosts(facts.hostname, facts.address, facts))
 
-    def _authenticate(self, token: str, name: str, key_hash: str) -> tuple[TokenRecord, bool]:
-        """Return the token's record, and whether the call is a retry. Raises Refused or InvalidInput.
+    def _authenticate(self, applicant: _Applicant) -> _Authentication:
+        """Check the applicant's token. Raises Refused or InvalidInput.
 
         A caller with the valid key of an enrolled host missed the first response, so its used token is accepted again.
         """
-        before = self._coordinator.records.host(name)
-        valid = before is not None and before.identity(self._coordinator.clock()) == "valid"
-        is_retry = valid and before is not None and key_hash in before.key_hashes
-        record = self._coordinator.tokens.check(token, CALLER.get().address, spent_before=is_retry)
-        claims.check_token_name(record, name)
-        return record, is_retry
-
-    def _same_operation(self, host: HostRecord, ignored: tuple[str, ...]) -> str:
-        """Return the ID of the join that the first call started, or "". A retry never starts an operation."""
-        latest = self._coordinator.records.operation_of(host.name)
-        if host.joined or latest is None or latest.state.kind != "join":
-            return ""
-        own_operation.resume_join(self._coordinator.records, self._runner, latest, ignored)
-        return latest.state.id
-
-    def _record_event(self, host: HostRecord, known: HostRecord | None) -> None:
-        who = f"{host.name} ({host.role}, {host.address})"
-        where = f"from {CALLER.get().address}"
-        if known is None or (not known.certificate_not_after and known.stage == "enrolled"):
-            self._coordinator.events.record(host.name, "HostEnrolled", f"{who} enrolled {where}")
-        else:
-            message = f"{who} re-enrolled {where} with a new key; its previous client certificate is revoked"
-            self._coordinator.events.record(host.name, "HostReadmitted", message, warning=True)
+        coordinator = self._coordinator
+        host = coordinator.records.host(applicant.name)
+        is_retry = (
+            host is not None and host.identity(coordinator.clock()) == "valid" and applicant.key_hash in host.key_hashes
+        )
+        token = coordinator.tokens.check(applicant.token, CALLER.get().address, spent_before=is_retry)
+        claims.check_token_name(token, applicant.name)
+        return _Authentication(token, is_retry)
 
     async def _wait_for_disconnect(self, name: str) -> None:
         """Wait for a host to disconnect. Raises Refused if it does not: a token cannot replace a connected host."""
         changed = self._coordinator.changed
         sessions = self._coordinator.sessions
 
-        async def gone() -> None:
+        async def until_disconnected() -> None:
             while sessions.session(name).connections > 0:
                 await changed.wait(changed.count)
 
         try:
-            await within(DISCONNECT_TIMEOUT_S, gone())
+            await within(DISCONNECT_TIMEOUT_S, until_disconnected())
         except TimeoutError as error:
             raise Refused(
                 f"cannot enrol {name}: a host with that name is still connected",
@@ -178,96 +188,180 @@ class Enrolment(EnrolmentServiceServicer):
                 f"compromised, run `kfctl node revoke {name}` first",
             ) from error
 
-    def _at_running_version(self, cluster: ClusterRecord, host: HostRecord) -> HostRecord:
-        """Return a new control-plane host with the version of an unfinished upgrade, if all the others run it."""
-        coordinator = self._coordinator
-        upgrade = cluster.upgrade
-        others = [plane.name for plane in coordinator.hosts.control_planes() if plane.name != host.name]
-        alive = [name for name in others if not coordinator.sessions.is_overdue(name)]
-        if (
-            upgrade
-            and not upgrade.done
-            and {coordinator.hosts.has_version(name, upgrade.new) for name in alive} == {True}
-        ):
-            return msgspec.structs.replace(host, version=upgrade.new, node_upgrade=None, attempt=None)
-        return host
+    def _repeat_enrolment(self, applicant: _Applicant, existing: HostRecord, not_after: float) -> _EnrolledHost:
+        """Handle a retry: store the new certificate's expiry, and find the join that the first call started.
 
-    def _must_rejoin(self, cluster: ClusterRecord, host: HostRecord) -> bool:
-        """Return whether a host with no cluster state must rejoin. Raises Refused if it had the only etcd data."""
-        if not reaches(host, "prepared") or (not cluster.bootstrapped and cluster.entry(host.name) is not None):
-            return False
-        others = [plane for plane in self._coordinator.hosts.control_planes("etcd") if plane.name != host.name]
-        message = f"{host.name} has lost its cluster state and will rejoin"
-        if host.etcd is not None and not others:
-            feature.check(self._coordinator, hooks.LostEtcd(host.name))
-            message += " after you run `kfctl restore --snapshot SNAPSHOT`"
-        self._coordinator.events.record(host.name, "HostLost", message, warning=True)
-        return True
+        A retry changes nothing else that the first call recorded, and never starts an operation.
+        """
+        records = self._coordinator.records
+        host = msgspec.structs.replace(existing, certificate_not_after=not_after)
+        with self._coordinator.publisher.transaction():
+            records.put_host(host)
+            operation = records.operation_of(host.name)
+            if host.joined or operation is None or operation.state.kind != "join":
+                return _EnrolledHost(host, operation_id=None)
+            own_operation.resume_join(records, self._runner, operation, applicant.ignored_checks)
+            return _EnrolledHost(host, operation.state.id)
 
-    def _record(
+    def _enrol(
         self,
-        facts: Facts,
+        applicant: _Applicant,
         token: TokenRecord,
         cluster: ClusterRecord,
-        known: HostRecord | None,
-        key_hash: str,
-        ignored: tuple[str, ...],
-    ) -> HostRecord:
-        entry = cluster.entry(facts.hostname)
-        if entry is not None and entry.role != token.role:
-            raise Refused(
-                f"{facts.hostname} has the role {entry.role} in cluster.yaml, but this token is for a {token.role}",
-                f"run `kfctl token create --role {entry.role}`",
-            )
-        if known is not None:
-            if known.role != token.role:
-                raise Refused(
-                    f"{known.name} is already enrolled as a {known.role}, but this token is for a {token.role}",
-                    f"run `kfctl node readmit {known.name}`, or run `kfctl node remove {known.name} --no-drain` first",
-                )
-            return msgspec.structs.replace(
-                known,
-                facts=facts,
-                key_hashes=(key_hash,),
-                replaced_keys=(),
-                contested="",
-                observed_generation=0,
-                ignored_checks=ignored or known.ignored_checks,
-            )
-        claims.check_labels(cluster, token, facts.hostname)
-        claims.check_passwords(cluster, token, facts.hostname, self._coordinator.records)
-        index = free_pod_index(self._coordinator.records.hosts())
-        pod_cidrs(cluster.cluster, index)
-        declared = cluster.labels_and_taints_of(facts.hostname)
+        existing: HostRecord | None,
+        not_after: float,
+    ) -> _EnrolledHost:
+        """Use up the token, store the host and start its join, in one transaction. Raises Refused."""
+        coordinator = self._coordinator
+        with coordinator.publisher.transaction():
+            coordinator.tokens.consume(token)
+            _check_role(applicant.name, token, cluster, existing)
+            if existing is None:
+                claims.check_labels(cluster, token, applicant.name)
+                claims.check_passwords(cluster, token, applicant.name, coordinator.records)
+                host = self._new_host(applicant, token, cluster)
+            else:
+                host = _readmitted_host(existing, applicant)
+            check_families(cluster.cluster, host)
+            claims.check_addresses(cluster, host, coordinator.records)
+            host = msgspec.structs.replace(host, certificate_not_after=not_after)
+
+            has_lost_state = applicant.is_bare and reaches(host, "prepared") and not _is_in_bootstrap(cluster, host)
+            if has_lost_state:
+                self._report_lost_state(host)
+                host = msgspec.structs.replace(host, stage="enrolled", joined=False, etcd=None, adopted=False)
+            if host.role == CONTROL_PLANE and (has_lost_state or existing is None):
+                host = self._at_running_version(cluster, host)
+            coordinator.records.put_host(host)
+            return _EnrolledHost(host, self._begin_join(cluster, host, has_lost_state=has_lost_state))
+
+    def _new_host(self, applicant: _Applicant, token: TokenRecord, cluster: ClusterRecord) -> HostRecord:
+        """Return the record of a host that enrols for the first time. Raises InvalidInput if no pod CIDR is left."""
+        pod_index = free_pod_index(self._coordinator.records.hosts())
+        pod_cidrs(cluster.cluster, pod_index)  # raises if a pod subnet is exhausted
+        entry = cluster.entry(applicant.name)  # None unless cluster.yaml lists the host
+        declared = cluster.labels_and_taints_of(applicant.name)
+        # A declared label or taint takes precedence over the token's.
+        taints = {(taint.key, taint.effect): taint for taint in (*token.taints, *declared.taints)}
         return HostRecord(
-            name=facts.hostname,
+            name=applicant.name,
             role=token.role,
-            address=(entry.address if entry and entry.address else facts.address),
-            facts=facts,
-            pod_index=index,
-            key_hashes=(key_hash,),
+            address=entry.address if entry and entry.address else applicant.facts.address,
+            facts=applicant.facts,
+            pod_index=pod_index,
+            key_hashes=(applicant.key_hash,),
             labels={**token.labels, **declared.labels},
-            taints=tuple({(each.key, each.effect): each for each in (*token.taints, *declared.taints)}.values()),
+            taints=tuple(taints.values()),
             untainted=declared.untainted,
             run_modes=entry.run_modes if entry else {},
             kubelet=entry.own_kubelet if entry else HostKubelet(),
             bmc=entry.bmc if entry else None,
             key_step=cluster.rotation.done if cluster.rotation else "",
             overrides=cluster.overrides,
-            ignored_checks=ignored,
+            ignored_checks=applicant.ignored_checks,
             enrolled=self._coordinator.clock(),
         )
 
-    def _operation(self, cluster: ClusterRecord, host: HostRecord, *, replace_failed: bool) -> str:
-        """Start or resume the host's join operation and return its ID; "" if the host does not need one."""
-        if replace_failed:
-            return self._runner.begin(
-                "join", JoinArguments(host.name), replace_failed=True, requested_by=f"host/{host.name}"
-            ).id
-        if host.joined or (not cluster.bootstrapped and cluster.entry(host.name) is not None):
-            return ""
-        latest = self._coordinator.records.operation_of(host.name)
-        if latest is not None and latest.state.kind == "restore" and not self._coordinator.hosts.control_planes("node"):
-            return ""  # the restore sets the host up
+    def _report_lost_state(self, host: HostRecord) -> None:
+        """Record the event that a host must rejoin. A feature can raise Refused if it had the only etcd data."""
+        etcd_members = self._coordinator.hosts.control_planes("etcd")
+        has_other_members = any(member.name != host.name for member in etcd_members)
+        message = f"{host.name} has lost its cluster state and will rejoin"
+        if host.etcd is not None and not has_other_members:
+            feature.check(self._coordinator, hooks.LostEtcd(host.name))
+            message += " after you run `kfctl restore --snapshot SNAPSHOT`"
+        self._coordinator.events.record(host.name, "HostLost", message, warning=True)
+
+    def _at_running_version(self, cluster: ClusterRecord, host: HostRecord) -> HostRecord:
+        """Return a new control-plane host with the version of an unfinished upgrade, if all the others run it."""
+        coordinator = self._coordinator
+        upgrade = cluster.upgrade
+        if upgrade is None or upgrade.done:
+            return host
+        live_peers = [
+            peer.name
+            for peer in coordinator.hosts.control_planes()
+            if peer.name != host.name and not coordinator.sessions.is_overdue(peer.name)
+        ]
+        if live_peers and all(coordinator.hosts.has_version(name, upgrade.new) for name in live_peers):
+            return msgspec.structs.replace(host, version=upgrade.new, node_upgrade=None, attempt=None)
+        return host
+
+    def _begin_join(self, cluster: ClusterRecord, host: HostRecord, *, has_lost_state: bool) -> str | None:
+        """Start or resume the host's join operation and return its ID, or None if the host does not need one."""
+        arguments = JoinArguments(host.name)
+        requested_by = f"host/{host.name}"
+        if has_lost_state:
+            return self._runner.begin("join", arguments, replace_failed=True, requested_by=requested_by).id
+        if host.joined or _is_in_bootstrap(cluster, host):
+            return None
+        operation = self._coordinator.records.operation_of(host.name)
+        is_in_restore = operation is not None and operation.state.kind == "restore"
+        if is_in_restore and not self._coordinator.hosts.control_planes("node"):
+            return None  # the restore sets the host up
         # This resumes an unfinished join, even an aborted one: an operator created the token for this very host.
-        return self._runner.begin("join", JoinArguments(host.name), requested_by=f"host/{host.name}").id
+        return self._runner.begin("join", arguments, requested_by=requested_by).id
+
+    def _record_event(self, host: HostRecord, previous: HostRecord | None) -> None:
+        """Record that a host has enrolled, or warn that it has replaced the key in its `previous` record."""
+        subject = f"{host.name} ({host.role}, {host.address})"
+        source = CALLER.get().address
+        is_first_certificate = previous is None or (not previous.certificate_not_after and previous.stage == "enrolled")
+        if is_first_certificate:
+            self._coordinator.events.record(host.name, "HostEnrolled", f"{subject} enrolled from {source}")
+        else:
+            message = f"{subject} re-enrolled from {source} with a new key; its previous client certificate is revoked"
+            self._coordinator.events.record(host.name, "HostReadmitted", message, warning=True)
+
+
+def _parse_request(request: wire.EnrolRequest) -> _Applicant:
+    """Validate and decode a request. Raises InvalidInput."""
+    check_message(request)
+    return _Applicant(
+        facts=enrolment_facts(request.facts, CALLER.get().address),
+        token=request.token,
+        key_hash=identity.public_key_hash(load_csr(request.csr)),
+        ignored_checks=tuple(request.ignored_checks),
+        is_bare=request.bare,
+    )
+
+
+def _check_not_leaving(host: HostRecord) -> None:
+    if host.leaving or host.stage == "absent":
+        raise Refused(
+            f"cannot enrol {host.name}: it is being removed from the cluster",
+            f"finish the removal with `kfctl node remove {host.name} --force --no-drain`, then join again",
+        )
+
+
+def _check_role(name: str, token: TokenRecord, cluster: ClusterRecord, existing: HostRecord | None) -> None:
+    """Raise Refused if the token's role differs from the host's role in cluster.yaml or in its existing record."""
+    entry = cluster.entry(name)
+    if entry is not None and entry.role != token.role:
+        raise Refused(
+            f"{name} has the role {entry.role} in cluster.yaml, but this token is for a {token.role}",
+            f"run `kfctl token create --role {entry.role}`",
+        )
+    if existing is not None and existing.role != token.role:
+        raise Refused(
+            f"{name} is already enrolled as a {existing.role}, but this token is for a {token.role}",
+            f"run `kfctl node readmit {name}`, or run `kfctl node remove {name} --no-drain` first",
+        )
+
+
+def _readmitted_host(existing: HostRecord, applicant: _Applicant) -> HostRecord:
+    """Return the record of an enrolled host with its new key, which revokes all earlier ones."""
+    return msgspec.structs.replace(
+        existing,
+        facts=applicant.facts,
+        key_hashes=(applicant.key_hash,),
+        replaced_keys=(),
+        contested="",
+        observed_generation=0,
+        ignored_checks=applicant.ignored_checks or existing.ignored_checks,
+    )
+
+
+def _is_in_bootstrap(cluster: ClusterRecord, host: HostRecord) -> bool:
+    """Return whether the unfinished bootstrap sets the host up, so that it needs no join of its own."""
+    return not cluster.bootstrapped and cluster.entry(host.name) is not None

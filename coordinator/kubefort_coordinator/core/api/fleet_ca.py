@@ -26,18 +26,22 @@ def trust(coordinator: Coordinator, key: str) -> wire.Trust:
     return wire.Trust(ca=coordinator.pki.fleet_bundle, new_key=key in coordinator.records.fleet_ca().old_keys)
 
 
-def trust_update(coordinator: Coordinator, key: str, trusted: str) -> wire.Trust | None:
-    """Return `trust` for an agent whose bundle has the digest `trusted`, or None if it has nothing to change."""
+def trust_update(coordinator: Coordinator, key: str, trusted_digest: str) -> wire.Trust | None:
+    """Return `trust` for an agent, or None if it has nothing to change or did not say which CA bundle it trusts."""
     wanted = trust(coordinator, key)
-    return wanted if trusted and (wanted.new_key or trusted != fleet_ca.digest(wanted.ca)) else None
+    if not trusted_digest:
+        return None
+    if wanted.new_key or trusted_digest != fleet_ca.digest(wanted.ca):
+        return wanted
+    return None
 
 
 def confirm_host(coordinator: Coordinator, name: str, key: str) -> None:
     """Revoke a host's old keys once it connects with a new one, which proves that it has saved that one."""
-    old = coordinator.records.fleet_ca().old_keys
-    if old and key not in old:
-        known = coordinator.records.require_host(name).key_hashes
-        replace_host_keys(coordinator, name, tuple(each for each in known if each not in old))
+    old_keys = coordinator.records.fleet_ca().old_keys
+    if old_keys and key not in old_keys:
+        host_keys = coordinator.records.require_host(name).key_hashes
+        replace_host_keys(coordinator, name, tuple(host_key for host_key in host_keys if host_key not in old_keys))
 
 
 def replace_host_keys(coordinator: Coordinator, name: str, keys: tuple[str, ...]) -> None:
@@ -57,10 +61,10 @@ def confirm_operator(coordinator: Coordinator, name: str, key: str) -> None:
 def add_operator_key(coordinator: Coordinator, name: str, key: str) -> None:
     """Admit the key that replaces an old key of an operator. Raises Refused if there are too many."""
     operator = coordinator.records.operator(name)
-    old = coordinator.records.fleet_ca().old_keys
+    old_keys = coordinator.records.fleet_ca().old_keys
     if operator is None or key in operator.key_hashes:
         return
-    if len(set(operator.key_hashes) - old) >= MAX_OPERATOR_KEYS:
+    if len(set(operator.key_hashes) - old_keys) >= MAX_OPERATOR_KEYS:
         raise Refused(
             f"{name} has already registered {MAX_OPERATOR_KEYS} keys during this rotation of the fleet CA",
             "copy a kfctl.json that is already renewed",
@@ -71,13 +75,12 @@ def add_operator_key(coordinator: Coordinator, name: str, key: str) -> None:
 
 def certificates(coordinator: Coordinator) -> tuple[CertificateState, ...]:
     """Return the fleet CAs that the coordinator trusts, the older one first."""
-    found: list[CertificateState] = []
-    for pem in fleet_ca.certificates(coordinator.pki.fleet_bundle):
+    states: list[CertificateState] = []
+    for index, pem in enumerate(fleet_ca.certificates(coordinator.pki.fleet_bundle)):
         ca = identity.load_certificate(pem)
-        times = ca.not_valid_before_utc.timestamp(), ca.not_valid_after_utc.timestamp()
-        found.append(
-            CertificateState(
-                "fleet-ca (2)" if found else "fleet-ca", identity.subject_names(ca)[1], key_id(pem), *times
-            )
-        )
-    return tuple(found)
+        name = "fleet-ca" if index == 0 else "fleet-ca (2)"
+        _, common_name = identity.subject_names(ca)
+        not_before = ca.not_valid_before_utc.timestamp()
+        not_after = ca.not_valid_after_utc.timestamp()
+        states.append(CertificateState(name, common_name, key_id(pem), not_before, not_after))
+    return tuple(states)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -42,70 +41,92 @@ class FleetView:
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
-        self._entries: dict[str, _CachedRow] = {}
+        self._cached_rows: dict[str, _CachedRow] = {}
         self._cluster: ClusterRecord | None = None
-        self._holders: frozenset[str] = frozenset()
-        self._modes: dict[object, dict[str, RunMode]] = {}
-        self._traits: dict[host_rows.Traits, host_rows.Traits] = {}
+        self._service_nodes: frozenset[str] = frozenset()
+        self._cached_run_modes: dict[object, dict[str, RunMode]] = {}
+        self._shared_traits: dict[host_rows.Traits, host_rows.Traits] = {}
 
     def rows(self, answers: Mapping[str, HostHealth] | None = None) -> list[host_rows.Row]:
         """Return the rows of all hosts in enrolment order. Agents' `answers` replace what they reported earlier."""
-        coordinator = self._coordinator
         now = self._coordinator.clock()
-        cluster = coordinator.records.cluster()
-        holders = frozenset(by_node(coordinator.records.service_addresses()))
-        if (cluster, holders) != (self._cluster, self._holders):
-            self._cluster = cluster
-            self._holders = holders
-            self._entries = {}
-            self._modes = {}
-            self._traits = {}
-        entries = {}
+        self._clear_caches_if_cluster_changed()
+        hosts = self._coordinator.records.hosts()
+        feature_fields = _feature_fields(self._coordinator, hosts)
+        cached_rows = {}  # a new dictionary, so that removed hosts drop out
         rows = []
-        hosts = coordinator.records.hosts()
-        added = _of_features(coordinator, hosts)
         for host in hosts:
-            name = host.name
-            session = coordinator.sessions.session(name)
-            entry = self._entries.get(name)
-            generation = coordinator.publisher.generation(name) if cluster and session.status else 0
-            diverged = coordinator.terms.diverged_fields(name)
-            reports = session.reports if session.status else None  # a ping replaces the status, but changes no row
-            sources = host, reports, session.connections, session.refused, generation, diverged, added.get(name)
-            if entry is None or entry.sources != sources or not entry.since <= now < entry.until:
-                seen = self._describe(host, now, generation)
-                expiry = host.certificate_not_after if host.certificate_not_after > now else math.inf
-                entry = _CachedRow(sources, now, min(expiry, next_change(seen, now)), self._row(seen, now))
-            entries[name] = entry
-            if answers and name in answers:
-                rows.append(self._row(_with_answer(self._describe(host, now, generation), answers[name]), now))
+            generation = self._generation_for_row(host.name)
+            cached = self._current_row(host, now, generation, feature_fields.get(host.name))
+            cached_rows[host.name] = cached
+            if answers and host.name in answers:
+                overview = _with_answer(self._describe(host, now, generation), answers[host.name])
+                rows.append(self._build_row(overview, now))
             else:
-                rows.append(entry.row)
-        self._entries = entries
+                rows.append(cached.row)
+        self._cached_rows = cached_rows
         return rows
+
+    def _clear_caches_if_cluster_changed(self) -> None:
+        """Forget all rows if the cluster record has changed, or the set of nodes that have Service addresses."""
+        records = self._coordinator.records
+        cluster = records.cluster()
+        service_nodes = frozenset(by_node(records.service_addresses()))
+        if (cluster, service_nodes) != (self._cluster, self._service_nodes):
+            self._cluster = cluster
+            self._service_nodes = service_nodes
+            self._cached_rows = {}
+            self._cached_run_modes = {}
+            self._shared_traits = {}
+
+    def _generation_for_row(self, name: str) -> int:
+        """Return the generation of a host's spec, or 0 if there is no spec or no status to compare it with."""
+        if self._cluster is None or self._coordinator.sessions.session(name).status is None:
+            return 0
+        return self._coordinator.publisher.generation(name)
+
+    def _current_row(
+        self, host: HostRecord, now: float, generation: int, feature_fields: dict[str, Any] | None
+    ) -> _CachedRow:
+        """Return the host's cached row if it is still valid, and otherwise a new one."""
+        session = self._coordinator.sessions.session(host.name)
+        diverged = self._coordinator.terms.diverged_fields(host.name)
+        # The number of reports stands for the status, because a ping replaces the status but changes no row.
+        reports = session.reports if session.status else None
+        sources = (host, reports, session.connections, session.refused, generation, diverged, feature_fields)
+        cached = self._cached_rows.get(host.name)
+        if cached is not None and cached.sources == sources and cached.since <= now < cached.until:
+            return cached
+        overview = self._describe(host, now, generation)
+        valid_until = next_change(overview, now)
+        if host.certificate_not_after > now:
+            valid_until = min(valid_until, host.certificate_not_after)
+        return _CachedRow(sources, since=now, until=valid_until, row=self._build_row(overview, now))
 
     def host(self, name: str, answer: HostHealth | None = None) -> HostOverview:
         """Return everything about one of the hosts that `rows` has just returned."""
         coordinator = self._coordinator
         generation = coordinator.publisher.generation(name) if self._cluster else 0
-        seen = self._describe(coordinator.records.require_host(name), coordinator.clock(), generation)
-        return _with_answer(seen, answer) if answer else seen
+        overview = self._describe(coordinator.records.require_host(name), coordinator.clock(), generation)
+        return _with_answer(overview, answer) if answer else overview
 
-    def _row(self, host: HostOverview, now: float) -> host_rows.Row:
+    def _build_row(self, host: HostOverview, now: float) -> host_rows.Row:
+        """Return a host's row. Rows with equal traits share one object, to save memory."""
         row = host_rows.row_of(host, now, kubefort.__version__)
-        return row._replace(traits=self._traits.setdefault(row.traits, row.traits))
+        return row._replace(traits=self._shared_traits.setdefault(row.traits, row.traits))
 
     def _describe(self, host: HostRecord, now: float, generation: int) -> HostOverview:
         modes = self._run_modes(host) if self._cluster else {}
-        return describe(self._coordinator, self._cluster, host, now, generation, modes)
+        return describe(self._coordinator, self._cluster, host, now, generation=generation, modes=modes)
 
     def _run_modes(self, host: HostRecord) -> dict[str, RunMode]:
-        """Read one spec for all hosts that agree in everything on which the run modes depend."""
-        own = document.encode((host.run_modes, host.fields)) if host.run_modes or host.fields else b""
-        key = host.role == CONTROL_PLANE, host.stage, host.balancer, host.leaving, host.address in self._holders, own
-        if key not in self._modes:
-            self._modes[key] = run_modes(self._coordinator.publisher.spec(host.name))
-        return self._modes[key]
+        """Return a host's run modes. Only one spec is read for all hosts that agree in what the modes depend on."""
+        overrides = document.encode((host.run_modes, host.fields)) if host.run_modes or host.fields else None
+        has_service_addresses = host.address in self._service_nodes
+        key = (host.role == CONTROL_PLANE, host.stage, host.balancer, host.leaving, has_service_addresses, overrides)
+        if key not in self._cached_run_modes:
+            self._cached_run_modes[key] = run_modes(self._coordinator.publisher.spec(host.name))
+        return self._cached_run_modes[key]
 
 
 def describe(
@@ -113,12 +134,15 @@ def describe(
     cluster: ClusterRecord | None,
     host: HostRecord,
     now: float,
+    *,
     generation: int,
     modes: dict[str, RunMode],
 ) -> HostOverview:
     """Return a host as the coordinator knows it now. The caller looks up what is costly: `generation` and `modes`."""
     session = coordinator.sessions.session(host.name)
     status = session.status
+    open_upgrade = host.node_upgrade if host.node_upgrade and not host.node_upgrade.done else None
+    feature_fields = _feature_fields(coordinator, (host,)).get(host.name, {})
     return HostOverview(
         name=host.name,
         role=host.role,
@@ -130,7 +154,7 @@ def describe(
         status=replace(status, kubelet=None) if status and status.kubelet else status,
         run_modes=modes,
         kubernetes_version=running_version(cluster, host) if cluster else "",
-        upgrading_to=host.node_upgrade.version if host.node_upgrade and not host.node_upgrade.done else "",
+        upgrading_to=open_upgrade.version if open_upgrade else "",
         identity=host.identity(now),
         paused_until=host.paused_until,
         labels=host.labels,
@@ -142,21 +166,23 @@ def describe(
         diverged=tuple(coordinator.terms.diverged_fields(host.name)),
         reboot_unresolved=host.reboot.is_unresolved(status),
         published=coordinator.publisher.published.get(host.name, 0.0),
-        **_of_features(coordinator, (host,)).get(host.name, {}),
+        **feature_fields,
     )
 
 
 def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]) -> Overview:
     """Return what is needed to judge the cluster. `host_rows.with_hosts` adds the hosts."""
     record = coordinator.records.cluster()
+    upgrade = record.upgrade if record else None
+    open_upgrade = upgrade if upgrade and not upgrade.done else None
     overview = Overview(
         version=kubefort.__version__,
         time=coordinator.clock(),
         cluster=record.cluster if record else None,
         operations=tuple(operations),
-        previous_version=record.upgrade.old if record and record.upgrade else "",
-        upgrading_to=record.upgrade.new if record and record.upgrade and not record.upgrade.done else "",
-        rolling_back=bool(record and record.upgrade and record.upgrade.rollback and not record.upgrade.done),
+        previous_version=upgrade.old if upgrade else "",
+        upgrading_to=open_upgrade.new if open_upgrade else "",
+        rolling_back=bool(open_upgrade and open_upgrade.rollback),
         unconfirmed=coordinator.records.is_unconfirmed(),
         operators_unconfirmed=coordinator.records.are_operators_unconfirmed(),
         newer_snapshot=record.newer_snapshot if record else "",
@@ -168,27 +194,31 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
         csrs=external_ca.pending_csrs(coordinator.records),
         fleet_cas=fleet_ca.certificates(coordinator),
     )
-    for each in installed_features(coordinator):
-        overview = each.describe_cluster(coordinator, overview)
+    for feature in installed_features(coordinator):
+        overview = feature.describe_cluster(coordinator, overview)
     return overview
 
 
-def _of_features(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> dict[str, dict[str, Any]]:
+def _feature_fields(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> dict[str, dict[str, Any]]:
     """Return host name → the fields of HostOverview that features fill in."""
-    found: dict[str, dict[str, Any]] = {}
-    for each in installed_features(coordinator):
-        for name, fields in each.describe_hosts(coordinator, hosts).items():
-            found.setdefault(name, {}).update(fields)
-    return found
+    fields_by_host: dict[str, dict[str, Any]] = {}
+    for feature in installed_features(coordinator):
+        for name, fields in feature.describe_hosts(coordinator, hosts).items():
+            fields_by_host.setdefault(name, {}).update(fields)
+    return fields_by_host
 
 
 def _with_answer(host: HostOverview, answer: HostHealth) -> HostOverview:
+    """Return the host with the results of a health check in place of what it reported earlier."""
     if host.status is None:
         return host
-    checked = {condition.name for condition in answer.conditions}
-    conditions = (
-        *answer.conditions,
-        *(condition for condition in host.status.conditions if condition.name not in checked),
+    checked_names = {condition.name for condition in answer.conditions}
+    unchecked = [condition for condition in host.status.conditions if condition.name not in checked_names]
+    status = replace(
+        host.status,
+        conditions=(*answer.conditions, *unchecked),
+        checks=answer.checks,
+        vip=answer.vip,
+        vip_unknown=answer.vip_unknown,
     )
-    status = replace(host.status, conditions=conditions, checks=answer.checks)
-    return replace(host, status=replace(status, vip=answer.vip, vip_unknown=answer.vip_unknown))
+    return replace(host, status=status)

@@ -27,7 +27,8 @@ class ObservedGenerations:
         if host in self._unsaved:
             self._flush()
         reached = self._coordinator.records.require_host(host).observed_generation
-        if 0 < generation < reached:
+        has_spec = generation > 0
+        if has_spec and generation < reached:
             message = (
                 f"{host} reconnected with an older copy of its disk (generation {generation}, was {reached}). Data "
                 "that its pods wrote since then is lost; an etcd member that lost acknowledged writes will be rebuilt"
@@ -45,11 +46,15 @@ class ObservedGenerations:
     def _is_new(self, host: str, generation: int) -> bool:
         """Return whether to store the generation. While a host joins, it changes too often to be worth storing."""
         record = self._coordinator.records.host(host)
-        publisher = self._coordinator.publisher
-        return bool(record and record.joined and record.observed_generation < generation <= publisher.generation(host))
+        if record is None or not record.joined:
+            return False
+        return record.observed_generation < generation <= self._coordinator.publisher.generation(host)
 
     def _flush(self) -> None:
-        unsaved, self._unsaved, records = self._unsaved, {}, self._coordinator.records
+        """Store all unsaved generations in one transaction."""
+        records = self._coordinator.records
+        unsaved = self._unsaved
+        self._unsaved = {}
         try:
             with records.transaction():
                 for host, reached in unsaved.items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import math
+from typing import Any
 
 import msgspec
 from google.protobuf.message import Message
@@ -21,27 +22,37 @@ _FREE_TEXT = ("error", "hint")
 def check_message(message: Message) -> None:
     """Raise InvalidInput unless every field is plausible. The error has no values, because one may be a token."""
     for field, value in message.ListFields():
-        values = (value,) if isinstance(value, (str, bytes, int, float, Message)) else value
-        if len(values) > MAX_ITEMS:
-            raise InvalidInput(f"{field.name} has {len(values)} items, expected at most {MAX_ITEMS}")
-        for each in values:
-            if isinstance(each, Message):
-                check_message(each)
-            elif expected := _expected(field.name, each):
-                raise InvalidInput(f"{field.name} is invalid, expected {expected}")
+        is_repeated = not isinstance(value, (str, bytes, int, float, Message))
+        items: Any = value if is_repeated else (value,)
+        if len(items) > MAX_ITEMS:
+            raise InvalidInput(f"{field.name} has {len(items)} items, expected at most {MAX_ITEMS}")
+        for item in items:
+            if isinstance(item, Message):
+                check_message(item)
+            elif expectation := _unmet_expectation(field.name, item):
+                raise InvalidInput(f"{field.name} is invalid, expected {expectation}")
 
 
-def _expected(name: str, value: object) -> str:
-    if isinstance(value, str) and name not in _FREE_TEXT:
-        if name == "csr" or value.startswith("-----BEGIN "):
-            valid = len(value) <= MAX_PEM and value.isascii() and "".join(value.splitlines()).isprintable()
-            return "" if valid else f"PEM of at most {MAX_PEM} characters"
-        return "" if len(value) <= MAX_TEXT and value.isprintable() else f"at most {MAX_TEXT} printable characters"
-    if isinstance(value, float):
-        return "" if math.isfinite(value) and abs(value) <= bounds.LATEST_TIME else "a time before the year 10000"
-    if isinstance(value, int):
-        return "" if 0 <= value < bounds.MAX_INTEGER else f"a number from 0 to {bounds.MAX_INTEGER - 1}"
-    return ""
+def _unmet_expectation(field_name: str, value: object) -> str | None:
+    """Describe what an implausible value should be, to complete "expected ...". Return None for a plausible one."""
+    if isinstance(value, str):
+        return _unmet_text_expectation(field_name, value)
+    if isinstance(value, float) and not (math.isfinite(value) and abs(value) <= bounds.LATEST_TIME):
+        return "a time before the year 10000"
+    if isinstance(value, int) and not 0 <= value < bounds.MAX_INTEGER:
+        return f"a number from 0 to {bounds.MAX_INTEGER - 1}"
+    return None
+
+
+def _unmet_text_expectation(field_name: str, text: str) -> str | None:
+    if field_name in _FREE_TEXT:
+        return None
+    if field_name == "csr" or text.startswith("-----BEGIN "):
+        is_plausible_pem = len(text) <= MAX_PEM and text.isascii() and "".join(text.splitlines()).isprintable()
+        return None if is_plausible_pem else f"PEM of at most {MAX_PEM} characters"
+    if len(text) > MAX_TEXT or not text.isprintable():
+        return f"at most {MAX_TEXT} printable characters"
+    return None
 
 
 def enrolment_facts(data: bytes, peer: str) -> Facts:
@@ -55,12 +66,12 @@ def enrolment_facts(data: bytes, peer: str) -> Facts:
             f'other hosts cannot reach the address "{facts.address}", expected a unicast address',
             "pass the host's address with --advertise-address",
         )
-    return msgspec.structs.replace(
-        facts, addresses=tuple(address for address in facts.addresses if _is_usable(address, peer))
-    )
+    usable_addresses = tuple(address for address in facts.addresses if _is_usable(address, peer))
+    return msgspec.structs.replace(facts, addresses=usable_addresses)
 
 
 def _is_usable(text: str, peer: str) -> bool:
+    """Return whether `text` is a unicast address at which others can reach a host that enrols from `peer`."""
     if not text:
         return False
     address = ipaddress.ip_address(text)

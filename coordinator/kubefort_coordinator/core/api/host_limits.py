@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 from kubefort.errors import InvalidInput
 from kubefort.model import bounds
-from kubefort.pki import identity
 
 from kubefort_coordinator.core.agents.budgets import UNIT_BYTES, HostBudgets
 from kubefort_coordinator.core.api.authorization import CALLER, check_key
@@ -33,23 +32,25 @@ LOG_MESSAGE_COST = 8
 def limited(service: S) -> S:
     """Limit each RPC of a class that keeps its Coordinator in `_coordinator`. Operators are not limited."""
     for name, method in list(vars(service).items()):
-        if name[0].isupper() and inspect.isfunction(method):
-            setattr(service, name, (_stream if inspect.isasyncgenfunction(method) else _unary)(method))
+        is_rpc = name[0].isupper() and inspect.isfunction(method)
+        if is_rpc:
+            limit = _limit_stream if inspect.isasyncgenfunction(method) else _limit_unary
+            setattr(service, name, limit(method))
     return service
 
 
-def _unary(method: Callable[..., Any]) -> Callable[..., Any]:
+def _limit_unary(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     async def call(self: Any, request: Any, context: Any) -> Any:
-        return await method(self, await _admitted(self._coordinator, method.__name__, request), context)
+        return await method(self, await _admit(self._coordinator, method.__name__, request), context)
 
     return call
 
 
-def _stream(method: Callable[..., Any]) -> Callable[..., Any]:
+def _limit_stream(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     async def call(self: Any, request: Any, context: Any) -> AsyncIterator[Any]:
-        checked = await _admitted(self._coordinator, method.__name__, request)
+        checked = await _admit(self._coordinator, method.__name__, request)
         async with contextlib.aclosing(method(self, checked, context)) as answers:
             async for answer in answers:
                 yield answer
@@ -57,23 +58,25 @@ def _stream(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-async def _admitted(coordinator: Coordinator, name: str, request: Any) -> Any:
-    """Wait for the caller's turn, and return its checked request or stream of requests."""
+async def _admit(coordinator: Coordinator, rpc_name: str, request: Any) -> Any:
+    """Wait until the calling host's budget allows the call, and return its checked request or stream of requests."""
     caller = CALLER.get()
-    if caller.organization != identity.AGENTS:
+    if not caller.is_host:
         return request
     budgets = coordinator.budgets[caller.name]
-    size = request.ByteSize() if isinstance(request, Message) else 0
+    is_stream = not isinstance(request, Message)
+    size = 0 if is_stream else request.ByteSize()
     if size > MAX_REQUEST_BYTES:  # refused at once, because a waiting call would keep the request in memory
         raise InvalidInput(f"the request has {size} bytes, expected at most {MAX_REQUEST_BYTES}")
-    await budgets.calls.spend(COSTS.get(name, 1) + size // UNIT_BYTES)
+    await budgets.calls.spend(COSTS.get(rpc_name, 1) + size // UNIT_BYTES)
     check_key(caller, coordinator.records)  # it may have been revoked while the call waited
-    if isinstance(request, Message):
-        check_message(request)
-    return request if isinstance(request, Message) else _Paced(request, budgets, logs=name == "SendLog")
+    if is_stream:
+        return _PacedRequests(request, budgets, logs=rpc_name == "SendLog")
+    check_message(request)
+    return request
 
 
-class _Paced:
+class _PacedRequests:
     """A stream of checked requests, read no faster than the host's budget allows."""
 
     def __init__(self, requests: AsyncIterator[Message], budgets: HostBudgets, *, logs: bool) -> None:
@@ -81,11 +84,12 @@ class _Paced:
         self._budgets = (budgets.logs,) if logs else (budgets.reports, budgets.peak)
         self._cost = LOG_MESSAGE_COST if logs else 1
 
-    def __aiter__(self) -> _Paced:
+    def __aiter__(self) -> _PacedRequests:
         return self
 
     async def __anext__(self) -> Message:
-        await self._budgets[0].spend(0)  # wait before reading, so that no message is held meanwhile
+        # Spending nothing waits until the budget is out of debt. Wait before reading, so no message is held meanwhile.
+        await self._budgets[0].spend(0)
         request = await anext(self._requests)
         size = request.ByteSize()
         for budget in self._budgets:

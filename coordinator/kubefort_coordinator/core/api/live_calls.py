@@ -44,11 +44,15 @@ class Call:
         """Run the handler, or one step of it. Raises the error of `check` as soon as the caller loses its access."""
         if self._error is not None:
             raise self._error
-        task = self._running = asyncio.current_task()
+        task = asyncio.current_task()
+        self._running = task
         try:
             return await step()
         except asyncio.CancelledError:
-            if self._error is None or task is None or task.uncancel():
+            if self._error is None or task is None:  # `recheck` did not cancel it
+                raise
+            other_cancellations = task.uncancel()
+            if other_cancellations:
                 raise
             raise self._error from None
         finally:
@@ -66,7 +70,10 @@ class Call:
                 yield answer
         finally:
             self._answers = None
-            await (self._closing or answers.aclose())
+            if self._closing is not None:  # `recheck` has begun to close the handler
+                await self._closing
+            else:
+                await answers.aclose()
 
 
 class LiveCalls:
@@ -90,7 +97,8 @@ class LiveCalls:
 
     def _changed(self, kind: str, name: str) -> None:
         if kind in ("host", "operator") and name in self._calls:
-            asyncio.get_running_loop().call_soon(self._recheck, name)  # the transaction may still be rolled back
+            # Not at once, because the transaction may still be rolled back.
+            asyncio.get_running_loop().call_soon(self._recheck, name)
 
     def _recheck(self, name: str) -> None:
         for call in tuple(self._calls.get(name, ())):

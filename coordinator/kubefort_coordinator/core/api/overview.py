@@ -36,22 +36,26 @@ class Overviews:
 
     def overview(self) -> Overview:
         """Return the state of the cluster as one document."""
-        return self._build(self._view.rows(), fleet.ALL_HOSTS, self._view.host, None)[0]
+        overview, _ = self._build(self._view.rows(), fleet.ALL_HOSTS, self._view.host, page_bytes=None)
+        return overview
 
     def _build(
         self,
         rows: Sequence[host_rows.Row],
         query: fleet.HostQuery,
-        host: Callable[[str], HostOverview],
+        describe_host: Callable[[str], HostOverview],
         page_bytes: int | None,
         health: ClusterHealth | None = None,
     ) -> tuple[Overview, list[str]]:
+        """Return the overview with the selected hosts, and the names of those that exceed `page_bytes` (None: no
+        limit).
+        """
         overview = without_hosts(self._coordinator, map(summarized, self._runner.states()))
-        return host_rows.with_hosts(replace(overview, health=health), rows, query, host, page_bytes)
+        return host_rows.with_hosts(replace(overview, health=health), rows, query, describe_host, page_bytes)
 
 
 def parse_query(request: wire.GetOverviewRequest) -> fleet.HostQuery:
-    """Raises InvalidInput for a bad query."""
+    """Return the request's selection of hosts. Raises InvalidInput if the query or its selector is invalid."""
     query = document.decode(request.query or b"{}", fleet.HostQuery, "the host query")
     selector.parse(query.selector)
     return query

@@ -15,7 +15,7 @@ MAX_RESUMES = 20
 """How often a host may resume its own failed join. After that, only an operator can."""
 
 
-def resume_join(records: Records, runner: Runner, record: OperationRecord, ignored: tuple[str, ...]) -> None:
+def resume_join(records: Records, runner: Runner, record: OperationRecord, ignored_checks: tuple[str, ...]) -> None:
     """Resume a join that failed, at its host's request. Does nothing for any other operation.
 
     Raises Refused if the join was aborted or paused, or has failed too often: then an operator decides.
@@ -30,7 +30,7 @@ def resume_join(records: Records, runner: Runner, record: OperationRecord, ignor
         raise Refused(f"cannot resume {state.id} from this host: it failed {MAX_RESUMES} times", hint)
     with records.transaction():
         records.put_operation(msgspec.structs.replace(record, host_resumes=record.host_resumes + 1))
-        runner.resume(state.id, ignored)
+        runner.resume(state.id, ignored_checks)
 
 
 def visible(state: OperationState) -> OperationState:

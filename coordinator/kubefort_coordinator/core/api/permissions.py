@@ -21,7 +21,7 @@ from kubefort.model.operations.operation import RolloutOptions
 from kubefort.model.settings.cluster import WORKER
 from kubefort.model.versions import FORMER_ROLE_KEY, ROLE_KEY
 
-from kubefort_coordinator.core.api.access import ACCESS
+from kubefort_coordinator.core.api.access import ACCESS, short_name
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import journal, queue
@@ -33,28 +33,31 @@ from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 _ROLLOUT = frozenset(field.encode_name for field in msgspec.structs.fields(RolloutOptions))
 """The role "operator" may set these for every kind below that has them, except for a gate command."""
-_UPGRADE = "version drain rollback bandwidth ignoredChecks plannedEtcd"
+_UPGRADE = ("version", "drain", "rollback", "bandwidth", "ignoredChecks", "plannedEtcd")
 
-OPERATOR_TYPES: Mapping[str, str] = {
+OPERATOR_TYPES: Mapping[str, tuple[str, ...]] = {
     # Kind of operation or plan: the arguments that the role "operator" may set. "host" must be an ordinary worker.
-    "cordon": "host drain",
-    "uncordon": "host drain",
-    "drain": "host drain",
-    "label": "host change",
-    "join": "host ignoredChecks",
-    "reset": "host force drain",
-    "restart": "component",
-    "renew": "",
-    "reboot": "all ifRequired scheduled timeoutS drain",
-    "vip-move": "host",
-    "vip-rotate-key": "",
-    "etcd-snapshot": "name",
-    "etcd-snapshot-verify": "name",
-    "defragment-etcd": "",
+    "cordon": ("host", "drain"),
+    "uncordon": ("host", "drain"),
+    "drain": ("host", "drain"),
+    "label": ("host", "change"),
+    "join": ("host", "ignoredChecks"),
+    "reset": ("host", "force", "drain"),
+    "restart": ("component",),
+    "renew": (),
+    "reboot": ("all", "ifRequired", "scheduled", "timeoutS", "drain"),
+    "vip-move": ("host",),
+    "vip-rotate-key": (),
+    "etcd-snapshot": ("name",),
+    "etcd-snapshot-verify": ("name",),
+    "defragment-etcd": (),
     "upgrade": _UPGRADE,
-    "multi-minor-upgrade": f"{_UPGRADE} confirmed yes etcdOnly",
-    "upgrade-component": f"{_UPGRADE} component",
+    "multi-minor-upgrade": (*_UPGRADE, "confirmed", "yes", "etcdOnly"),
+    "upgrade-component": (*_UPGRADE, "component"),
 }
+
+_OPERATOR_TOKEN_FIELDS = {"role", "lifetime_s", "uses", "labels", "taints"}
+"""The fields of CreateTokenRequest that the role "operator" may set."""
 
 _FORCED_DRAIN = ("deleteEmptydirData", "deleteUnmanagedPods", "ignoreAdmissionErrors", "confirmed")
 """Consent to downtime is not among these: it deletes no data, and --ignore-workloads allows the same evictions."""
@@ -62,97 +65,145 @@ _FORCED_DRAIN = ("deleteEmptydirData", "deleteUnmanagedPods", "ignoreAdmissionEr
 
 def role_for_request(method: str, request: Any, coordinator: Coordinator) -> OperatorRole:
     """Return the lowest role that may send this request. Raises InvalidInput if its arguments cannot be decoded."""
-    name = method.rpartition("/")[2]
     records = coordinator.records
-    if name in ("StartOperation", "StartPlan"):
-        kind = (operation_types if name == "StartOperation" else planners)(installed_features(coordinator)).get(
-            request.kind
-        )
-        if kind is None or request.kind not in OPERATOR_TYPES:
-            return "admin"
-        arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
-        if isinstance(kind, OperationType):
-            preempts = partial(kind.precedence.preempts, arguments)
-            if not _may_manage(_aborted(request.kind, kind.hosts(arguments), coordinator, preempts), records):
-                return "admin"
-        return role_for_operation(request.kind, journal.stored(arguments), records)
-    if name in ("AbortOperation", "ResumeOperation"):
-        # Resuming an operation also resumes the one that it waits for, and lets the rest of the queue run.
-        first = records.require_operation(request.id)
-        while first.state.status == "queued" or queue.is_blocked(records, first):
-            first = records.require_operation(first.state.after)
-        affected = list(queue.starting_at(records, first.state.id))
-        if name == "ResumeOperation" and first.state.status != "running":
-            affected += _aborted(first.state.kind, first.hosts, coordinator)
-            # The hosts keep these ignored checks, as after a join with them.
-            own_argument = "ignoredChecks" in OPERATOR_TYPES.get(first.state.kind, "")
-            if request.ignored_checks and not own_argument and _any_privileged(first.hosts, records):
-                return "admin"
-        return _operator_if(_may_manage(affected, records))
-    if name == "CreateToken":
-        fields = {field.name for field, _ in request.ListFields()}
-        ordinary = request.role == WORKER and not _needs_admin(request.labels, records)
-        return _operator_if(ordinary and fields <= {"role", "lifetime_s", "uses", "labels", "taints"})
-    if name == "DeleteToken":
-        token = records.token(request.id.partition(".")[0])
-        trusted = token is not None and (
-            token.role != WORKER or _is_privileged(token.host, records) or _needs_admin(token.labels, records)
-        )
-        return _operator_if(not trusted)
-    if name in ("RevokeHost", "PauseHost", "ReadLog"):
-        return _operator_if(not _is_privileged(request.host if name == "ReadLog" else request.name, records))
-    return ACCESS[method].role or "admin"
+    rpc = short_name(method)
+    if rpc in ("StartOperation", "StartPlan"):
+        is_allowed = _operator_may_start(request, coordinator, is_plan=rpc == "StartPlan")
+    elif rpc in ("AbortOperation", "ResumeOperation"):
+        is_allowed = _operator_may_abort_or_resume(request, coordinator, resumes=rpc == "ResumeOperation")
+    elif rpc == "CreateToken":
+        is_allowed = _operator_may_create_token(request, records)
+    elif rpc == "DeleteToken":
+        is_allowed = _operator_may_delete_token(request, records)
+    elif rpc in ("RevokeHost", "PauseHost"):
+        is_allowed = not _is_privileged(request.name, records)
+    elif rpc == "ReadLog":
+        is_allowed = not _is_privileged(request.host, records)
+    else:
+        return ACCESS[method].role or "admin"
+    return "operator" if is_allowed else "admin"
+
+
+def _operator_may_start(request: Any, coordinator: Coordinator, *, is_plan: bool) -> bool:
+    """Return whether the role "operator" may start the operation or plan, and abort the operations that it aborts."""
+    records = coordinator.records
+    features = installed_features(coordinator)
+    kinds = planners(features) if is_plan else operation_types(features)
+    kind = kinds.get(request.kind)
+    if kind is None or request.kind not in OPERATOR_TYPES:
+        return False
+    arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
+    if isinstance(kind, OperationType):
+        preempts = partial(kind.precedence.preempts, arguments)
+        aborted = _operations_aborted_by(request.kind, kind.hosts(arguments), coordinator, preempts)
+        if not _operator_may_manage(aborted, records):
+            return False
+    return role_for_operation(request.kind, journal.stored(arguments), records) == "operator"
+
+
+def _operator_may_abort_or_resume(request: Any, coordinator: Coordinator, *, resumes: bool) -> bool:
+    """Return whether the role "operator" may manage every operation that the request affects.
+
+    Resuming an operation also resumes the one that it waits for, and lets the rest of the queue run.
+    """
+    records = coordinator.records
+    head = records.require_operation(request.id)
+    while head.state.status == "queued" or queue.is_blocked(records, head):
+        head = records.require_operation(head.state.after)
+    affected = list(queue.starting_at(records, head.state.id))
+    if resumes and head.state.status != "running":
+        affected += _operations_aborted_by(head.state.kind, head.hosts, coordinator)
+        # The hosts keep the ignored checks, as after a join with them.
+        may_ignore_checks = "ignoredChecks" in OPERATOR_TYPES.get(head.state.kind, ())
+        if request.ignored_checks and not may_ignore_checks and _any_privileged(head.hosts, records):
+            return False
+    return _operator_may_manage(affected, records)
+
+
+def _operator_may_create_token(request: Any, records: Records) -> bool:
+    if request.role != WORKER or _labels_need_admin(request.labels, records):
+        return False
+    given_fields = {field.name for field, _ in request.ListFields()}
+    return given_fields <= _OPERATOR_TOKEN_FIELDS
+
+
+def _operator_may_delete_token(request: Any, records: Records) -> bool:
+    token_id = request.id.partition(".")[0]  # the request may have the whole token, ID.SECRET
+    token = records.token(token_id)
+    if token is None:
+        return True
+    if token.role != WORKER or _is_privileged(token.host, records):
+        return False
+    return not _labels_need_admin(token.labels, records)
 
 
 def role_for_operation(kind: str, arguments: Mapping[str, Any], records: Records) -> OperatorRole:
     """Return the lowest role that may start, resume or abort an operation. `arguments` are as journalled."""
-    return _operator_if(
-        kind in OPERATOR_TYPES
-        and set(arguments) - _ROLLOUT <= set(OPERATOR_TYPES[kind].split())
-        and not _has_own_command(arguments, records)  # it runs on the coordinator's host
-        and arguments.get("component" if kind == "upgrade-component" else "") != "containerd"  # not from a bundle
-        and not _needs_admin(arguments.get("change", {}).get("labels", {}), records, arguments.get("host", ""))
-        and (kind == "vip-move" or not _is_privileged(arguments.get("host", ""), records))
-        and not (kind == "reboot" and (arguments.get("all") or _any_privileged(arguments.get("hosts", ()), records)))
-        and not ("upgrade" in kind and _deletes(arguments.get("drain", {})))
-    )
+    if kind not in OPERATOR_TYPES:
+        return "admin"
+    if set(arguments) - _ROLLOUT - set(OPERATOR_TYPES[kind]):
+        return "admin"
+    if _has_custom_gate_command(arguments, records):  # it runs on the coordinator's host
+        return "admin"
+    if kind == "upgrade-component" and arguments.get("component") == "containerd":  # not from a bundle
+        return "admin"
+    changed_labels = arguments.get("change", {}).get("labels", {})
+    if _labels_need_admin(changed_labels, records, arguments.get("host")):
+        return "admin"
+    if _targets_privileged_host(kind, arguments, records):
+        return "admin"
+    # An upgrade drains the trusted hosts too.
+    if "upgrade" in kind and _is_destructive_drain(arguments.get("drain", {})):
+        return "admin"
+    return "operator"
 
 
-def _has_own_command(arguments: Mapping[str, Any], records: Records) -> bool:
+def _targets_privileged_host(kind: str, arguments: Mapping[str, Any], records: Records) -> bool:
+    """Return whether the operation acts on a privileged host. Moving the virtual IP to one does not count."""
+    if kind != "vip-move" and "host" in arguments and _is_privileged(arguments["host"], records):
+        return True
+    if kind == "reboot":
+        return bool(arguments.get("all")) or _any_privileged(arguments.get("hosts", ()), records)
+    return False
+
+
+def _has_custom_gate_command(arguments: Mapping[str, Any], records: Records) -> bool:
     """Return whether the gate has a command other than the one that an admin gave to the reboot schedule."""
     gate = arguments.get("gate", {})
+    if not gate.get("command"):
+        return False
     record = records.cluster()
-    scheduled = list(record.cluster.reboot_schedule.gate_command) if record and arguments.get("scheduled") else []
-    return bool(gate.get("command")) and (gate["command"] != scheduled or bool(gate.get("script")))
+    if gate.get("script") or not arguments.get("scheduled") or record is None:
+        return True
+    return bool(gate["command"] != list(record.cluster.reboot_schedule.gate_command))
 
 
-def _deletes(drain: Mapping[str, Any]) -> bool:
+def _is_destructive_drain(drain: Mapping[str, Any]) -> bool:
     """Return whether a drain with these settings loses data or overrides a PodDisruptionBudget."""
-    return drain.get("onTimeout") == "delete" or any(drain.get(each) for each in _FORCED_DRAIN)
+    return drain.get("onTimeout") == "delete" or any(drain.get(setting) for setting in _FORCED_DRAIN)
 
 
-def _aborted(
+def _operations_aborted_by(
     kind: str,
     hosts: Iterable[str],
     coordinator: Coordinator,
     preempts: Callable[[OperationRecord, Coordinator], bool] = lambda *_: False,
 ) -> list[OperationRecord]:
-    """Return the running operations that starting or resuming one of this kind aborts."""
+    """Return the running operations that are aborted when an operation of this kind starts or resumes on `hosts`."""
     kinds = operation_types(installed_features(coordinator))
-    return [
-        operation
-        for operation in coordinator.records.operations()
-        if operation.state.status == "running"
-        and (
-            preempts(operation, coordinator)
-            or interruption(kinds, operation.state.kind, kind, same_host=not set(operation.hosts).isdisjoint(hosts))
-            == "interrupt"
-        )
-    ]
+    aborted = []
+    for operation in coordinator.records.operations():
+        if operation.state.status != "running":
+            continue
+        shares_host = not set(operation.hosts).isdisjoint(hosts)
+        is_preempted = preempts(operation, coordinator)
+        if is_preempted or interruption(kinds, operation.state.kind, kind, same_host=shares_host) == "interrupt":
+            aborted.append(operation)
+    return aborted
 
 
-def _may_manage(operations: Iterable[OperationRecord], records: Records) -> bool:
-    """Return whether the role "operator" may abort and resume these. An admin's answer to a question is no flag."""
+def _operator_may_manage(operations: Iterable[OperationRecord], records: Records) -> bool:
+    """Return whether the role "operator" may abort and resume these. Answers to kfctl's questions do not count."""
     return all(
         role_for_operation(record.state.kind, journal.without_consent(record.arguments), records) == "operator"
         for record in operations
@@ -163,25 +214,32 @@ def _any_privileged(names: Iterable[str], records: Records) -> bool:
     return any(_is_privileged(name, records) for name in names)
 
 
-def _operator_if(allowed: bool) -> OperatorRole:
-    return "operator" if allowed else "admin"
-
-
 def _is_privileged(name: str, records: Records) -> bool:
     """Return whether a host is a control plane, runs the coordinator, or is reserved for trusted pods."""
     host = records.host(name)
-    return host is not None and (
-        host.role != WORKER or host.address == records.settings().address or any(map(is_privileged_label, host.labels))
-    )
+    if host is None:
+        return False
+    runs_coordinator = host.address == records.settings().address
+    return host.role != WORKER or runs_coordinator or any(map(is_privileged_label, host.labels))
 
 
-def _needs_admin(labels: Mapping[str, str | None], records: Records, name: str = "") -> bool:
-    """Return whether these labels, of which None is a removal, can give a host trusted pods or a secret."""
-    clusters = [record.cluster] if labels and (record := records.cluster()) else []
-    if clusters and (host := records.host(name)):  # it may be ahead of the cluster in a rollout
-        clusters.append(cluster_of(clusters[0], host))
-    reveals = (bgp.reveals_password(cluster.bgp, *label) for cluster in clusters for label in labels.items())
-    return any(map(is_privileged_label, labels)) or any(reveals)
+def _labels_need_admin(labels: Mapping[str, str | None], records: Records, host_name: str | None = None) -> bool:
+    """Return whether these labels can give a host trusted pods or a BGP password. The value None removes a label."""
+    if not labels:
+        return False
+    if any(map(is_privileged_label, labels)):
+        return True
+    record = records.cluster()
+    if record is None:
+        return False
+    bgp_settings = [record.cluster.bgp]
+    host = records.host(host_name) if host_name else None
+    if host is not None:  # it may be ahead of the cluster in a rollout
+        bgp_settings.append(cluster_of(record.cluster, host).bgp)
+    for settings in bgp_settings:
+        if any(bgp.reveals_password(settings, key, value) for key, value in labels.items()):
+            return True
+    return False
 
 
 def is_privileged_label(key: str) -> bool:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -22,7 +23,7 @@ from kubefort.errors import Unavailable
 from kubefort.model import document
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.log import LogLine
-from kubefort.model.hosts.status import Check, Event
+from kubefort.model.hosts.status import Check, Event, NodeStatus
 from kubefort.model.operations.operation import OperationState, Plan
 from kubefort.model.reports import health
 from kubefort.model.reports.overview import HostOverview, Overview
@@ -42,8 +43,12 @@ ADMINS_ONLY = "(only an admin can see the details)"
 _PRIVATE_WAIT = "a condition that only an admin can see"
 
 _QUOTING_EVENTS = ("OperationFailed", "OperationPaused", "Reverting", "Failed", "ComponentExited", "SpecRefused")
+"""Events whose message can quote anything, and is left out."""
 _NAMING_EVENTS = (*reasons.APPLIED, "SnapshotSaved", "SnapshotDeleted")
+"""Events whose message only names things, and is not searched."""
 _DOCUMENTS = ("overview", "operation", "event", "entries")
+"""The fields of responses that hold a JSON document."""
+_MIN_SECRET_BYTES = 8
 
 
 def has_messages(response: Any) -> bool:
@@ -58,23 +63,33 @@ def without_quotations(text: str) -> str:
 
 @dataclass(frozen=True)
 class _Secrets:
-    """The values of the stored secrets, and functions that hide some of them in a text."""
+    """The values of the stored secrets, and functions that hide some of them in a text.
+
+    Attributes:
+        hide_unguessable: Hides the values that no caller can guess. It is safe for any text.
+        hide_non_words: Also hides guessable values, unless they look like names. Only for a control-plane host's text.
+    """
 
     values: frozenset[bytes]
-    unguessable: Callable[[str], str]
-    not_words: Callable[[str], str]
+    hide_unguessable: Callable[[str], str]
+    hide_non_words: Callable[[str], str]
 
     @classmethod
     def of(cls, values: frozenset[bytes]) -> _Secrets:
-        def hide(chosen: list[bytes]) -> Callable[[str], str]:
-            return functools.lru_cache(256)(KnownValues(chosen, parts=False).text)
-
-        unusual = [each for each in values if len(each) >= 8 and not is_words(each.decode("latin-1"))]
-        return cls(values, hide([each for each in unusual if not is_guessable(each)]), hide(unusual))
+        non_words = [
+            value for value in values if len(value) >= _MIN_SECRET_BYTES and not is_words(value.decode("latin-1"))
+        ]
+        unguessable = [value for value in non_words if not is_guessable(value)]
+        return cls(values, hide_unguessable=_hider_of(unguessable), hide_non_words=_hider_of(non_words))
 
     @functools.cached_property
-    def everything(self) -> KnownValues:
+    def all_values(self) -> KnownValues:
         return KnownValues(self.values)
+
+
+def _hider_of(values: list[bytes]) -> Callable[[str], str]:
+    """Return a function that hides these values in a text, and caches its results."""
+    return functools.lru_cache(256)(KnownValues(values, parts=False).text)
 
 
 class Redactor:
@@ -83,178 +98,226 @@ class Redactor:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._records = coordinator.records
-        self._sources: object = None
+        self._collected_from: object = None  # the state of the secrets' sources at the last collection
         self._secrets = _Secrets.of(frozenset())
         self._collecting: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
 
     async def refresh(self) -> None:
         """Collect the secrets again if an admin may have added one. Earlier ones stay: old messages can quote them."""
-        records = self._records
-        record = records.cluster()
-        private = {
+        record = self._records.cluster()
+        settings = record.cluster if record else None
+        admin_arguments = {
             operation.state.id: operation.arguments
-            for operation in records.operations()
-            if self._is_private(operation.state)
+            for operation in self._records.operations()
+            if self._needs_admin(operation.state)
         }
-        current = record and record.cluster, list(private), sources.coordinator_stamp(self._coordinator.directory)
-        if self._collecting is None or current != self._sources:
-            data = [msgspec.to_builtins(record), *private.values()]
-            self._sources, self._collecting = current, background.start(self._collect(data))
+        state_of_sources = (settings, list(admin_arguments), sources.coordinator_stamp(self._coordinator.directory))
+        if self._collecting is None or state_of_sources != self._collected_from:
+            data = [msgspec.to_builtins(record), *admin_arguments.values()]
+            self._collecting = background.start(self._collect(data))
+            self._collected_from = state_of_sources
         await asyncio.shield(self._collecting)  # a caller that hangs up must not cause the work again
 
     async def _collect(self, data: object) -> None:
-        def extended(old: _Secrets) -> _Secrets:
+        """Add the secrets in `data` and in the coordinator's files. Raises Unavailable if a file cannot be read."""
+
+        def with_new_values(old: _Secrets) -> _Secrets:
             values = old.values.union(sources.in_settings(data), sources.of_coordinator(self._coordinator.directory))
             return old if values == old.values else _Secrets.of(values)
 
         async with self._lock:
             try:
-                self._secrets = await asyncio.to_thread(extended, self._secrets)
+                self._secrets = await asyncio.to_thread(with_new_values, self._secrets)
             except OSError as error:
-                self._sources = None
+                self._collected_from = None  # so that the next `refresh` tries again
                 raise Unavailable(
                     f"cannot read the coordinator's secrets, to hide them: {error.strerror}",
                     "run `journalctl -k` on the coordinator's host to look for disk errors",
                 ) from error
 
     async def for_support(self, response: Any) -> Any:
-        """Hide every known value from an admin, in place. kfctl needs the settings and the host names as they are."""
-        known = await asyncio.to_thread(lambda: self._secrets.everything)
+        """Hide every known value in an admin's response, in place, for a support bundle. Return the response."""
+        secrets = await asyncio.to_thread(lambda: self._secrets.all_values)
         for field in _DOCUMENTS:
-            if body := getattr(response, field, b""):
-                data = msgspec.json.decode(body)
-                kept = {"cluster": data.pop("cluster")} if field == "overview" and "cluster" in data else None
-                hidden = known.data(data)
-                for key in ("hosts", "otherHosts") if field == "overview" else ():
-                    for host, original in zip(hidden.get(key, ()), data.get(key, ()), strict=True):
-                        host["name"] = original["name"]
-                setattr(response, field, msgspec.json.encode(hidden | kept if kept else hidden))
+            if encoded := getattr(response, field, b""):
+                data = msgspec.json.decode(encoded)
+                redacted = _overview_for_support(data, secrets) if field == "overview" else secrets.data(data)
+                setattr(response, field, msgspec.json.encode(redacted))
         return response
 
-    def response(self, response: Any, host: str = "") -> Any:
-        """Redact a response in place, and return it. `host` is the caller's name if it is a host."""
+    def response(self, response: Any, calling_host: str | None = None) -> Any:
+        """Redact a response in place, and return it. `calling_host` is None if the caller is an operator."""
         documents: tuple[tuple[str, Any, Any], ...] = (
-            ("overview", Overview, self._overview),
-            ("operation", OperationState, lambda state: self._operation(state, host)),
-            ("plan", Plan, self._plan),
-            ("event", Event, self._event),
+            ("overview", Overview, self._redact_overview),
+            ("operation", OperationState, lambda state: self._redact_operation(state, calling_host)),
+            ("plan", Plan, self._redact_plan),
+            ("event", Event, self._redact_event),
         )
-        for field, kind, redact in documents:
-            if data := getattr(response, field, b""):
-                setattr(response, field, document.encode(redact(document.decode(data, kind, field))))
-        if data := getattr(response, "lines", b""):
-            lines = document.decode(data, list[LogLine], "the log")
-            response.lines = document.encode([replace(e, text=self._secrets.unguessable(e.text)) for e in lines])
+        for field, document_type, redact in documents:
+            if encoded := getattr(response, field, b""):
+                redacted = redact(document.decode(encoded, document_type, field))
+                setattr(response, field, document.encode(redacted))
+        if encoded := getattr(response, "lines", b""):
+            lines = document.decode(encoded, list[LogLine], "the log")
+            redacted_lines = [replace(line, text=self._secrets.hide_unguessable(line.text)) for line in lines]
+            response.lines = document.encode(redacted_lines)
         if hasattr(response, "tokens"):
-            return type(response)(tokens=[token for token in response.tokens if token.role == WORKER])
+            worker_tokens = [token for token in response.tokens if token.role == WORKER]
+            return type(response)(tokens=worker_tokens)
         return response
 
-    def _text(self, text: str) -> str:
-        return text and self._secrets.unguessable(without_quotations(text))
+    def _redact_text(self, text: str) -> str:
+        if not text:
+            return text
+        return self._secrets.hide_unguessable(without_quotations(text))
 
-    def _is_private(self, state: OperationState) -> bool:
+    def _redact_control_plane_text(self, text: str) -> str:
+        if not text:
+            return text
+        return self._secrets.hide_non_words(without_quotations(text))
+
+    def _needs_admin(self, state: OperationState) -> bool:
         record = self._records.operation(state.id)
         return record is not None and role_for_operation(state.kind, record.arguments, self._records) == "admin"
 
-    def _overview(self, overview: Overview) -> Overview:
+    def _redact_overview(self, overview: Overview) -> Overview:
+        cluster_health = overview.health
+        if cluster_health is not None:
+            cluster_health = replace(cluster_health, problems=tuple(map(self._redact_finding, cluster_health.problems)))
         return replace(
             overview,
             redacted=True,
-            cluster=overview.cluster and public_settings(overview.cluster),
-            hosts=tuple(map(self._host, overview.hosts)),
-            other_hosts=tuple(map(self._host, overview.other_hosts)),
-            operations=tuple(map(self._operation, overview.operations)),
-            service_problems=tuple(map(self._problem, overview.service_problems)),
-            health=overview.health
-            and replace(overview.health, problems=tuple(map(self._problem, overview.health.problems))),
+            cluster=public_settings(overview.cluster) if overview.cluster else None,
+            hosts=tuple(map(self._redact_host, overview.hosts)),
+            other_hosts=tuple(map(self._redact_host, overview.other_hosts)),
+            operations=tuple(map(self._redact_operation, overview.operations)),
+            service_problems=tuple(map(self._redact_finding, overview.service_problems)),
+            health=cluster_health,
         )
 
-    def _problem(self, problem: health.Finding) -> health.Finding:
-        fixes = tuple(replace(fix, description=self._text(fix.description)) for fix in problem.fixes)
-        return replace(problem, message=self._text(problem.message), detail=self._text(problem.detail), fixes=fixes)
-
-    def _host(self, host: HostOverview) -> HostOverview:
-        if (power := host.power) is not None:
-            reading = replace(power.reading, message=self._text(power.reading.message))
-            refusal = power.refusal and replace(power.refusal, message=self._text(power.refusal.message))
-            host = replace(host, power=replace(power, reading=reading, refusal=refusal))
-        if (status := host.status) is None:
-            return host
-        hide = self._secrets.not_words if host.role == CONTROL_PLANE else self._secrets.unguessable
-
-        def text(message: str) -> str:
-            return message and hide(without_quotations(message))
-
-        def checks(found: tuple[Check, ...]) -> tuple[Check, ...]:
-            return tuple(
-                replace(each, message=text(each.message), hint=text(each.hint), parameter=text(each.parameter))
-                for each in found
-            )
-
-        pending = (replace(each, message=f"{each.resource or 'host'}: {each.reason}") for each in status.pending)
-        status = replace(
-            status,
-            conditions=tuple(
-                replace(condition, message=text(condition.message), log=()) for condition in status.conditions
-            ),
-            pending=tuple(dict.fromkeys(pending)),
-            preflight=status.preflight and checks(status.preflight),
-            warnings=checks(status.warnings),
-            checks=status.checks and checks(status.checks),
-            kubelet=None,
+    def _redact_finding(self, finding: health.Finding) -> health.Finding:
+        return replace(
+            finding,
+            message=self._redact_text(finding.message),
+            detail=self._redact_text(finding.detail),
+            fixes=tuple(replace(fix, description=self._redact_text(fix.description)) for fix in finding.fixes),
         )
-        return replace(host, status=status)
 
-    def _operation(self, state: OperationState, host: str = "") -> OperationState:
-        """Redact an operation. The messages of one that needs an admin can quote its arguments.
+    def _redact_host(self, host: HostOverview) -> HostOverview:
+        if host.power is not None:
+            reading = replace(host.power.reading, message=self._redact_text(host.power.reading.message))
+            refusal = host.power.refusal
+            if refusal is not None:
+                refusal = replace(refusal, message=self._redact_text(refusal.message))
+            host = replace(host, power=replace(host.power, reading=reading, refusal=refusal))
+        if host.status is not None:
+            redact = self._redact_control_plane_text if host.role == CONTROL_PLANE else self._redact_text
+            host = replace(host, status=_redact_status(host.status, redact))
+        return host
 
-        A host reads the messages of its join, those of the checks before a cluster is created, and its own words.
+    def _redact_operation(self, state: OperationState, calling_host: str | None = None) -> OperationState:
+        """Redact an operation for an operator, or for `calling_host`.
+
+        The messages of an operation that needs an admin can quote its arguments, so an operator does not get them. A
+        host gets the messages of its join, those of the checks before a cluster is created, and quotations of itself.
         """
-        private = state.kind != "join" if host else self._is_private(state)
-        public_phases = (Preflight.name, WaitForHosts.name) if host else ()
+        if calling_host is None:
+            is_private = self._needs_admin(state)
+            public_phases: tuple[str, ...] = ()
+        else:
+            is_private = state.kind != "join"
+            public_phases = (Preflight.name, WaitForHosts.name)
 
-        def text(message: str, phase: str = "", hidden: str = ADMINS_ONLY) -> str:
+        def redact(message: str, phase_name: str | None = None, placeholder: str = ADMINS_ONLY) -> str:
             if not message:
-                return ""
-            own = [each for each in QUOTATION.finditer(message) if each["source"] == host and each["end"]]
-            if private and phase not in public_phases:
-                return "; ".join(each[0] for each in own) or hidden
-            parts = list[str]()
-            done = 0
-            for each in own:
-                parts += self._text(message[done : each.start()]), each[0]
-                done = each.end()
-            return "".join((*parts, self._text(message[done:])))
+                return message
+            if is_private and phase_name not in public_phases:
+                quotations = [match.group() for match in _quotations_of(calling_host, message)]
+                return "; ".join(quotations) or placeholder
+            return self._redact_around_quotations(message, calling_host)
 
-        phases = (
-            replace(
-                phase,
-                waiting_for=text(phase.waiting_for, phase.name, _PRIVATE_WAIT),
-                warnings=text(phase.warnings, phase.name),
-            )
-            if phase.waiting_for or phase.warnings
-            else phase
-            for phase in state.phases
-        )
+        phases = list(state.phases)
+        for index, phase in enumerate(state.phases):
+            if phase.waiting_for or phase.warnings:
+                waiting_for = redact(phase.waiting_for, phase.name, placeholder=_PRIVATE_WAIT)
+                phases[index] = replace(phase, waiting_for=waiting_for, warnings=redact(phase.warnings, phase.name))
+        failed_phase = next((phase.name for phase in state.phases if phase.status == "failed"), None)
+        distinct_warnings = dict.fromkeys(map(redact, state.warnings))
         return replace(
             state,
             phases=tuple(phases),
-            error=text(state.error, next((phase.name for phase in state.phases if phase.status == "failed"), "")),
-            hint=self._text(state.hint),
-            warnings=tuple(dict.fromkeys(map(text, state.warnings))),
-            losses=tuple(replace(loss, message=text(loss.message)) for loss in state.losses),
+            error=redact(state.error, failed_phase),
+            hint=self._redact_text(state.hint),
+            warnings=tuple(distinct_warnings),
+            losses=tuple(replace(loss, message=redact(loss.message)) for loss in state.losses),
         )
 
-    def _plan(self, plan: Plan) -> Plan:
-        operations = tuple(map(self._operation, plan.operations))
-        texts = (plan.differences, plan.warnings, plan.removals, plan.kept)
-        differences, warnings, removals, kept = (tuple(map(self._text, text)) for text in texts)
-        return Plan(operations, differences, warnings, removals, kept, plan.etcd_steps)
+    def _redact_around_quotations(self, message: str, calling_host: str | None) -> str:
+        """Redact a message, but keep its quotations of the calling host, which wrote them itself."""
+        parts: list[str] = []
+        position = 0
+        for quotation in _quotations_of(calling_host, message):
+            parts.append(self._redact_text(message[position : quotation.start()]))
+            parts.append(quotation.group())
+            position = quotation.end()
+        parts.append(self._redact_text(message[position:]))
+        return "".join(parts)
 
-    def _event(self, event: Event) -> Event:
+    def _redact_plan(self, plan: Plan) -> Plan:
+        return Plan(
+            operations=tuple(map(self._redact_operation, plan.operations)),
+            differences=tuple(map(self._redact_text, plan.differences)),
+            warnings=tuple(map(self._redact_text, plan.warnings)),
+            removals=tuple(map(self._redact_text, plan.removals)),
+            kept=tuple(map(self._redact_text, plan.kept)),
+            etcd_steps=plan.etcd_steps,
+        )
+
+    def _redact_event(self, event: Event) -> Event:
         if event.reason in _QUOTING_EVENTS:
-            return replace(event, message=ADMINS_ONLY, diff=())
-        return replace(
-            event, message=event.message if event.reason in _NAMING_EVENTS else self._text(event.message), diff=()
+            message = ADMINS_ONLY
+        elif event.reason in _NAMING_EVENTS:
+            message = event.message
+        else:
+            message = self._redact_text(event.message)
+        return replace(event, message=message, diff=())
+
+
+def _quotations_of(host: str | None, message: str) -> list[re.Match[str]]:
+    """Return the complete quotations of a host in a message. Without a host, there are none."""
+    return [match for match in QUOTATION.finditer(message) if match["source"] == (host or "") and match["end"]]
+
+
+def _redact_status(status: NodeStatus, redact: Callable[[str], str]) -> NodeStatus:
+    """Return a status without logs, diffs and kubelet settings, and with `redact` applied to its other messages."""
+
+    def redact_checks(checks: tuple[Check, ...]) -> tuple[Check, ...]:
+        return tuple(
+            replace(check, message=redact(check.message), hint=redact(check.hint), parameter=redact(check.parameter))
+            for check in checks
         )
+
+    conditions = [replace(condition, message=redact(condition.message), log=()) for condition in status.conditions]
+    # The message of a pending resource can be a diff. Without their messages, several entries can be equal.
+    pending = [replace(entry, message=f"{entry.resource or 'host'}: {entry.reason}") for entry in status.pending]
+    return replace(
+        status,
+        conditions=tuple(conditions),
+        pending=tuple(dict.fromkeys(pending)),
+        preflight=None if status.preflight is None else redact_checks(status.preflight),
+        warnings=redact_checks(status.warnings),
+        checks=None if status.checks is None else redact_checks(status.checks),
+        kubelet=None,
+    )
+
+
+def _overview_for_support(overview: dict[str, Any], secrets: KnownValues) -> Any:
+    """Hide the secrets in an overview's JSON data. kfctl needs the settings and the host names as they are."""
+    redacted = secrets.data({key: value for key, value in overview.items() if key != "cluster"})
+    for key in ("hosts", "otherHosts"):
+        for redacted_host, host in zip(redacted.get(key, ()), overview.get(key, ()), strict=True):
+            redacted_host["name"] = host["name"]
+    if "cluster" in overview:
+        redacted["cluster"] = overview["cluster"]
+    return redacted

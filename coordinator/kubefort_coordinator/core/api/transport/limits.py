@@ -19,8 +19,9 @@ CALL_COST = 16 * KIB
 VIEWER_BURST_S = 1.0
 """Seconds of the coordinator's time that a viewer can use at once."""
 CALL_S = 0.002
+"""Seconds that a viewer's call counts as, in addition to the time that it takes."""
 CHECK_S = 0.02
-"""Seconds that a viewer's call counts as in addition, and one that makes the coordinator ask etcd or the hosts."""
+"""The same for a call that makes the coordinator ask etcd or the hosts."""
 
 
 @dataclass(frozen=True)

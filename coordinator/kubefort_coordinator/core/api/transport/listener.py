@@ -12,6 +12,7 @@ import asyncio
 import collections
 import socket
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kubefort.system import log
 
@@ -19,8 +20,16 @@ from kubefort_coordinator.core.api.transport.connection import Account, Connecti
 from kubefort_coordinator.core.api.transport.limits import BURST_S, Limits, Quota
 from kubefort_coordinator.core.util.sampled_log import SampledLog
 
-_ACCEPTS = 32
+_ACCEPTS_PER_PASS = 32
 """Connections to accept in one pass of the event loop."""
+_ACCEPT_RETRY_S = 0.1
+
+
+class _SilentClient(NamedTuple):
+    """A client that has not sent a byte yet. `timer` closes its connection."""
+
+    address: str
+    timer: asyncio.TimerHandle
 
 
 class FairListener:
@@ -36,18 +45,19 @@ class FairListener:
         self._path = path
         self._loop = asyncio.get_running_loop()
         self._log = SampledLog(log.get("listener"))
-        self._silent: dict[socket.socket, tuple[str, asyncio.TimerHandle]] = {}
+        self._silent: dict[socket.socket, _SilentClient] = {}
+        # Address → its waiting sockets, oldest first. The addresses are served in the order of this dictionary.
         self._waiting: dict[str, collections.deque[socket.socket]] = {}
         self._waiting_count = 0
-        self._ahead: dict[str, None] = {}  # the waiting addresses that are not a worker's
-        self._admitting = False
-        self._unauthenticated: dict[str, Account] = {}
-        self._authenticated: dict[str, Account] = {}
-        self._slots = 0
+        self._priority_addresses: dict[str, None] = {}  # an ordered set: the waiting addresses that are not a worker's
+        self._is_admission_scheduled = False
+        self._unauthenticated: dict[str, Account] = {}  # by address, only while the address has a slot
+        self._authenticated: dict[str, Account] = {}  # by the name of the account
+        self._used_slots = 0
 
     def start(self) -> None:
         if self._socket.fileno() >= 0:
-            self._socket.setblocking(False)
+            self._socket.setblocking(False)  # noqa: FBT003
             self._loop.add_reader(self._socket.fileno(), self._accept)
 
     def stop_accepting(self) -> None:
@@ -56,9 +66,10 @@ class FairListener:
             self._socket.close()
         for client in list(self._silent):
             self._close_silent(client)
-        self._ahead.clear()
+        self._priority_addresses.clear()
         while self._waiting:
-            for client in self._waiting.popitem()[1]:
+            _, clients = self._waiting.popitem()
+            for client in clients:
                 client.close()
 
     def close(self) -> None:
@@ -70,22 +81,26 @@ class FairListener:
         return list(self._authenticated[name].connections) if name in self._authenticated else []
 
     def recognise(self, connection: Connection, name: str, key: str, quota: Quota) -> None:
-        """Charge a connection to the host or operator `name`. Closes it if that one has too many."""
+        """Move a connection from its slot to the account `name`, or close it if there are too many connections."""
         account = self._authenticated.get(name) or Account(name, quota)
-        full = quota is self.limits.host and len(self.connections) - self._slots >= self.limits.host_connections
-        if full or len(account.connections) >= quota.connections:
-            self._drop(connection, f"{'the coordinator' if full else name} has too many connections")
+        authenticated_count = len(self.connections) - self._used_slots
+        if quota is self.limits.host and authenticated_count >= self.limits.host_connections:
+            self._drop(connection, "the coordinator has too many connections")
+            return
+        if len(account.connections) >= quota.connections:
+            self._drop(connection, f"{name} has too many connections")
             return
         self._authenticated[name] = account
         account.connections.append(connection)
-        holder = connection.account
+        address_account = connection.account
         connection.account = account
         connection.key = key
         connection.resume()
-        self._vacate(connection, holder)
+        self._free_slot(connection, address_account)
 
     def _accept(self) -> None:
-        for _ in range(_ACCEPTS):
+        """Accept new connections. They count as silent until their first byte arrives."""
+        for _ in range(_ACCEPTS_PER_PASS):
             try:
                 client, peer = self._socket.accept()
             except BlockingIOError:
@@ -93,94 +108,117 @@ class FairListener:
             except OSError as error:
                 self._log.warning("cannot accept a connection", "", port=self.port, error=error.strerror)
                 self._loop.remove_reader(self._socket.fileno())
-                self._loop.call_later(0.1, self.start)
+                self._loop.call_later(_ACCEPT_RETRY_S, self.start)
                 break
+            # Remove the prefix of an IPv4-mapped address, and the zone of an IPv6 address.
             address = peer[0].removeprefix("::ffff:").partition("%")[0]
             timer = self._loop.call_later(self.limits.authenticate_s, self._close_silent, client)
-            self._silent[client] = address, timer
+            self._silent[client] = _SilentClient(address, timer)
             self._loop.add_reader(client.fileno(), self._enqueue, client, address)
             if len(self._silent) > self.limits.silent:
                 self._evict_silent()
 
     def _evict_silent(self) -> None:
         """Close the oldest silent connection of the busiest address, so that a flood spares a slow client."""
-        ((busiest, _),) = collections.Counter(address for address, _ in self._silent.values()).most_common(1)
-        self._close_silent(next(client for client, (address, _) in self._silent.items() if address == busiest))
+        counts = collections.Counter(silent.address for silent in self._silent.values())
+        busiest = max(counts, key=lambda address: counts[address])
+        oldest = next(client for client, silent in self._silent.items() if silent.address == busiest)
+        self._close_silent(oldest)
         self._log.warning("too many connections send nothing", busiest, port=self.port)
 
     def _close_silent(self, client: socket.socket) -> None:
-        self._silent.pop(client)[1].cancel()
-        self._loop.remove_reader(client.fileno())
+        self._stop_watching_silent(client)
         client.close()
 
+    def _stop_watching_silent(self, client: socket.socket) -> None:
+        self._silent.pop(client).timer.cancel()
+        self._loop.remove_reader(client.fileno())
+
     def _enqueue(self, client: socket.socket, address: str) -> None:
+        """Let a silent client wait for a slot now that its socket is readable, or close it if it has hung up."""
         try:
-            spoke = client.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+            first_byte = client.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except OSError:
-            spoke = b""
-        if not spoke:
+            first_byte = b""
+        if not first_byte:
             self._close_silent(client)
             return
-        self._silent.pop(client)[1].cancel()
-        self._loop.remove_reader(client.fileno())
+        self._stop_watching_silent(client)
         self._waiting.setdefault(address, collections.deque()).append(client)
         self._waiting_count += 1
         if not self._is_worker(address):
-            self._ahead[address] = None
+            self._priority_addresses[address] = None
         if self._waiting_count > self.limits.waiting:
             busiest = self._busiest_waiting()
             self._dequeue(busiest, newest=False).close()
             self._log.warning("connection closed", busiest, port=self.port, reason="too many connections are waiting")
-        self._admit()
+        self._schedule_admission()
 
     def _busiest_waiting(self) -> str:
         """Return the address with the most waiting connections, and of equals the one that has waited longest."""
         if len(self._waiting) == self._waiting_count:  # a whole fleet connects: do not scan it for each host
             return next(iter(self._waiting))
-        return max(self._waiting, key=lambda each: len(self._waiting[each]))
+        return max(self._waiting, key=lambda address: len(self._waiting[address]))
 
     def _dequeue(self, address: str, *, newest: bool) -> socket.socket:
         """Return one of the address's waiting sockets, and move the address to the end of the line."""
         queue = self._waiting.pop(address)
         client = queue.pop() if newest else queue.popleft()
         self._waiting_count -= 1
-        ahead = address in self._ahead
-        self._ahead.pop(address, None)
+        has_priority = address in self._priority_addresses
+        self._priority_addresses.pop(address, None)
         if queue:
             self._waiting[address] = queue
-            if ahead:
-                self._ahead[address] = None
+            if has_priority:
+                self._priority_addresses[address] = None
         return client
 
-    def _admit(self) -> None:
+    def _schedule_admission(self) -> None:
         """Admit one connection in each pass of the event loop, so that thousands of agents cannot make passes long."""
-        if self._waiting and not self._admitting:
-            self._admitting = True
+        if self._waiting and not self._is_admission_scheduled:
+            self._is_admission_scheduled = True
             self._loop.call_soon(self._admit_one)
 
     def _admit_one(self) -> None:
-        """Give a free slot to the waiting addresses in turn. If none is free, make one for an address without any.
+        """Give a free slot to the next waiting address. If none is free, make one for an address without any."""
+        self._is_admission_scheduled = False
+        if self._used_slots < self.limits.slots:
+            address = self._next_in_line()
+        else:
+            address = self._free_slot_for_newcomer()
+        if address is not None:
+            self._open(address)
+            self._schedule_admission()
+
+    def _next_in_line(self) -> str | None:
+        """Return the address that gets a free slot, or None if all waiting addresses have as many as they may.
 
         The first slot of an operator or a control-plane host goes before those of workers.
         """
-        self._admitting = False
-        if self._slots < self.limits.slots:
-            most = self.limits.unauthenticated.connections
-            ahead = (each for each in self._ahead if each not in self._unauthenticated)
-            in_turn = (each for each in self._waiting if self._slots_of(each) < most)
-            if (address := next(ahead, None) or next(in_turn, None)) is not None:
-                self._open(address)
-                self._admit()
-            return
-        newcomer = next((each for each in self._waiting if each not in self._unauthenticated), None)
-        if newcomer is not None and len(self._unauthenticated) < self._slots:
-            busiest = max(self._unauthenticated.values(), key=lambda each: len(each.connections))
-            if len(busiest.connections) > 1:
-                oldest = busiest.connections[0]
-                self._drop(oldest, "another address needs the slot")
-                self._vacate(oldest, busiest, refill=False)
-                self._open(newcomer)
-                self._admit()
+        for address in self._priority_addresses:
+            if self._slots_of(address) == 0:
+                return address
+        for address in self._waiting:
+            if self._slots_of(address) < self.limits.unauthenticated.connections:
+                return address
+        return None
+
+    def _free_slot_for_newcomer(self) -> str | None:
+        """Take a slot from the address with the most, for a waiting address that has none, and return the latter.
+
+        Return None if there is no such address, or no address has more than one slot.
+        """
+        newcomer = next((address for address in self._waiting if address not in self._unauthenticated), None)
+        is_one_slot_per_address = len(self._unauthenticated) >= self._used_slots
+        if newcomer is None or is_one_slot_per_address:
+            return None
+        busiest = max(self._unauthenticated.values(), key=lambda account: len(account.connections))
+        if len(busiest.connections) <= 1:
+            return None
+        oldest = busiest.connections[0]
+        self._drop(oldest, "another address needs the slot")
+        self._free_slot(oldest, busiest, refill=False)
+        return newcomer
 
     def _slots_of(self, address: str) -> int:
         return len(self._unauthenticated[address].connections) if address in self._unauthenticated else 0
@@ -189,67 +227,85 @@ class FairListener:
         return self._unauthenticated.get(address) or Account(address, self.limits.unauthenticated)
 
     def _open(self, address: str) -> None:
+        """Give a slot to the newest waiting connection of an address, and start to relay it to gRPC."""
         client = self._dequeue(address, newest=True)  # the client of an old one has probably given up
         account = self._account_of(address)
         try:
-            connection = Connection(client, address, account, self._changed)
+            connection = Connection(client, address, account, self._on_change)
         except OSError as error:
             client.close()
             self._log.warning("cannot accept a connection", address, port=self.port, error=error.strerror)
             return
         self.connections[connection.name] = connection
-        self._occupy(connection, account)
-        self._loop.call_later(self.limits.crowded_s, self._expire, connection.name)
+        self._occupy_slot(connection, account)
+        self._loop.call_later(self.limits.crowded_s, self._check_authentication_deadline, connection.name)
         connection.start(self._path)
 
-    def _occupy(self, connection: Connection, holder: Account) -> None:
-        self._unauthenticated[holder.name] = holder
-        holder.connections.append(connection)
-        self._slots += 1
+    def _occupy_slot(self, connection: Connection, address_account: Account) -> None:
+        self._unauthenticated[address_account.name] = address_account
+        address_account.connections.append(connection)
+        self._used_slots += 1
 
-    def _vacate(self, connection: Connection, holder: Account, refill: bool = True) -> None:
-        if connection in holder.connections:
-            holder.connections.remove(connection)
-            self._slots -= 1
-            if not holder.connections:
-                del self._unauthenticated[holder.name]
-            if refill:
-                self._admit()
+    def _free_slot(self, connection: Connection, address_account: Account, *, refill: bool = True) -> None:
+        """Free the connection's slot, if it still has one. With `refill`, admit a waiting connection to it."""
+        if connection not in address_account.connections:
+            return
+        address_account.connections.remove(connection)
+        self._used_slots -= 1
+        if not address_account.connections:
+            del self._unauthenticated[address_account.name]
+        if refill:
+            self._schedule_admission()
 
-    def _expire(self, name: str) -> None:
+    def _check_authentication_deadline(self, name: str) -> None:
+        """Close a connection that has been unauthenticated for too long, or else check it again later."""
         connection = self.connections.get(name)
         if connection is None or connection.authenticated:
             return
-        allowed = self.limits.crowded_s if connection.address in self._waiting else self.limits.authenticate_s
-        if self._loop.time() - connection.opened < (self.limits.answer_s if connection.answering else allowed):
-            self._loop.call_later(self.limits.turn_s, self._expire, name)
+        if connection.answering:
+            allowed_s = self.limits.answer_s
+        elif connection.address in self._waiting:
+            allowed_s = self.limits.crowded_s
+        else:
+            allowed_s = self.limits.authenticate_s
+        if self._loop.time() - connection.opened < allowed_s:
+            self._loop.call_later(self.limits.turn_s, self._check_authentication_deadline, name)
         else:
             self._drop(connection, "the client did not authenticate in time")
 
-    def _changed(self, connection: Connection) -> None:
-        account = connection.account
+    def _on_change(self, connection: Connection) -> None:
+        """Handle a connection that has closed or has read more bytes."""
         if connection.closed:
-            self._closed(connection)
-        elif connection.authenticated and sum(each.buffered for each in account.connections) > account.quota.buffered:
-            largest = max(account.connections, key=lambda each: each.buffered)
+            self._on_close(connection)
+        elif connection.authenticated:
+            self._limit_buffered_bytes(connection.account)
+
+    def _limit_buffered_bytes(self, account: Account) -> None:
+        """Close the connection with the most bytes in memory if the account exceeds its quota of them."""
+        if sum(connection.buffered for connection in account.connections) > account.quota.buffered:
+            largest = max(account.connections, key=lambda connection: connection.buffered)
             self._drop(largest, f"{account.name} has more than {account.quota.buffered} bytes of unfinished messages")
 
-    def _closed(self, connection: Connection) -> None:
-        """Forget a connection. A short one takes up a slot for `turn_s`, unless it was an operator's."""
-        del self.connections[connection.name]
-        holder = connection.account
-        left = connection.opened + self.limits.turn_s - self._loop.time()
-        if connection.authenticated:
-            account = connection.account
-            account.connections.remove(connection)
-            self._loop.call_later(account.budget.delay() + BURST_S, self._forget, account)
-            if left <= 0 or account.quota is self.limits.operator:
-                return
-            holder = self._account_of(connection.address)
-            self._occupy(connection, holder)
-        self._loop.call_later(max(left, 0), self._vacate, connection, holder)
+    def _on_close(self, connection: Connection) -> None:
+        """Forget a closed connection.
 
-    def _forget(self, account: Account) -> None:
+        To bound the rate of TLS handshakes, it takes up a slot until `turn_s` after it opened. An operator's does
+        not.
+        """
+        del self.connections[connection.name]
+        account = connection.account
+        remaining_s = connection.opened + self.limits.turn_s - self._loop.time()
+        if not connection.authenticated:  # it still has its slot
+            self._loop.call_later(max(remaining_s, 0), self._free_slot, connection, account)
+            return
+        account.connections.remove(connection)
+        self._loop.call_later(account.budget.delay() + BURST_S, self._forget_if_unused, account)
+        if remaining_s > 0 and account.quota is not self.limits.operator:
+            address_account = self._account_of(connection.address)
+            self._occupy_slot(connection, address_account)
+            self._loop.call_later(remaining_s, self._free_slot, connection, address_account)
+
+    def _forget_if_unused(self, account: Account) -> None:
         """Drop an unused account. It outlives its connections, so that reconnecting does not clear a debt."""
         if not account.connections and not account.budget.delay() and self._authenticated.get(account.name) is account:
             del self._authenticated[account.name]

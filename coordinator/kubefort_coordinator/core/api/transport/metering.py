@@ -7,8 +7,8 @@ import contextlib
 import contextvars
 import dataclasses
 import functools
+import math
 import time
-import urllib.parse
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, NoReturn
@@ -17,9 +17,8 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.pki import identity
 
-from kubefort_coordinator.core.api.authorization import Caller, check_key, identify, status_of
+from kubefort_coordinator.core.api.authorization import Caller, check_key, connection_name, identify, status_of
 from kubefort_coordinator.core.api.transport.connection import Connection
 from kubefort_coordinator.core.api.transport.limits import (
     CALL_COST,
@@ -40,19 +39,29 @@ _FRAMING = 48
 """Bytes that TLS, HTTP/2 and gRPC add to a message. They would add up to the quota while a log is followed."""
 _MAX_YEARS = 200
 """The limit of every floating-point field of a request: each is a duration or a Unix time, in seconds."""
+_MAX_SECONDS = _MAX_YEARS * 365 * 86400
 
 CONNECTION: contextvars.ContextVar[Connection] = contextvars.ContextVar("connection")
 
 
 def _parse(data: bytes, decode: Callable[[bytes], Any]) -> Any:
+    """Decode a request. Raises InvalidInput if it is malformed, or a floating-point field is out of range."""
     try:
         request = decode(data)
     except DecodeError as error:
         raise InvalidInput("the request is not a valid protobuf message") from error
     for field, value in request.ListFields():
-        if isinstance(value, float) and not abs(value) <= _MAX_YEARS * 365 * 86400:  # also true for NaN
+        if isinstance(value, float) and (math.isnan(value) or abs(value) > _MAX_SECONDS):
             raise InvalidInput(f"{field.name} is {value} seconds, expected at most {_MAX_YEARS} years")
     return request
+
+
+def _caller_of(connection: Connection, context: Any) -> Caller | None:
+    """Return the caller that the call's client certificate names, or None if there is no certificate."""
+    certificates = context.auth_context().get("x509_pem_cert")
+    if not certificates:
+        return None
+    return identify(certificates[0].decode(), connection.address)
 
 
 class _Requests:
@@ -63,29 +72,38 @@ class _Requests:
         self._context = context
         self._decode = decode
         self._timeout_s = timeout_s
-        self._kept: int | None = None
+        self._first_message_bytes: int | None = None  # None until it has arrived
 
     def __aiter__(self) -> _Requests:
         return self
 
     async def __anext__(self) -> Any:
-        connection = self._connection
+        # Only the first message has a deadline.
+        timeout_s = self._timeout_s if self._first_message_bytes is None else None
         try:
-            async with asyncio.timeout(self._timeout_s if self._kept is None else None):
+            async with asyncio.timeout(timeout_s):
                 data = await self._context.read()
         except TimeoutError as error:
             raise Unavailable(f"the request did not arrive within {self._timeout_s:.0f} s", "try again") from error
-        if not isinstance(data, bytes):
+        if not isinstance(data, bytes):  # gRPC's marker for the end of the stream
             raise StopAsyncIteration
-        connection.account.budget.charge(MESSAGE_COST)
-        if self._kept is None:
-            self._kept = len(data)
-            connection.answering += 1
-        elif connection.authenticated:
-            # With one call, nothing else is in memory, so the bytes of pings and frame headers are written off too.
-            left = max(0, connection.buffered - len(data) - _FRAMING)
-            connection.buffered = self._kept if connection.calls == 1 else left
+        self._count_message(len(data))
         return _parse(data, self._decode)
+
+    def _count_message(self, size: int) -> None:
+        """Charge a message to the connection. Unless it is the first, its bytes no longer count as buffered."""
+        connection = self._connection
+        connection.account.budget.charge(MESSAGE_COST)
+        if self._first_message_bytes is None:
+            self._first_message_bytes = size
+            connection.answering += 1
+        elif not connection.authenticated:
+            return  # everything that it sends counts against its quota
+        elif connection.calls == 1:
+            # With one call, nothing else is in memory, so the bytes of pings and frame headers are written off too.
+            connection.buffered = self._first_message_bytes
+        else:
+            connection.buffered = max(0, connection.buffered - size - _FRAMING)
 
     async def only(self) -> Any:
         """Return the request of a call that takes one."""
@@ -94,13 +112,19 @@ class _Requests:
         raise InvalidInput("the call has no request")
 
     def finish(self) -> None:
+        """Stop counting the first message. Call this after the call was subtracted from the connection's calls."""
         connection = self._connection
-        connection.answering -= self._kept is not None
-        if connection.authenticated:
-            connection.buffered = max(0, connection.buffered - (self._kept or 0)) if connection.calls else 0
+        if self._first_message_bytes is not None:
+            connection.answering -= 1
+        if not connection.authenticated:
+            return
+        if connection.calls == 0:
+            connection.buffered = 0
+        elif self._first_message_bytes is not None:
+            connection.buffered = max(0, connection.buffered - self._first_message_bytes)
 
 
-class _Viewer:
+class _ViewerBudget:
     """The coordinator's time that one viewer has used. Its calls wait for the budget; none is refused."""
 
     def __init__(self, share: float) -> None:
@@ -109,6 +133,7 @@ class _Viewer:
         self._checking = asyncio.Lock()
 
     async def run(self, method: str, request: Any, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        """Run a call once the budget allows, and charge its CPU time. Health checks run one at a time."""
         await self.calls.spend(CHECK_S if method == _ETCD_STATUS else CALL_S)
         if not getattr(request, "check_health", False):
             return await self.calls.timed(work())
@@ -133,70 +158,87 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
         self._records = records
         self._listener = listener
         self._turned_away = turned_away
-        self._viewers: defaultdict[str, _Viewer] = defaultdict(lambda: _Viewer(listener().limits.viewer_share))
+        self._viewers: defaultdict[str, _ViewerBudget] = defaultdict(
+            lambda: _ViewerBudget(listener().limits.viewer_share)
+        )
 
-    def _connection(self, context: Any, method: str = "") -> Connection:
-        """Return the call's connection, and charge the call to it. Raises Unavailable if it is over its quota."""
+    def _admit_call(self, context: Any, *, is_agent_stream: bool = False) -> Connection:
+        """Charge a new call to its connection, and return that. Raises Unavailable if the client is over its quota."""
         listener = self._listener()
-        connection = listener.connections.get(urllib.parse.unquote(context.peer().partition(":")[2]))
-        if connection is not None and method == _CONNECT:
-            self._check_stream(listener, connection, context)
-        if connection is not None and not connection.authenticated:
-            self._recognise(listener, connection, context)
+        connection = listener.connections.get(connection_name(context.peer()))
+        if connection is not None:
+            if is_agent_stream:
+                self._report_if_locked_out(listener, connection, context)
+            if not connection.authenticated:
+                self._authenticate(listener, connection, context)
         if connection is None or connection.closed:
             raise Unavailable("the connection is closed", "try again")
         account = connection.account
-        if account.name.startswith("operator/"):
-            account.set_quota(self._operator_quota(account.name.partition("/")[2]))
+        if account.name.startswith("operator/"):  # its role may have changed
+            account.set_quota(self._operator_quota(account.name.removeprefix("operator/")))
         account.budget.charge(CALL_COST)
         if account.calls >= account.quota.calls:
             raise Unavailable(f"{account.name} has more than {account.quota.calls} unfinished calls", "try again")
         return connection
 
-    def _check_stream(self, listener: FairListener, connection: Connection, context: Any) -> None:
-        for pem in context.auth_context().get("x509_pem_cert", ()):
-            caller = identify(pem.decode(), connection.address)
-            quota = listener.limits.host
-            others = [each for each in listener.connections_of(f"host/{caller.name}") if each is not connection]
-            valid = [each for each in others if self._is_valid(dataclasses.replace(caller, key=each.key))]
-            full = len(valid) >= quota.connections or sum(each.calls for each in valid) >= quota.calls
-            if caller.organization == identity.AGENTS and (full or not self._is_valid(caller)):
-                self._turned_away(caller)
+    def _report_if_locked_out(self, listener: FairListener, connection: Connection, context: Any) -> None:
+        """Call `turned_away` if an agent's key is invalid, or its host's other connections use up the quota."""
+        caller = _caller_of(connection, context)
+        if caller is None or not caller.is_host:
+            return
+        other_connections = [
+            candidate
+            for candidate in listener.connections_of(f"host/{caller.name}")
+            if candidate is not connection and self._connection_has_valid_key(candidate, caller)
+        ]
+        other_calls = sum(other_connection.calls for other_connection in other_connections)
+        quota = listener.limits.host
+        is_quota_used_up = len(other_connections) >= quota.connections or other_calls >= quota.calls
+        if is_quota_used_up or not self._has_valid_key(caller):
+            self._turned_away(caller)
 
-    def _recognise(self, listener: FairListener, connection: Connection, context: Any) -> None:
-        for pem in context.auth_context().get("x509_pem_cert", ()):
-            caller = identify(pem.decode(), connection.address)
-            if not self._is_valid(caller):
-                return  # the holder of a revoked key stays unauthenticated
-            is_operator = caller.organization == identity.OPERATORS
-            account = f"{'operator' if is_operator else 'host'}/{caller.name}"
-            for other in listener.connections_of(account):
-                if other.key != caller.key and not self._is_valid(dataclasses.replace(caller, key=other.key)):
-                    other.close()  # a revoked key must not use up the quota of its replacement
-            quota = self._operator_quota(caller.name) if is_operator else listener.limits.host
-            listener.recognise(connection, account, caller.key, quota)
+    def _authenticate(self, listener: FairListener, connection: Connection, context: Any) -> None:
+        """Move the connection to the account of its host or operator. With a revoked key, it stays unauthenticated."""
+        caller = _caller_of(connection, context)
+        if caller is None or not self._has_valid_key(caller):
+            return
+        if caller.is_operator:
+            account_name = f"operator/{caller.name}"
+            quota = self._operator_quota(caller.name)
+        else:
+            account_name = f"host/{caller.name}"
+            quota = listener.limits.host
+        for existing in listener.connections_of(account_name):
+            if existing.key != caller.key and not self._connection_has_valid_key(existing, caller):
+                existing.close()  # a revoked key must not use up the quota of its replacement
+        listener.recognise(connection, account_name, caller.key, quota)
 
     def _operator_quota(self, name: str) -> Quota:
         operator = self._records.operator(name)
         limits = self._listener().limits
         return limits.operator if operator and operator.role != "viewer" else limits.viewer
 
-    def _viewer(self) -> _Viewer | None:
+    def _viewer_budget(self) -> _ViewerBudget | None:
+        """Return the time budget of the current call's client, or None if it is not a viewer."""
         account = CONNECTION.get().account
         return self._viewers[account.name] if account.quota is self._listener().limits.viewer else None
 
-    def _is_valid(self, caller: Caller) -> bool:
+    def _has_valid_key(self, caller: Caller) -> bool:
         try:
             check_key(caller, self._records)
         except Refused:
             return False
         return True
 
+    def _connection_has_valid_key(self, connection: Connection, owner: Caller) -> bool:
+        """Return whether the key with which a connection authenticated is still one of the keys of `owner`."""
+        return connection.key is not None and self._has_valid_key(dataclasses.replace(owner, key=connection.key))
+
     @contextlib.asynccontextmanager
-    async def _call(self, method: str, handler: Any, context: Any) -> AsyncIterator[Any]:
+    async def _metered_call(self, method: str, handler: Any, context: Any) -> AsyncIterator[Any]:
         """Count a running call, and yield the first argument of its handler."""
         try:
-            connection = self._connection(context, method)
+            connection = self._admit_call(context, is_agent_stream=method == _CONNECT)
             CONNECTION.set(connection)
             account = connection.account
             requests = _Requests(connection, context, handler.request_deserializer, self._listener().limits.request_s)
@@ -204,7 +246,8 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
             connection.calls += 1
             try:
                 request = requests if handler.request_streaming else await requests.only()
-                async with account.downloads if method == _DOWNLOAD else contextlib.nullcontext():
+                download_slot = account.downloads if method == _DOWNLOAD else contextlib.nullcontext()
+                async with download_slot:
                     yield request
             finally:
                 account.calls -= 1
@@ -214,10 +257,37 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
             await context.abort(*status_of(error))
 
     async def _unknown(self, _: Any, context: Any) -> NoReturn:
+        """Refuse a method that the server does not have. The call is charged like any other."""
         with contextlib.suppress(Unavailable):
-            self._connection(context)
+            self._admit_call(context)
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         raise AssertionError("abort returned")
+
+    async def _serve_unary(self, method: str, handler: Any, context: Any) -> Any:
+        async with self._metered_call(method, handler, context) as request:
+            respond = functools.partial(handler.unary_unary or handler.stream_unary, request, context)
+            viewer = self._viewer_budget()
+            if viewer is None:
+                return await respond()
+            return await viewer.run(method, request, respond)
+
+    async def _serve_stream(self, method: str, handler: Any, context: Any) -> None:
+        """Write the handler's responses. Unlike yielding them, that ends the call's count once its client has gone."""
+        async with self._metered_call(method, handler, context) as request:
+            viewer = self._viewer_budget()
+            respond = handler.unary_stream or handler.stream_stream
+
+            async def write_responses() -> None:
+                async with contextlib.aclosing(respond(request, context)) as responses:
+                    async for response in responses:
+                        await context.write(response)
+                        if viewer is not None:
+                            await viewer.calls.spend(0)  # waits while the budget is in debt
+
+            if viewer is None:
+                await write_responses()
+            else:
+                await viewer.run(method, request, write_responses)
 
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any
@@ -229,25 +299,10 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
         method = handler_call_details.method
 
         async def unary(_: Any, context: Any) -> Any:
-            async with self._call(method, handler, context) as request:
-                work = functools.partial(handler.unary_unary or handler.stream_unary, request, context)
-                return await (viewer.run(method, request, work) if (viewer := self._viewer()) else work())
-
-        async def write(request: Any, context: Any, viewer: _Viewer | None) -> None:
-            async with contextlib.aclosing(
-                (handler.unary_stream or handler.stream_stream)(request, context)
-            ) as answers:
-                async for answer in answers:
-                    await context.write(answer)
-                    if viewer:
-                        await viewer.calls.spend(0)
+            return await self._serve_unary(method, handler, context)
 
         async def stream(_: Any, context: Any) -> None:
-            # Writing here, instead of yielding, ends the call's count as soon as its client has gone.
-            async with self._call(method, handler, context) as request:
-                viewer = self._viewer()
-                work = functools.partial(write, request, context, viewer)
-                await (viewer.run(method, request, work) if viewer else work())
+            await self._serve_stream(method, handler, context)
 
         if handler.response_streaming:
             return grpc.stream_stream_rpc_method_handler(stream, response_serializer=handler.response_serializer)

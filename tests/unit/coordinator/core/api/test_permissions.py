@@ -123,7 +123,7 @@ def test_a_label_that_leads_to_a_bgp_password_needs_an_admin(records: Records, l
 def test_table_names_only_existing_kinds_and_arguments() -> None:
     for name, allowed in OPERATOR_TYPES.items():
         arguments = (OPERATION_TYPES.get(name) or PLANNERS[name]).arguments
-        assert {*allowed.split()} <= {each.encode_name for each in msgspec.structs.fields(arguments)}
+        assert set(allowed) <= {each.encode_name for each in msgspec.structs.fields(arguments)}
 
 
 def test_resuming_needs_the_role_for_the_whole_queue(coordinator: Coordinator, records: Records) -> None:
