@@ -20,6 +20,8 @@ class HostBudgets:
         calls: RPCs, in units.
         logs: Log lines that an operator requested, in units.
         downloads: Artifacts, in bytes.
+
+    The arguments of each TokenBucket are the amount per second and the burst.
     """
 
     reports: TokenBucket = field(default_factory=lambda: TokenBucket(10, 600))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from kubefort.model.hosts.connectivity import Step
@@ -27,7 +27,7 @@ class FailedStep:
 
 @dataclass(frozen=True)
 class NodeCheckResult:
-    """One check of one node. `at` is when it began, in monotonic seconds. Other steps were left out."""
+    """One check of one node. `at` is when it began, in monotonic seconds. A step in neither tuple was left out."""
 
     worked: tuple[Step, ...]
     faults: tuple[FailedStep, ...]
@@ -41,7 +41,7 @@ class NodeCheckResult:
 
     def broken(self, needed: Collection[Step]) -> FailedStep | None:
         """Return the first open fault in one of these steps."""
-        return next((each for each in self.open if each.step in needed), None)
+        return next((fault for fault in self.open if fault.step in needed), None)
 
 
 @dataclass
@@ -51,8 +51,9 @@ class ConnectivityResults:
     Attributes:
         not_started: The nodes that did not start their last pod in time. They are the last choice as peers.
         runs: The names of the checks in progress. All other objects in the namespace are leftovers.
-        has_leftovers: Whether there may be any.
+        has_leftovers: Whether there may be any such leftovers.
         requests: The checks that `kfctl doctor` may start: six a minute.
+        at_once: Bounds the checks that run concurrently.
     """
 
     by_node: dict[str, NodeCheckResult] = field(default_factory=dict)
@@ -64,16 +65,21 @@ class ConnectivityResults:
 
     def put(self, node: str, result: NodeCheckResult) -> None:
         """Keep a result unless a later one is known. A check that was too slow does not clear a failure."""
-        before = self.by_node.get(node)
-        if before is not None and before.at > result.at:
+        previous = self.by_node.get(node)
+        if previous is not None and previous.at > result.at:
             return
-        is_slow = any(fault.kind == "slow" for fault in result.faults)
-        if before is not None and before.boot_id == result.boot_id and is_slow:
-            decided = {*result.worked, *(fault.step for fault in result.faults if fault.kind != "slow")}
-            if kept := tuple(fault for fault in before.faults if fault.kind == "failed" and fault.step not in decided):
-                result = NodeCheckResult(result.worked, (*kept, *result.faults), result.at, result.boot_id)
+        was_slow = any(fault.kind == "slow" for fault in result.faults)
+        if was_slow and previous is not None and previous.boot_id == result.boot_id:
+            result = _with_uncleared_failures(result, previous)
         self.by_node[node] = result
 
     def passes(self, node: str, needed: Collection[Step]) -> bool:
         """Return whether the node was checked, and has no open fault in these steps."""
         return node in self.by_node and self.by_node[node].broken(needed) is None
+
+
+def _with_uncleared_failures(result: NodeCheckResult, previous: NodeCheckResult) -> NodeCheckResult:
+    """Return `result` with the previous failures of the steps that it has neither passed nor failed."""
+    decided_steps = set(result.worked) | {fault.step for fault in result.faults if fault.kind != "slow"}
+    uncleared = [fault for fault in previous.faults if fault.kind == "failed" and fault.step not in decided_steps]
+    return replace(result, faults=(*uncleared, *result.faults))

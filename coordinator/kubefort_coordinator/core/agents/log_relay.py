@@ -22,7 +22,12 @@ RESPONSE_TIMEOUT_S = 30.0
 
 @dataclass(eq=False)
 class LogRequest:
-    """One request for logs. `source` resolves to the agent's stream once the agent responds."""
+    """One request for logs.
+
+    Attributes:
+        source: Resolves to the agent's stream once the agent responds.
+        over: Set when the reader is done, which ends the agent's call.
+    """
 
     host: str
     query: LogQuery
@@ -42,49 +47,49 @@ class LogRelay:
 
     def __init__(self, notifier: Callable[[str], Notifier]) -> None:
         self._notifier = notifier
-        self._relays: dict[str, LogRequest] = {}
+        self._requests: dict[str, LogRequest] = {}
 
     def pending(self, host: str) -> list[LogRequest]:
         """Return the requests that a host has not yet responded to."""
-        return [each for each in self._relays.values() if each.host == host and not each.source.done()]
+        return [request for request in self._requests.values() if request.host == host and not request.source.done()]
 
     async def read(self, host: str, query: LogQuery) -> AsyncGenerator[bytes, None]:
         """Yield chunks of encoded log lines. Raises the agent's error, or Unavailable if the agent disconnects."""
-        relay = LogRequest(host, query)
-        self._relays[relay.id] = relay
+        request = LogRequest(host, query)
+        self._requests[request.id] = request
         self._notifier(host).notify()
         try:
-            async for message in await _wait_for_stream(relay):
+            async for message in await _wait_for_stream(request):
                 if message.lines:
                     yield message.lines
                 if message.error:
-                    said = one_line("; ".join(filter(None, (message.error, message.hint))))
+                    reason = f"{message.error}; {message.hint}" if message.hint else message.error
                     raise KubefortError(
-                        f'the agent on {host} cannot read the log: "{said}"',
+                        f'the agent on {host} cannot read the log: "{one_line(reason)}"',
                         f"run `journalctl -u kubefort-agent` on {host}",
                     )
                 if message.done:
                     return
             raise Unavailable(f"the agent on {host} disconnected while sending logs", "try again")
         finally:
-            relay.over.set()
-            del self._relays[relay.id]
+            request.over.set()
+            del self._requests[request.id]
 
     async def take(self, host: str, messages: AsyncIterator[SendLogRequest]) -> None:
         """Pass an agent's stream to the reader that requested it. Return when the reader is done."""
-        first = await anext(messages, None)
-        relay = self._relays.get(first.id) if first is not None else None
-        if relay is None or relay.host != host or relay.source.done():
+        first_message = await anext(messages, None)
+        request = self._requests.get(first_message.id) if first_message is not None else None
+        if request is None or request.host != host or request.source.done():
             raise InvalidInput("this log request is unknown or no longer pending")
-        relay.source.set_result(messages)
-        await relay.over.wait()
+        request.source.set_result(messages)
+        await request.over.wait()
 
 
-async def _wait_for_stream(relay: LogRequest) -> AsyncIterator[SendLogRequest]:
+async def _wait_for_stream(request: LogRequest) -> AsyncIterator[SendLogRequest]:
     try:
-        return await within(RESPONSE_TIMEOUT_S, relay.source)
+        return await within(RESPONSE_TIMEOUT_S, request.source)
     except TimeoutError as error:
         raise Unavailable(
-            f"the agent on {relay.host} did not respond within {RESPONSE_TIMEOUT_S:.0f} s",
-            f"run `systemctl status kubefort-agent` on {relay.host}",
+            f"the agent on {request.host} did not respond within {RESPONSE_TIMEOUT_S:.0f} s",
+            f"run `systemctl status kubefort-agent` on {request.host}",
         ) from error

@@ -40,15 +40,17 @@ def pace_for(workers: int) -> AgentPace:
     if workers <= SMALL_FLEET:
         return AgentPace()
     return AgentPace(
-        min(workers / PINGS_PER_S, MAX_PING_S),
-        min(workers / REPORTS_PER_S, MAX_REPORT_S),
-        min(workers / CONNECTS_PER_S, MAX_SPREAD_S),
+        ping_s=min(workers / PINGS_PER_S, MAX_PING_S),
+        report_s=min(workers / REPORTS_PER_S, MAX_REPORT_S),
+        spread_s=min(workers / CONNECTS_PER_S, MAX_SPREAD_S),
     )
 
 
 def silence_limit(ping_s: float) -> float:
     """Return the seconds without a byte after which an agent that says it pings at this interval counts as gone."""
-    return (min(ping_s, MAX_PING_S) if ping_s > DEFAULT_PING_S else DEFAULT_PING_S) + PING_TIMEOUT_S  # also for NaN
+    if ping_s > DEFAULT_PING_S:  # false for NaN, which a host could send
+        return min(ping_s, MAX_PING_S) + PING_TIMEOUT_S
+    return DEFAULT_PING_S + PING_TIMEOUT_S
 
 
 class Pacing:
@@ -58,7 +60,7 @@ class Pacing:
         self._records = records
         self._address_of: dict[str, str] = {}
         self._addresses: set[str] = set()
-        self._stale: set[str] | None = None
+        self._stale: set[str] | None = None  # the hosts to read again; None until all were read once
         records.watchers.append(self._changed)
 
     def workers(self) -> AgentPace:
@@ -80,10 +82,13 @@ class Pacing:
             self._stale.add(name)
 
     def _refresh(self) -> None:
+        """Read the host records that have changed since the last call."""
         names = {host.name for host in self._records.hosts()} if self._stale is None else self._stale
         self._stale = set()
         for name in names:
-            self._addresses.discard(self._address_of.pop(name, ""))
-            if (host := self._records.host(name)) is not None and host.role != CONTROL_PLANE:
+            if name in self._address_of:
+                self._addresses.discard(self._address_of.pop(name))
+            host = self._records.host(name)
+            if host is not None and host.role != CONTROL_PLANE:
                 self._address_of[name] = host.address
                 self._addresses.add(host.address)

@@ -6,6 +6,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from kubefort.errors import InvalidInput
@@ -28,6 +29,15 @@ Question = TypeVar("Question")
 Answer = TypeVar("Answer")
 
 
+@dataclass(frozen=True)
+class _OpenQuestion(Generic[Question, Answer]):
+    """A question, and the future on which its caller waits."""
+
+    id: str
+    question: Question
+    answer: asyncio.Future[Answer]
+
+
 class RemoteChecks(Generic[Question, Answer]):
     """Matches check requests with agents' responses. `notifier` wakes a host's stream for a new request.
 
@@ -42,13 +52,17 @@ class RemoteChecks(Generic[Question, Answer]):
         self._notifier = notifier
         self.silent: dict[str, float] = {}
         self.unanswered: dict[str, float] = {}
-        self._overdue: dict[str, tuple[str, Question]] = {}
-        self._open: dict[str, dict[str, tuple[Question, asyncio.Future[Answer]]]] = {}
+        # Host → ID → a question whose caller is waiting.
+        self._open: dict[str, dict[str, _OpenQuestion[Question, Answer]]] = {}
+        # Host → its first question that timed out and stays open; see `ask`.
+        self._overdue: dict[str, _OpenQuestion[Question, Answer]] = {}
 
     def pending(self, host: str) -> dict[str, Question]:
-        """Return the open questions for a host by their id."""
-        overdue = dict([self._overdue[host]]) if host in self._overdue else {}
-        return overdue | {id: question for id, (question, _) in self._open.get(host, {}).items()}
+        """Return the open questions for a host by their ID."""
+        entries = list(self._open.get(host, {}).values())
+        if host in self._overdue:
+            entries.insert(0, self._overdue[host])
+        return {entry.id: entry.question for entry in entries}
 
     async def ask(self, host: str, question: Question, timeout: float, if_silent: float | None = None) -> Answer:
         """Return the host's answer. Raises TimeoutError after `timeout` seconds.
@@ -56,20 +70,22 @@ class RemoteChecks(Generic[Question, Answer]):
         With `if_silent`, a question that times out stays open, and until the host answers any question, later ones
         wait only that many seconds. A silent host thus delays one caller, and not all.
         """
-        id = secrets.token_hex(8)
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self._open.setdefault(host, {})[id] = question, answer
+        entry = _OpenQuestion(secrets.token_hex(8), question, answer)
+        self._open.setdefault(host, {})[entry.id] = entry
         self.silent.setdefault(host, time.monotonic())
         self.unanswered.setdefault(host, time.monotonic())
         self._notifier(host).notify()
+        if if_silent is not None and host in self._overdue:
+            timeout = if_silent
         try:
-            return await within(timeout if if_silent is None or host not in self._overdue else if_silent, answer)
+            return await within(timeout, answer)
         except TimeoutError:
             if if_silent is not None:
-                self._overdue.setdefault(host, (id, question))
+                self._overdue.setdefault(host, entry)
             raise
         finally:
-            del self._open[host][id]
+            del self._open[host][entry.id]
             if not self._open[host]:
                 del self._open[host]
 
@@ -78,19 +94,20 @@ class RemoteChecks(Generic[Question, Answer]):
         if id in self.pending(host):
             self.silent.pop(host, None)
 
-    def answer(self, host: str, id: str, found: Answer) -> None:
+    def answer(self, host: str, id: str, answer: Answer) -> None:
         """Deliver a host's answer. Raises InvalidInput if the host was not asked, or answers too late."""
         if id in self.pending(host):
             self.silent.pop(host, None)
             self.unanswered.pop(host, None)
-        _, answer = self._open.get(host, {}).get(id, (None, None))
-        if host in self._overdue and self._overdue[host][0] == id:
+        overdue = self._overdue.get(host)
+        if overdue is not None and overdue.id == id:  # its caller no longer waits
             del self._overdue[host]
             return
-        if answer is None or answer.done():
+        entry = self._open.get(host, {}).get(id)
+        if entry is None or entry.answer.done():
             raise InvalidInput("this check request is unknown or no longer pending")
         self._overdue.pop(host, None)
-        answer.set_result(found)
+        entry.answer.set_result(answer)
 
 
 class Questions:
@@ -114,4 +131,5 @@ class Questions:
 
         The question stays open after a timeout or a cancellation, so that a late answer still ends the host's silence.
         """
-        return await asyncio.shield(background.start(self.health.ask(host, None, BUSY_GRACE_S, BUSY_GRACE_S)))
+        asking = background.start(self.health.ask(host, None, timeout=BUSY_GRACE_S, if_silent=BUSY_GRACE_S))
+        return await asyncio.shield(asking)

@@ -21,6 +21,9 @@ PLANNED_RECONNECT_S = 10.0
 """How long a health check waits for agents that the coordinator has made reconnect."""
 NOTIFY_S_PER_HOST = 0.25 / 5000
 """In a large fleet, changes are announced together after this delay, because each waiter looks at every host."""
+_JUST_DISCONNECTED_S = 1e-6
+"""The least time that `disconnected_for` reports for a disconnected host, because 0 means connected."""
+_MAX_LISTED_REASONS = 3
 
 
 @dataclass(slots=True)
@@ -60,10 +63,11 @@ class AgentSession:
     asked: int = 0
     reports: int = 0
     drift_repairs: int = 0
-    kernel_overdue_s: Callable[[], float] = float
+    kernel_overdue_s: Callable[[], float] = lambda: 0.0
     _seen_at: float = 0.0
 
     def saw(self, now: float) -> None:
+        """Note that the agent has connected or reported at the Unix time `now`."""
         self.last_seen = now
         self._seen_at = time.monotonic()
 
@@ -72,16 +76,33 @@ class AgentSession:
 
         The host's time advances too, so that its difference from `last_seen` remains the clock skew.
         """
-        if self.status is not None and (passed := time.monotonic() - self._seen_at) >= DEFAULT_PING_S:
-            facts = self.status.facts
-            facts = msgspec.structs.replace(facts, time=facts.time and facts.time + passed)
-            self.status = msgspec.structs.replace(self.status, facts=facts)
-            self.saw(now)
+        if self.status is None:
+            return
+        elapsed_s = time.monotonic() - self._seen_at
+        if elapsed_s < DEFAULT_PING_S:
+            return
+        facts = self.status.facts
+        if facts.time:
+            facts = msgspec.structs.replace(facts, time=facts.time + elapsed_s)
+        self.status = msgspec.structs.replace(self.status, facts=facts)
+        self.saw(now)
 
 
 def _stable_fields(status: NodeStatus) -> NodeStatus:
     """Return the status without the fields that change in every report."""
     return msgspec.structs.replace(status, facts=msgspec.structs.replace(status.facts, time=0.0), vip={}, busy=False)
+
+
+def _describe_unconverged(name: str, status: NodeStatus) -> str:
+    """List the first reasons why a host has not converged: its failing conditions, and then its pending resources."""
+    failing = [f"{condition.name}: {condition.message}" for condition in status.conditions if not condition.ok]
+    failing = failing[:_MAX_LISTED_REASONS]
+    pending = status.pending[: _MAX_LISTED_REASONS - len(failing)]
+    messages = failing + [entry.message for entry in pending]
+    text = "; ".join(messages) or "to converge"
+    # A diff can contain a secret. Marked as a quotation, it is shown only to an admin.
+    has_diff = any(entry.reason not in (reasons.APPLYING, reasons.COMPARING) for entry in pending)
+    return quoted(name, text) if has_diff else f"{name}: {text}"
 
 
 class AgentSessions:
@@ -97,30 +118,37 @@ class AgentSessions:
         self._pace = pace
         self._clock = clock
         self._started = time.monotonic()
-        self._hosts: dict[str, AgentSession] = {}
+        self._sessions: dict[str, AgentSession] = {}
         self.reconnect_began = -math.inf
-        self.troubled: set[str] = set()  # disconnected, or reported an unhealthy component, since the last good status
+        # The hosts that have disconnected, or reported an unhealthy component, since their last healthy status.
+        self.troubled: set[str] = set()
 
     def session(self, host: str) -> AgentSession:
-        return self._hosts.get(host) or self._hosts.setdefault(host, AgentSession(self._started))
+        """Return a host's session. A host that has never connected counts as disconnected since this process began."""
+        if host not in self._sessions:
+            self._sessions[host] = AgentSession(disconnected_at=self._started)
+        return self._sessions[host]
 
     def _notify(self, host: str) -> None:
-        if self._pace(host).spread_s:
-            self._changed.notify_within(NOTIFY_S_PER_HOST * len(self._hosts))
+        is_worker_of_large_fleet = self._pace(host).spread_s > 0
+        if is_worker_of_large_fleet:
+            self._changed.notify_within(NOTIFY_S_PER_HOST * len(self._sessions))
         else:
             self._changed.notify()
 
     @property
     def connected_count(self) -> int:
         """The number of connected hosts."""
-        return sum(session.connections > 0 for session in self._hosts.values())
+        return sum(session.connections > 0 for session in self._sessions.values())
 
     def disconnected_for(self, host: str) -> float:
         """Return the seconds since a host disconnected, at most since this coordinator started. 0 if connected.
 
         The time for which a worker of a large fleet may wait before it reconnects does not count.
         """
-        return 0.0 if self.session(host).connections else max(self._overdue_s(host), 1e-6)
+        if self.session(host).connections:
+            return 0.0
+        return max(self._overdue_s(host), _JUST_DISCONNECTED_S)
 
     def expect_reconnect(self) -> None:
         """Note that all agents now reconnect, as they do when the number of coordinators changes."""
@@ -134,7 +162,10 @@ class AgentSessions:
 
     def is_overdue(self, host: str) -> bool:
         """Return whether a host is disconnected, and is not just a large fleet's worker that waits to reconnect."""
-        return not self.session(host).connections and (not self._pace(host).spread_s or self._overdue_s(host) > 0)
+        if self.session(host).connections:
+            return False
+        waits_before_reconnecting = self._pace(host).spread_s > 0
+        return not waits_before_reconnecting or self._overdue_s(host) > 0
 
     def answers(self, host: str) -> bool:
         """Return whether a host is connected, and its kernel has acknowledged the last TCP keepalive."""
@@ -142,10 +173,13 @@ class AgentSessions:
         return session.connections > 0 and session.kernel_overdue_s() < SILENT_S
 
     def _overdue_s(self, host: str) -> float:
+        """Return the seconds since a disconnected host should have reconnected; negative while it still has time."""
         session = self.session(host)
         pace = self._pace(host)
-        excused = pace.spread_s + (0.0 if session.last_seen else pace.ping_s)  # it may still wait for a dead leader
-        return time.monotonic() - session.disconnected_at - excused
+        allowed_s = pace.spread_s
+        if not session.last_seen:  # it may still be waiting for a leader that has died, until its next ping
+            allowed_s += pace.ping_s
+        return time.monotonic() - session.disconnected_at - allowed_s
 
     def connected(self, host: str) -> AgentSession:
         """Count a connection. Pass the returned session to `disconnected`."""
@@ -157,9 +191,10 @@ class AgentSessions:
         self._notify(host)
         return session
 
-    def disconnected(self, host: str, counted: AgentSession | None = None) -> None:
-        """Count a disconnect on `counted`, so that it does not affect the new session of a host that has rejoined."""
-        session = counted or self.session(host)
+    def disconnected(self, host: str, session: AgentSession | None = None) -> None:
+        """Count a disconnect. Pass the `session` from `connected`: a host that has rejoined since has a new one."""
+        if session is None:
+            session = self.session(host)
         session.connections -= 1
         session.disconnected_at = time.monotonic()
         self.troubled.add(host)
@@ -168,16 +203,20 @@ class AgentSessions:
     def status(self, host: str, status: NodeStatus) -> None:
         """Store a status. Notify only if it changed, because most reports repeat the previous one."""
         session = self.session(host)
-        differs = (
-            session.status is None or not session.is_current or _stable_fields(status) != _stable_fields(session.status)
-        )
-        if session.status and status.facts.time < session.status.facts.time:
+        previous = session.status
+        has_changed = previous is None or not session.is_current or _stable_fields(status) != _stable_fields(previous)
+        if previous is not None and status.facts.time < previous.facts.time:
             session.set_back_to = status.facts.time
-        session.status, session.reports, session.is_current = status, session.reports + 1, True
+        session.status = status
+        session.reports += 1
+        session.is_current = True
         session.latest_time = max(session.latest_time, status.facts.time)
         session.saw(self._clock())
-        (self.troubled.discard if status.healthy else self.troubled.add)(host)
-        if differs:
+        if status.healthy:
+            self.troubled.discard(host)
+        else:
+            self.troubled.add(host)
+        if has_changed:
             self._notify(host)
 
     def status_of(self, host: str) -> NodeStatus | None:
@@ -198,16 +237,18 @@ class AgentSessions:
     def facts_of(self, host: str) -> Facts | None:
         """Return the facts of a connected host, or None if its addresses are unknown."""
         session = self.session(host)
-        status = session.status if session.connections and session.is_current else None
-        return status.facts if status and status.facts.addresses else None
+        if not session.connections or not session.is_current or session.status is None:
+            return None
+        facts = session.status.facts
+        return facts if facts.addresses else None
 
     def forget(self, host: str) -> None:
-        self._hosts.pop(host, None)
+        self._sessions.pop(host, None)
         self.troubled.discard(host)
         self._changed.notify()
 
-    def not_converged(self, name: str, generation: int) -> str:
-        """Return "" if the host has converged to this generation, otherwise a text that completes "waiting for"."""
+    def not_converged(self, name: str, generation: int) -> str | None:
+        """Return None if the host has converged to this generation, otherwise a text that completes "waiting for"."""
         session = self.session(name)
         status = session.status
         if status is None:
@@ -215,11 +256,8 @@ class AgentSessions:
         if status.observed_generation > generation:
             return f"{name} to apply generation {generation} (it reports the newer {status.observed_generation})"
         if status.observed_generation < generation:
-            return f"{name} to apply generation {generation}" + ("" if session.connections else " (not connected)")
+            note = "" if session.connections else " (not connected)"
+            return f"{name} to apply generation {generation}{note}"
         if status.converged:
-            return ""
-        bad = [f"{condition.name}: {condition.message}" for condition in status.conditions if not condition.ok]
-        pending = status.pending[: max(0, 3 - len(bad))]
-        text = "; ".join((*bad[:3], *(each.message for each in pending))) or "to converge"
-        has_diff = any(each.reason not in (reasons.APPLYING, reasons.COMPARING) for each in pending)
-        return quoted(name, text) if has_diff else f"{name}: {text}"
+            return None
+        return _describe_unconverged(name, status)

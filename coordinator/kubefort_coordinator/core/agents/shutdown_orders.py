@@ -49,7 +49,9 @@ class ShutdownOrders:
         if self.countdown is None:
             self.state = None
             self.requested_by = requested_by
-        self.countdown = self.countdown.merged(countdown) if self.countdown else countdown
+            self.countdown = countdown
+        else:
+            self.countdown = self.countdown.merged(countdown)
         self._suspend()
         self._wake()
 
@@ -64,7 +66,7 @@ class ShutdownOrders:
             self.begin(replace(self.countdown, empty_tiers=empty_tiers))
 
     def end(self) -> None:
-        """Resume all other work, because the hosts have been off and this coordinator's has not."""
+        """Give up the shutdown and resume all other work: the hosts were off, but this coordinator's host was not."""
         self.countdown = None
         if not self.leaderless:
             self._suspended.clear()
@@ -74,7 +76,8 @@ class ShutdownOrders:
     def message(self) -> ShutDown | None:
         """Return the order for a host. After the last phase there is none: a host that connects has been powered on."""
         countdown = self.countdown
-        if countdown is None or (self.state is not None and self.state.status != "running"):
+        have_phases_ended = self.state is not None and self.state.status != "running"
+        if countdown is None or have_phases_ended:
             return None
         left_s = min(countdown.deadline - self._monotonic(), countdown.total_s)
         if left_s <= 0:
@@ -84,7 +87,10 @@ class ShutdownOrders:
         )
 
     def admit(self, *, changes: bool) -> None:
-        """Raise Refused or Unavailable if a request other than one for a shutdown cannot be served now."""
+        """Raise Refused or Unavailable if a request cannot be served now. `changes` is false if it only reads.
+
+        Do not call this for the request that shuts the cluster down.
+        """
         if self.countdown is not None and (changes or self.leaderless):
             raise Refused(
                 "the cluster is shutting down",
@@ -97,7 +103,8 @@ class ShutdownOrders:
         """Run `work`, except during a shutdown. That cancels it just as stopping the coordinator would."""
         while True:
             await self._resumed.wait()
-            if await unless(self._suspended, work()):
+            has_finished = await unless(self._suspended, work())
+            if has_finished:
                 return
 
     def _suspend(self) -> None:

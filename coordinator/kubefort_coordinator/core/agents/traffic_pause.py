@@ -26,8 +26,10 @@ LOG = log.get("holds")
 
 
 @dataclass
-class _Hold:
-    missing: set[str]
+class _Pause:
+    """One pause. `begun` is set once no host is left in `unconfirmed`, and `over` when the traffic may resume."""
+
+    unconfirmed: set[str]
     begun: asyncio.Event = field(default_factory=asyncio.Event)
     over: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -37,40 +39,41 @@ class TrafficPauses:
 
     def __init__(self, notifier: Callable[[str], Notifier]) -> None:
         self._notifier = notifier
-        self._holds: dict[str, _Hold] = {}
+        self._pauses: dict[str, _Pause] = {}
 
     def pending(self, host: str) -> list[str]:
         """Return the IDs of the pauses that a host has not yet confirmed."""
-        return [id for id, hold in self._holds.items() if host in hold.missing]
+        return [id for id, pause in self._pauses.items() if host in pause.unconfirmed]
 
     @contextlib.asynccontextmanager
     async def pause(self, hosts: Iterable[str]) -> AsyncIterator[None]:
         """Pause these hosts' requests to etcd inside the block. Proceed without any host that responds too late."""
         id = secrets.token_hex(8)
-        hold = self._holds[id] = _Hold(set(hosts))
+        pause = _Pause(unconfirmed=set(hosts))
+        self._pauses[id] = pause
         try:
-            if hold.missing:
-                await self._begin(hold)
+            if pause.unconfirmed:
+                await self._begin(pause)
             yield
         finally:
-            hold.over.set()
-            del self._holds[id]
+            pause.over.set()
+            del self._pauses[id]
 
-    async def _begin(self, hold: _Hold) -> None:
-        for host in hold.missing:
+    async def _begin(self, pause: _Pause) -> None:
+        for host in pause.unconfirmed:
             self._notifier(host).notify()
         try:
-            await within(RESPONSE_TIMEOUT_S, hold.begun.wait())
+            await within(RESPONSE_TIMEOUT_S, pause.begun.wait())
         except TimeoutError:
-            LOG.warning("hosts did not pause their traffic to etcd", hosts=sorted(hold.missing))
+            LOG.warning("hosts did not pause their traffic to etcd", hosts=sorted(pause.unconfirmed))
         await asyncio.sleep(UNDER_WAY_S)
 
     async def holding(self, host: str, id: str) -> None:
         """Confirm a host's pause and return when it may end. Raises InvalidInput if the pause is not pending."""
         if id not in self.pending(host):
             raise InvalidInput("this traffic pause is unknown or no longer pending")
-        hold = self._holds[id]
-        hold.missing.remove(host)
-        if not hold.missing:
-            hold.begun.set()
-        await hold.over.wait()
+        pause = self._pauses[id]
+        pause.unconfirmed.remove(host)
+        if not pause.unconfirmed:
+            pause.begun.set()
+        await pause.over.wait()

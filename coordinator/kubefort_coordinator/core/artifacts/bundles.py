@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import shutil
@@ -33,7 +32,7 @@ Gate = Callable[[Bundle, Callable[[], None] | None], None]
 """Raises if a bundle may not be stored, and otherwise calls the function that stores it, if one is given."""
 
 
-def _always(bundle: Bundle, store: Callable[[], None] | None) -> None:
+def _admit_any(bundle: Bundle, store: Callable[[], None] | None) -> None:
     if store is not None:
         store()
 
@@ -47,15 +46,18 @@ class Bundles:
         self._adding = threading.Lock()
 
     def recover(self) -> None:
-        """Clean up after an `add` that crashed. Call this before the first `add`."""
+        """Clean up after an `add` that crashed. Call this before the first `add`.
+
+        `add` copies a bundle to .VERSION.new, and moves the one that it replaces to .VERSION.old.
+        """
         for old in self._directory.glob(".*.old"):
-            existing = self._directory / old.name[1 : -len(".old")]
-            if not existing.exists():
-                os.replace(old, existing)
+            version = old.name.removeprefix(".").removesuffix(".old")
+            if not (self._directory / version).exists():
+                os.replace(old, self._directory / version)
         for leftover in (*self._directory.glob(".*.old"), *self._directory.glob(".*.new")):
             shutil.rmtree(leftover, ignore_errors=True)
 
-    def add(self, source: Path, keys: Sequence[str] = (), gate: Gate = _always) -> Manifest:
+    def add(self, source: Path, keys: Sequence[str] = (), gate: Gate = _admit_any) -> Manifest:
         """Copy and verify a bundle, unless the same one is already stored and intact. Blocks.
 
         `gate` is asked before the files are copied, and again afterwards. Raises InvalidInput if a file is missing or
@@ -64,18 +66,19 @@ class Bundles:
         with self._adding:  # if kfctl is interrupted and re-run, the first copy is still in progress
             bundle = read_bundle(source, keys)
             version = bundle.manifest.kubernetes_version
-            gate(bundle, None)
-            fresh = self._directory / f".{version}.new"
-            old = self._directory / f".{version}.old"
+            gate(bundle, None)  # only checks
+            staged = self._directory / f".{version}.new"
+            replaced = self._directory / f".{version}.old"
             try:
                 if self._is_stored(bundle):
-                    for artifact in bundle.manifest.artifacts if keys else ():
-                        _verify(source, artifact)
-                    gate(bundle, lambda: None)
+                    if keys:
+                        for artifact in bundle.manifest.artifacts:
+                            _verify(source, artifact)
+                    gate(bundle, lambda: None)  # there is nothing left to store
                 else:
-                    self._stage(source, bundle, fresh)
-                    gate(bundle, lambda: self._replace(version, fresh, old))
-                    shutil.rmtree(old, ignore_errors=True)
+                    self._stage(source, bundle, staged)
+                    gate(bundle, lambda: self._replace(version, staged, replaced))
+                    shutil.rmtree(replaced, ignore_errors=True)
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):
                     raise disk_full_error(
@@ -84,45 +87,52 @@ class Bundles:
                 hint = f"check the bundle with `kfctl verify {source}`"
                 raise KubefortError(f"cannot copy the bundle {source}: {error}", hint) from error
             finally:
-                shutil.rmtree(fresh, ignore_errors=True)
+                shutil.rmtree(staged, ignore_errors=True)
             return bundle.manifest
 
     def _is_stored(self, bundle: Bundle) -> bool:
-        with contextlib.suppress(InvalidInput):
-            version = bundle.manifest.kubernetes_version
+        """Return whether the same bundle is stored and intact. An unsigned bundle equals its signed copy."""
+        version = bundle.manifest.kubernetes_version
+        try:
             stored = read_bundle(self._directory / version).file
-            is_same = stored.content == bundle.file.content and bundle.file.signature in (b"", stored.signature)
-            return is_same and not self.damage(version)
-        return False
+            has_same_manifest = stored.content == bundle.file.content
+            has_new_signature = bool(bundle.file.signature) and bundle.file.signature != stored.signature
+            return has_same_manifest and not has_new_signature and self.damage(version) is None
+        except InvalidInput:
+            return False
 
-    def damage(self, version: str) -> str:
-        """Return the first file of a stored bundle that is missing or has changed, and how, or "". Blocks."""
-        for each in self.get(version).artifacts:
+    def damage(self, version: str) -> str | None:
+        """Describe the first file of a stored bundle that is missing or has changed, or return None. Blocks."""
+        for artifact in self.get(version).artifacts:
             try:
-                untrusted_files.verify(self._directory / version, each.file, each.sha256, each.size)
+                untrusted_files.verify(self._directory / version, artifact.file, artifact.sha256, artifact.size)
             except InvalidInput as error:
                 return error.message
             except OSError as error:
-                return f"{each.file}: {error.strerror}"
-        return ""
+                return f"{artifact.file}: {error.strerror}"
+        return None
 
-    def _stage(self, source: Path, bundle: Bundle, fresh: Path) -> None:
+    def _stage(self, source: Path, bundle: Bundle, staged: Path) -> None:
+        """Hard-link or copy a bundle's files into the directory `staged`, verify them, and make them durable."""
         manifest = bundle.manifest
-        shutil.rmtree(fresh, ignore_errors=True)
+        shutil.rmtree(staged, ignore_errors=True)
         require_disk_space(self._directory, manifest.size, f"the bundle for {manifest.kubernetes_version}")
+        private_directories = (paths.INCOMING, self._directory.with_name(UPLOADS))
         for artifact in manifest.artifacts:
-            files.make_directory((fresh / artifact.file).parent, 0o700)
-            is_linked = _link(source, fresh, artifact.file, (paths.INCOMING, self._directory.with_name(UPLOADS)))
-            _verify(fresh if is_linked else source, artifact, None if is_linked else fresh / artifact.file)
-        bundle.file.write(fresh)
-        for directory in {(fresh / artifact.file).parent for artifact in manifest.artifacts}:
+            files.make_directory((staged / artifact.file).parent, 0o700)
+            if _try_hard_link(source, staged, artifact.file, private_directories):
+                _verify(staged, artifact)
+            else:
+                _verify(source, artifact, copy_to=staged / artifact.file)
+        bundle.file.write(staged)
+        for directory in {(staged / artifact.file).parent for artifact in manifest.artifacts}:
             files.sync_directory(directory)
 
-    def _replace(self, version: str, fresh: Path, old: Path) -> None:
+    def _replace(self, version: str, staged: Path, replaced: Path) -> None:
         target = self._directory / version
         if target.exists():
-            os.replace(target, old)
-        os.replace(fresh, target)
+            os.replace(target, replaced)
+        os.replace(staged, target)
         files.sync_directory(self._directory)
         self._manifests.pop(version, None)
 
@@ -137,9 +147,9 @@ class Bundles:
 
     def require_signed(self, version: str, keys: Sequence[str]) -> None:
         """Raise Refused unless one of `keys`, if any, signed a stored bundle. It may be older than the keys."""
-        self.get(version)
+        self.get(version)  # raises if there is no such bundle
         if keys:
-            read_bundle(self._directory / version, keys)
+            read_bundle(self._directory / version, keys)  # checks the signature
 
     def all(self) -> list[Manifest]:
         """Return the manifests of all bundles, sorted by version."""
@@ -157,7 +167,7 @@ class Bundles:
 
     def artifacts(self, version: str) -> tuple[Artifact, ...]:
         """Return the files of a bundle that hosts may need."""
-        return tuple(line.artifact for line in self.get(version).artifacts if line.is_for_hosts)
+        return tuple(entry.artifact for entry in self.get(version).artifacts if entry.is_for_hosts)
 
     def require_binaries(self, version: str, components: Iterable[str]) -> None:
         """Raise Refused if the bundle lacks a binary for any of these components, which are to run as systemd units."""
@@ -176,7 +186,7 @@ class Bundles:
         """
         lost = self.get(version).lacks(self.get(current), addons) if self.has(current) else []
         if lost:
-            names = ", ".join(each.ref or each.name for each in lost[:5])
+            names = ", ".join(artifact.ref or artifact.name for artifact in lost[:5])
             raise Refused(
                 f"the bundle for {version} lacks {len(lost)} of the add-ons' charts and images, such as {names}",
                 f"run `kfctl bundle create {version} --base DIR`, then `kfctl bundle add`; DIR is the bundle for "
@@ -185,9 +195,11 @@ class Bundles:
 
     def executable(self, version: str, name: str) -> Path | None:
         """Return a binary of a bundle, ready to run, or None if there is no such bundle or binary."""
-        for line in self.get(version).artifacts if (self._directory / version / MANIFEST).is_file() else ():
-            if (line.kind, line.name) == ("binary", name):
-                binary = self._directory / version / line.file
+        if not self.has(version):
+            return None
+        for artifact in self.get(version).artifacts:
+            if artifact.kind == "binary" and artifact.name == name:
+                binary = self.path(version, artifact)
                 binary.chmod(0o700)
                 return binary
         return None
@@ -198,8 +210,10 @@ class Bundles:
     def restore_tool(self, version: str) -> Path:
         """Return the executable that restores etcd snapshots. Raises Refused if the bundle has none."""
         manifest = self.get(version)
-        old = tuple(map(int, manifest.etcd_version.split(".")[:2])) < (3, 6)
-        for name in TOOLS if old else TOOLS[:1]:
+        etcd_minor = tuple(map(int, manifest.etcd_version.split(".")[:2]))
+        # etcdutl is preferred. From etcd 3.6 on, etcdctl can no longer restore snapshots.
+        usable_tools = TOOLS if etcd_minor < (3, 6) else TOOLS[:1]
+        for name in usable_tools:
             if binary := self.executable(version, name):
                 return binary
         raise Refused(
@@ -209,33 +223,36 @@ class Bundles:
 
     def copies(self) -> dict[str, tuple[Artifact, ...]]:
         """Return version → the files of its bundle, named by relative path, with the manifest last."""
-        found = {}
+        files_by_version = {}
         for manifest in self.all():
             directory = self._directory / manifest.kubernetes_version
-            lines = [Artifact("file", line.file, line.sha256, line.size) for line in manifest.artifacts]
-            for file in filter(Path.is_file, (directory / SIGNATURE, directory / MANIFEST)):
-                lines.append(Artifact("file", file.name, files.sha256(file), file.stat().st_size))
-            found[directory.name] = tuple(lines)
-        return found
+            artifacts = [Artifact("file", entry.file, entry.sha256, entry.size) for entry in manifest.artifacts]
+            for file in (directory / SIGNATURE, directory / MANIFEST):
+                if file.is_file():
+                    artifacts.append(Artifact("file", file.name, files.sha256(file), file.stat().st_size))
+            files_by_version[directory.name] = tuple(artifacts)
+        return files_by_version
 
     def find(self, sha256: str) -> Path:
         """Return the file with this checksum. Raises Refused if no bundle has it."""
-        for version, lines in self.copies().items():
-            for line in lines:
-                if line.sha256 == sha256:
-                    return self._directory / version / line.name
+        for version, artifacts in self.copies().items():
+            for artifact in artifacts:
+                if artifact.sha256 == sha256:
+                    return self._directory / version / artifact.name
         raise Refused(f"no bundle has the artifact {sha256}")
 
 
-def _link(source: Path, target: Path, name: str, private: Iterable[Path]) -> bool:
-    """Hard-link a file below a `private` directory, where no other user can change it, and return success."""
+def _try_hard_link(source: Path, target: Path, name: str, private_directories: Iterable[Path]) -> bool:
+    """Hard-link the file `name` from `source` into `target` if no other user can change it. Return whether it did."""
     file = Path(os.path.realpath(source)) / name
-    if not any(Path(os.path.realpath(each)) in file.parents for each in private) or str(file) != os.path.realpath(file):
+    is_private = any(Path(os.path.realpath(directory)) in file.parents for directory in private_directories)
+    has_symlink = str(file) != os.path.realpath(file)
+    if not is_private or has_symlink:
         return False
     try:
         with untrusted_files.open_regular(file.parent, file.name) as opened:
-            found = os.fstat(opened.fileno())
-            if (found.st_uid, found.st_nlink) != (os.geteuid(), 1):
+            stat = os.fstat(opened.fileno())
+            if stat.st_uid != os.geteuid() or stat.st_nlink != 1:
                 return False
             os.fsync(opened.fileno())
         os.link(file, target / name)
@@ -244,9 +261,10 @@ def _link(source: Path, target: Path, name: str, private: Iterable[Path]) -> boo
     return True
 
 
-def _verify(directory: Path, artifact: BundleArtifact, copy: Path | None = None) -> None:
+def _verify(directory: Path, artifact: BundleArtifact, copy_to: Path | None = None) -> None:
+    """Raise InvalidInput unless a file has its checksum and size. With `copy_to`, copy it there while reading it."""
     try:
-        untrusted_files.verify(directory, artifact.file, artifact.sha256, artifact.size, copy)
+        untrusted_files.verify(directory, artifact.file, artifact.sha256, artifact.size, copy_to)
     except InvalidInput as error:
         raise InvalidInput(
             f"the bundle is damaged: {error.message}", "copy the bundle again, then check it with `kfctl verify`"

@@ -32,7 +32,17 @@ STALLED_S = 30.0
 
 @dataclass(eq=False)
 class _DownloadingHost:
-    """A host with downloads. `delayed` is set once it has had to wait for others, `active` by a request."""
+    """A host with downloads.
+
+    Attributes:
+        urgent: Whether it goes first, and keeps its slot as long as it reads.
+        downloads: The number of its open downloads.
+        delayed: Whether it has had to wait for other hosts.
+        active: Whether it has requested a chunk in its current time slice.
+        waiting: Its downloads that wait for a time slice.
+        current: Its download that is sending, overdue or stalled.
+        timer: Moves `current` to the next of those states.
+    """
 
     name: str
     urgent: bool
@@ -65,8 +75,8 @@ class DownloadQueue:
     def __init__(self, slots: int = SLOTS) -> None:
         self._slots = slots
         self._hosts: dict[str, _DownloadingHost] = {}
-        self._urgent: OrderedDict[_DownloadingHost, None] = OrderedDict()
-        self._others: OrderedDict[_DownloadingHost, None] = OrderedDict()
+        self._urgent_queue: OrderedDict[_DownloadingHost, None] = OrderedDict()
+        self._normal_queue: OrderedDict[_DownloadingHost, None] = OrderedDict()
         self._sending: set[_DownloadingHost] = set()
         self._overdue: set[_DownloadingHost] = set()
 
@@ -78,7 +88,7 @@ class DownloadQueue:
     @property
     def waiting(self) -> int:
         """The number of hosts that wait for a slot."""
-        return len(self._urgent) + len(self._others)
+        return len(self._urgent_queue) + len(self._normal_queue)
 
     def delays(self, hosts: Iterable[str]) -> bool:
         """Return whether one of these hosts has to take turns with others. That includes its own time slices."""
@@ -101,11 +111,15 @@ class DownloadQueue:
     def request(self, download: Download) -> bool:
         """Return whether the download may send a chunk now. If not, it is queued until `may_send` is set."""
         host = download.host
-        host.active |= host.current is download
+        is_current = host.current is download
+        if is_current:
+            host.active = True
         if not download.may_send.is_set() and download not in host.waiting:
             host.waiting.append(download)
-            self._advance(host, ended=host.current is download)
-            host.delayed |= host.current is None
+            # If it is the current one, its time slice is over, and this request shows that the host took the last chunk.
+            self._requeue(host, ends_current=is_current)
+            if host.current is None:
+                host.delayed = True
         return download.may_send.is_set()
 
     def release(self, download: Download) -> None:
@@ -114,34 +128,41 @@ class DownloadQueue:
         download.may_send.clear()
         if download in host.waiting:
             host.waiting.remove(download)
-        self._advance(host, ended=host.current is download)
+        self._requeue(host, ends_current=host.current is download)
 
-    def _advance(self, host: _DownloadingHost, *, ended: bool) -> None:
-        if ended:
+    def _requeue(self, host: _DownloadingHost, *, ends_current: bool) -> None:
+        """Queue the host if it needs a slot, and otherwise remove it from its queue. Then fill the free slots."""
+        if ends_current:
             if host.timer is not None:
                 host.timer.cancel()
-            host.current = host.timer = None
+            host.timer = None
+            host.current = None
             self._sending.discard(host)
             self._overdue.discard(host)
-        line = self._urgent if host.urgent else self._others
+        queue = self._urgent_queue if host.urgent else self._normal_queue
         if host.waiting and host.current is None:
-            line.setdefault(host)
+            queue.setdefault(host)
         else:
-            line.pop(host, None)
-        self._admit()
+            queue.pop(host, None)
+        self._fill_slots()
 
-    def _admit(self) -> None:
-        while self.waiting and self.sending < self._slots + min(0, OVERDUE - len(self._overdue)):
-            host, _ = (self._urgent or self._others).popitem(last=False)
+    def _fill_slots(self) -> None:
+        """Give the free slots to the hosts that wait. Each overdue host beyond OVERDUE takes up a slot."""
+        usable_slots = self._slots - max(0, len(self._overdue) - OVERDUE)
+        while self.waiting and self.sending < usable_slots:
+            queue = self._urgent_queue or self._normal_queue
+            host, _ = queue.popitem(last=False)
             host.current = host.waiting.popleft()
             host.current.may_send.set()
             self._start_turn(host, host.current)
 
     def _start_turn(self, host: _DownloadingHost, download: Download) -> None:
-        host.active, host.timer = False, asyncio.get_running_loop().call_later(TURN_S, self._end_turn, host, download)
+        host.active = False
+        host.timer = asyncio.get_running_loop().call_later(TURN_S, self._end_turn, host, download)
         self._sending.add(host)
 
     def _end_turn(self, host: _DownloadingHost, download: Download) -> None:
+        """End a time slice, which makes the host overdue. An urgent host that is reading gets another one instead."""
         if host.urgent and host.active:
             self._start_turn(host, download)
             return
@@ -149,27 +170,27 @@ class DownloadQueue:
         self._sending.remove(host)
         self._overdue.add(host)
         host.timer = asyncio.get_running_loop().call_later(STALLED_S, self._stall, host)
-        self._admit()
+        self._fill_slots()
 
     def _stall(self, host: _DownloadingHost) -> None:
         self._overdue.remove(host)
-        self._admit()
+        self._fill_slots()
 
 
-def rate_limit(records: Records) -> int:
-    """Return the per-host limit that the running operations request, in bytes per second, or 0 for no limit."""
-    limits = (each.arguments.get("bandwidth") for each in records.running())
-    return min((limit for limit in limits if isinstance(limit, int) and limit > 0), default=0)
+def rate_limit(records: Records) -> int | None:
+    """Return the lowest per-host limit that a running operation requests, in bytes per second, or None."""
+    limits = (operation.arguments.get("bandwidth") for operation in records.running())
+    return min((limit for limit in limits if isinstance(limit, int) and limit > 0), default=None)
 
 
 class RateLimiter:
     """Rate limiter shared by all concurrent downloads of one host. Idle time earns no burst."""
 
     def __init__(self) -> None:
-        self._free = 0.0
+        self._free_at = 0.0
 
     def delay(self, size: int, rate: int, now: float) -> float:
         """Return the seconds to wait before sending `size` bytes at `rate` bytes per second. `now` is monotonic."""
-        begin = max(self._free, now)
-        self._free = begin + size / rate
+        begin = max(self._free_at, now)
+        self._free_at = begin + size / rate
         return begin - now

@@ -24,36 +24,40 @@ def require_known_flags(cluster: Cluster, bundles: Bundles) -> None:
     """
     if not any(unconfirmed_names(cluster)):
         return
-    binary = partial(bundles.executable, cluster.kubernetes_version)
-    found = off_loop.result(encode(cluster), lambda: asyncio.run(name_problems(cluster, binary, strict=False)))
-    if errors := [str(each) for each in found if each.severity == "error"]:
+    find_binary = partial(bundles.executable, cluster.kubernetes_version)
+    problems = off_loop.result(encode(cluster), lambda: asyncio.run(name_problems(cluster, find_binary, strict=False)))
+    errors = [str(problem) for problem in problems if problem.severity == "error"]
+    if errors:
         raise InvalidInput("; ".join(errors), "fix cluster.yaml and check it with `kfctl config validate`")
 
 
 def try_flags(
-    cluster: Cluster, bundles: Bundles, etcd: str, stored: Callable[[str], bytes], kubelets: Iterable[HostKubelet] = ()
+    cluster: Cluster,
+    bundles: Bundles,
+    etcd_bundle: str,
+    read_file: Callable[[str], bytes],
+    kubelets: Iterable[HostKubelet] = (),
 ) -> set[str]:
-    """Return the feature gates that the cluster's version does not know. Raises Refused if it rejects anything else.
+    """Start the components with their flags, and return the feature gates that the cluster's version does not know.
 
-    `etcd` is the bundle that provides etcd. `stored` reads a file. Call this within `off_loop.run`: it runs binaries.
+    Raises Refused if a component rejects anything else. `etcd_bundle` is the version of the bundle that provides etcd.
+    Call this within `off_loop.run`: it runs binaries.
     """
     version = cluster.kubernetes_version
-    probes = flag_probe.probes(cluster, stored, kubelets)
+    probes = flag_probe.probes(cluster, read_file, kubelets)
     if not probes:
         return set()
 
-    def binary(name: str) -> Path | None:
-        return bundles.executable(etcd if name == "etcd" else version, name)
+    def find_binary(component: str) -> Path | None:
+        return bundles.executable(etcd_bundle if component == "etcd" else version, component)
 
-    verdict = off_loop.result((version, etcd, probes), partial(flag_probe.judge, probes, binary))
-    if verdict.rejected:
-        titles = {
-            name: f"{name} {bundles.get(etcd).etcd_version if name == 'etcd' else version}" for name in verdict.rejected
-        }
+    verdict = off_loop.result((version, etcd_bundle, probes), partial(flag_probe.judge, probes, find_binary))
+    failures = []
+    for component, flags in verdict.rejected.items():
+        component_version = bundles.get(etcd_bundle).etcd_version if component == "etcd" else version
+        failures.append(f"{component} {component_version} does not start with {', '.join(flags)}")
+    if failures:
         raise Refused(
-            "; ".join(
-                f"{titles[name]} does not start with {', '.join(each)}" for name, each in verdict.rejected.items()
-            ),
-            "remove or correct each in cluster.yaml; if the cluster exists, run `kfctl apply`",
+            "; ".join(failures), "remove or correct each in cluster.yaml; if the cluster exists, run `kfctl apply`"
         )
     return verdict.removed_gates

@@ -28,17 +28,16 @@ class Uploads:
     def write(self, upload: str, name: str, offset: int, data: bytes) -> Path:
         """Begin or continue a file, and return the upload's directory. Blocks. Raises InvalidInput or KubefortError."""
         directory = self._path(upload)
-        parts = PurePosixPath(name).parts
-        if not 0 < len(parts) <= MAX_DEPTH or {"/", ".."} & set(parts) or not name.isprintable():
-            raise InvalidInput(f"invalid file name {name[:200]!r}, expected a relative path")
-        file = directory.joinpath(*parts)
+        file = directory / _relative_path(name)
         try:
             require_disk_space(self._directory, len(data), f"the upload of {name}")
-            if offset and (found := file.stat().st_size if file.is_file() else 0) != offset:
-                raise InvalidInput(f"{name} continues at byte {offset}, but has {found} bytes", "re-run the command")
+            if offset:
+                size = file.stat().st_size if file.is_file() else 0
+                if size != offset:
+                    raise InvalidInput(f"{name} continues at byte {offset}, but has {size} bytes", "re-run the command")
             files.make_directory(file.parent, 0o700)
             if not offset:
-                file.unlink(missing_ok=True)  # a stored bundle may have a link to it
+                file.unlink(missing_ok=True)  # do not overwrite it: a stored bundle may have a hard link to it
             with files.open_large(file, "ab") as opened:
                 opened.write(data)
         except OSError as error:
@@ -50,12 +49,21 @@ class Uploads:
 
     def expire(self) -> None:
         """Delete the uploads that are older than KEPT_S."""
-        for each in self._directory.glob("*"):
+        for directory in self._directory.glob("*"):
             with contextlib.suppress(OSError):
-                if abs(time.time() - each.stat().st_mtime) > KEPT_S:
-                    shutil.rmtree(each)
+                if abs(time.time() - directory.stat().st_mtime) > KEPT_S:
+                    shutil.rmtree(directory)
 
     def _path(self, upload: str) -> Path:
         if not re.fullmatch(r"[0-9a-f]{16}", upload):
             raise InvalidInput(f"invalid upload ID {upload[:40]!r}, expected 16 hexadecimal digits")
         return self._directory / upload
+
+
+def _relative_path(name: str) -> PurePosixPath:
+    """Return a file name as a path. Raises InvalidInput unless it stays inside the upload's directory."""
+    path = PurePosixPath(name)
+    leaves_directory = "/" in path.parts or ".." in path.parts
+    if leaves_directory or not 0 < len(path.parts) <= MAX_DEPTH or not name.isprintable():
+        raise InvalidInput(f"invalid file name {name[:200]!r}, expected a relative path")
+    return path

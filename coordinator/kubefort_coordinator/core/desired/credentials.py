@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.kubeadm.certificates import CertificateAuthority as CAName
@@ -20,6 +21,25 @@ COMMON_NAME = "kubefort-coordinator"
 DAY_S = 86400
 
 
+class ClientPems(NamedTuple):
+    """What the coordinator needs to connect to an API server or to etcd."""
+
+    ca: bytes
+    certificate: bytes
+    key: bytes
+
+    @classmethod
+    def of(cls, ca: CertificateAuthority, certificate: str, key: str) -> ClientPems:
+        return cls(ca.certificate.encode(), certificate.encode(), key.encode())
+
+
+class _IssuedClient(NamedTuple):
+    """A client certificate that the coordinator issued to itself. `day` counts the days since 1970."""
+
+    day: int
+    pems: ClientPems
+
+
 class VersionedCredentials:
     """Read the keystore by key version. During a key rotation, the versions in use differ from host to host."""
 
@@ -27,8 +47,7 @@ class VersionedCredentials:
         self._records = records
         self._pki = pki
         self._clock = clock
-        # CA name → ((CA certificate, day of issue), (key, certificate))
-        self._issued: dict[str, tuple[tuple[str, int], tuple[str, str]]] = {}
+        self._issued: dict[CAName, _IssuedClient] = {}
 
     def secret(self, name: str, host: str) -> bytes:
         """Return the content of a cluster secret, with the key versions that `host` uses."""
@@ -38,13 +57,13 @@ class VersionedCredentials:
         versions = key_versions.versions(self._records.require_cluster(), key, self._records.require_host(host))
         return self._pki.secret(name, versions)
 
-    def ca(self, name: CAName, host: str = "") -> CertificateAuthority:
+    def ca(self, name: CAName, host: str | None = None) -> CertificateAuthority:
         """Return a cluster CA as `host` uses it or, without `host`, as a client of all hosts needs it."""
         record = self._records.require_cluster()
         versions = key_versions.versions(record, name, self._records.require_host(host) if host else None)
         return self._pki.cluster_ca(name, versions)
 
-    def temporary_admin(self, lifetime: datetime.timedelta) -> tuple[bytes, bytes, bytes]:
+    def temporary_admin(self, lifetime: datetime.timedelta) -> ClientPems:
         """Return `client_tls` with a new key, for a subprocess. With an external CA, the key is the usual one."""
         ca = self.ca("kubernetes")
         if not ca.key:
@@ -53,24 +72,24 @@ class VersionedCredentials:
         certificate = ca.sign(identity.new_csr(key, COMMON_NAME), COMMON_NAME, ("system:masters",), lifetime=lifetime)
         return ca.certificate.encode(), certificate.encode(), key.encode()
 
-    def client_tls(self, name: CAName, *organizations: str) -> tuple[bytes, bytes, bytes]:
+    def client_tls(self, name: CAName, *organizations: str) -> ClientPems:
         """Return the CA certificate, client certificate and key (all PEM) with which the coordinator connects.
 
         The client certificate is reissued every day and when the CA changes. With an external CA, this records a CSR
         and raises Unavailable until the signed certificate has been imported.
         """
         ca = self.ca(name)
-        if not ca.key:
+        if not ca.key:  # an external CA
             key = self._pki.client_key(name, self._records.require_cluster().cluster.key_algorithm)
             template = Certificate(f"coordinator-{name}", name, COMMON_NAME, organizations)
-            signed = external_ca.request_certificate(self._records, "", template, csr_for(key, template))
-            return ca.certificate.encode(), signed.encode(), key.encode()
-        current = (ca.certificate, int(self._clock() // DAY_S))
-        cached = self._issued.get(name)
-        if cached is None or cached[0] != current:
+            certificate = external_ca.request_certificate(self._records, "", template, csr_for(key, template))
+            return ClientPems.of(ca, certificate, key)
+        today = int(self._clock() // DAY_S)
+        issued = self._issued.get(name)
+        if issued is None or issued.day != today or issued.pems.ca != ca.certificate.encode():
             key = identity.new_key()
-            csr = identity.new_csr(key, COMMON_NAME)
             signer = dataclasses.replace(ca, from_epoch=True)  # the clock may be set back within the same day
-            cached = self._issued[name] = (current, (key, signer.sign(csr, COMMON_NAME, organizations)))
-        key, certificate = cached[1]
-        return ca.certificate.encode(), certificate.encode(), key.encode()
+            certificate = signer.sign(identity.new_csr(key, COMMON_NAME), COMMON_NAME, organizations)
+            issued = _IssuedClient(today, ClientPems.of(ca, certificate, key))
+            self._issued[name] = issued
+        return issued.pems

@@ -28,12 +28,14 @@ class HostQueries:
 
     def control_planes(self, stage: Stage = "control-plane") -> list[HostRecord]:
         """Return the control-plane hosts at `stage` or later. For "etcd", return only the etcd members."""
-        found = [host for host in self._records.control_plane_hosts() if reaches(host, stage)]
-        return [host for host in found if host.etcd is not None] if stage == "etcd" else found
+        hosts = [host for host in self._records.control_plane_hosts() if reaches(host, stage)]
+        return [host for host in hosts if host.etcd is not None] if stage == "etcd" else hosts
 
     def is_worker_join(self, operation: OperationRecord) -> bool:
         """Return whether an operation is the join of a worker."""
-        host = self._records.host(operation.hosts[0]) if operation.state.kind == "join" and operation.hosts else None
+        if operation.state.kind != "join" or not operation.hosts:
+            return False
+        host = self._records.host(operation.hosts[0])
         return host is not None and host.role != CONTROL_PLANE
 
     def are_changing(self) -> bool:
@@ -42,18 +44,14 @@ class HostQueries:
 
     def are_busy(self) -> bool:
         """Return whether automatic repairs must wait. Unlike `are_changing`, ignore drains and rollouts that wait."""
-        running = (
-            operation
-            for operation in self._records.operations()
-            if operation.state.status == "running" and not operation.deferred
-        )
-        return not all(
-            each.gave_way
-            or self.is_worker_join(each)
-            or each.state.kind == "drain"
-            or only_waits(each.state, self._clock())
-            for each in running
-        )
+        return any(self._delays_repairs(operation) for operation in self._records.running())
+
+    def _delays_repairs(self, operation: OperationRecord) -> bool:
+        if operation.deferred or operation.gave_way:  # it has not started yet, or has let a repair go first
+            return False
+        if self.is_worker_join(operation) or operation.state.kind == "drain":
+            return False
+        return not only_waits(operation.state, self._clock())
 
     def has_version(self, name: str, version: str) -> bool:
         """Return whether a host runs this Kubernetes version. A host keeps its old version until its upgrade ends."""

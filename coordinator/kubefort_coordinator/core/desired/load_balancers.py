@@ -20,12 +20,15 @@ def balanced(record: ClusterRecord | None) -> bool:
 
 def kind_of(kind: LoadBalancer) -> BalancerKind | None:
     """Return the load balancer to run, or None. `local` uses haproxy, because it can probe /readyz."""
-    return "haproxy" if kind == "local" else next((balancer for balancer in BALANCERS if balancer == kind), None)
+    if kind == "local":
+        return "haproxy"
+    return next((balancer for balancer in BALANCERS if balancer == kind), None)
 
 
 def kind_for(kind: LoadBalancer, role: Role) -> BalancerKind | None:
     """Return the load balancer that a host with this role runs, or None."""
-    return kind_of(kind) if role == (WORKER if kind == "local" else CONTROL_PLANE) else None
+    balancing_role = WORKER if kind == "local" else CONTROL_PLANE
+    return kind_of(kind) if role == balancing_role else None
 
 
 def require_image(cluster: Cluster, artifacts: Iterable[Artifact]) -> None:
@@ -47,9 +50,13 @@ def default_endpoint(cluster: Cluster, hosts: Iterable[HostRecord]) -> str:
 
     That is the host at which `cluster.endpoint` is, if there is one, and otherwise the first by name.
     """
-    planes = [host.address for host in sorted(hosts, key=lambda each: each.name) if host.role == CONTROL_PLANE]
-    current = split_endpoint(cluster.endpoint)[0]
-    address = cluster.vip.address if cluster.vip else current if current in planes or not planes else planes[0]
+    hosts_by_name = sorted(hosts, key=lambda host: host.name)
+    control_plane_addresses = [host.address for host in hosts_by_name if host.role == CONTROL_PLANE]
+    address, _ = split_endpoint(cluster.endpoint)
+    if cluster.vip:
+        address = cluster.vip.address
+    elif control_plane_addresses and address not in control_plane_addresses:
+        address = control_plane_addresses[0]
     return host_port(address, public_port(cluster))
 
 
@@ -58,12 +65,17 @@ def endpoint_after(old: Cluster, new: Cluster, hosts: Collection[HostRecord]) ->
 
     An address that Kubefort would have chosen follows the virtual IP, and such a port follows the load balancer.
     """
-    (address, port), chosen = split_endpoint(old.endpoint), default_endpoint(new, hosts)
+    address, port = split_endpoint(old.endpoint)
+    new_default = default_endpoint(new, hosts)
     if old.load_balancer == "external":
-        return old.endpoint if new.load_balancer == "external" else chosen
-    if old.vip != new.vip and address == split_endpoint(default_endpoint(old, hosts))[0]:
-        address = split_endpoint(chosen)[0]
-    return host_port(address, public_port(new) if port == public_port(old) else port)
+        return old.endpoint if new.load_balancer == "external" else new_default
+    if old.vip != new.vip:
+        old_default_address, _ = split_endpoint(default_endpoint(old, hosts))
+        if address == old_default_address:
+            address, _ = split_endpoint(new_default)
+    if port == public_port(old):
+        port = public_port(new)
+    return host_port(address, port)
 
 
 def kind_on(record: ClusterRecord, host: HostRecord) -> BalancerKind | None:
@@ -89,11 +101,17 @@ def api_servers(record: ClusterRecord, hosts: Iterable[HostRecord]) -> tuple[str
 
     A joining host is added when its node is Ready. Until any host has joined, the first host is the only backend.
     """
-    planes = [host for host in hosts if host.role == CONTROL_PLANE]
-    serving = [plane for plane in planes if plane.joined and STAGES.index(plane.stage) >= STAGES.index("control-plane")]
-    chosen = serving or [plane for plane in planes if plane.name == record.first] or planes
-    undrained = [each for each in chosen if each.name != record.drained_api_server]
-    return tuple(sorted(each.address for each in undrained or chosen))
+    control_planes = [host for host in hosts if host.role == CONTROL_PLANE]
+    serving_stages = STAGES[STAGES.index("control-plane") :]
+    backends = [host for host in control_planes if host.joined and host.stage in serving_stages]
+    if not backends:
+        backends = [host for host in control_planes if host.name == record.first]
+    if not backends:
+        backends = control_planes
+    undrained = [host for host in backends if host.name != record.drained_api_server]
+    if undrained:
+        backends = undrained
+    return tuple(sorted(host.address for host in backends))
 
 
 def balancer_mode(host: HostRecord) -> Mapping[str, RunMode]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -46,19 +46,40 @@ LOG = log.get("coordinator")
 LOGGED_SPECS = 20
 """The most specs of one publication that get a line in the log."""
 
-_NOT_FOR_WORKERS = {
-    name: getattr(ClusterRecord(Cluster(""), ""), name)
-    for name in (
-        *("expected", "bootstrapped", "node_metadata", "overrides", "upgrade", "restarts", "health_baseline"),
-        *("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "vip_rotated", "other_vips", "renew_before"),
-        *("etcd_token", "restored", "unconfirmed", "operators_unconfirmed", "reverted_term", "endpoint_sans"),
-        *("revision", "revision_time", "data_id", "data_problem", "newer_snapshot", "data_accepted", "core_objects"),
-        "refused_writes",
-    )
-}
-"""The ClusterRecord fields that no worker's spec depends on, with their defaults."""
+_CONTROL_PLANE_FIELDS = (
+    "expected",
+    "bootstrapped",
+    "node_metadata",
+    "overrides",
+    "upgrade",
+    "restarts",
+    "health_baseline",
+    "vip_keys",
+    "vip_send_key",
+    "vip_auth",
+    "vip_holder",
+    "vip_rotated",
+    "other_vips",
+    "renew_before",
+    "etcd_token",
+    "restored",
+    "unconfirmed",
+    "operators_unconfirmed",
+    "reverted_term",
+    "endpoint_sans",
+    "revision",
+    "revision_time",
+    "data_id",
+    "data_problem",
+    "newer_snapshot",
+    "data_accepted",
+    "core_objects",
+    "refused_writes",
+)
+"""The ClusterRecord fields that no worker's spec depends on."""
+_CONTROL_PLANE_DEFAULTS = {name: getattr(ClusterRecord(Cluster(""), ""), name) for name in _CONTROL_PLANE_FIELDS}
 
-_ANONYMOUS = {
+_HOST_IDENTITY_DEFAULTS = {
     "name": "",
     "address": "",
     "facts": Facts("", "", ""),
@@ -92,12 +113,12 @@ class Publisher:
         self._depth = 0
         self._notifiers: dict[str, Notifier] = {}
         self.published: dict[str, float] = {}  # the Unix time of each host's last new spec
-        # The hosts that were written since the last publication, and what else the specs were rendered from.
-        self._written: dict[str, None] = {}
+        self._written: dict[str, None] = {}  # an ordered set: the hosts that were written since the last publication
+        # What else the specs were last rendered from. With `_worker_inputs` None, all are rendered the next time.
         self._worker_inputs: object = None
         self._control_plane_inputs: object = None
-        self._services: tuple[ServiceAddress, ...] = ()
-        self._addresses: dict[str, list[ServiceAddress]] = {}
+        self._service_addresses: tuple[ServiceAddress, ...] = ()
+        self._addresses_by_node: dict[str, list[ServiceAddress]] = {}
 
     def notifier(self, host: str) -> Notifier:
         """Return the notifier for one host's record and spec, so that a change wakes one stream and not hundreds."""
@@ -162,74 +183,104 @@ class Publisher:
         self._publish((*forced, *only), forced)
 
     def _publish(self, names: Iterable[str], forced: Collection[str] = ()) -> None:
+        """Render and store the specs of the named hosts, and of those that a write has affected."""
         record = self._records.cluster()
         if record is None:
             return
-        sample = filter(None, map(self._records.host, bootstrap_sample(record)))
-        known = [*self._records.control_plane_hosts(), *(each for each in sample if each.role != CONTROL_PLANE)]
+        peers = self._possible_peers(record)
         try:
             with self._records.transaction():
-                changed = self._store(record, known, self._affected(record, known, names), forced)
+                hosts = self._take_affected_hosts(record, peers, names)
+                changed_specs = self._store_specs(record, peers, hosts, forced)
         except BaseException:
-            self._worker_inputs = None
+            self._worker_inputs = None  # the affected hosts are forgotten by now, so render all hosts the next time
             raise
-        self.published |= dict.fromkeys((spec.node.name for spec in changed), time.time())
-        for spec in changed[:LOGGED_SPECS]:
+        now = time.time()
+        for spec in changed_specs:
+            self.published[spec.node.name] = now
+        for spec in changed_specs[:LOGGED_SPECS]:
             LOG.info("spec published", host=spec.node.name, generation=spec.generation, stage=spec.stage)
-        if changed[LOGGED_SPECS:]:
-            LOG.info("more specs published", hosts=len(changed) - LOGGED_SPECS)
+        if len(changed_specs) > LOGGED_SPECS:
+            LOG.info("more specs published", hosts=len(changed_specs) - LOGGED_SPECS)
 
-    def _affected(self, record: ClusterRecord, known: list[HostRecord], names: Iterable[str]) -> list[HostRecord]:
-        """Return the named hosts and those whose spec may have changed since the last call."""
-        shared = [(peer_of(record.cluster, each), each.stage, each.joined) for each in known]
-        for_workers = self._records.rollbacks, msgspec.structs.replace(record, **_NOT_FOR_WORKERS), shared
-        wanted = self._written | dict.fromkeys(names)
+    def _possible_peers(self, record: ClusterRecord) -> list[HostRecord]:
+        """Return the hosts that other hosts' specs can name: the control-plane hosts, and the bootstrap's sample."""
+        peers = list(self._records.control_plane_hosts())
+        for name in bootstrap_sample(record):
+            host = self._records.host(name)
+            if host is not None and host.role != CONTROL_PLANE:
+                peers.append(host)
+        return peers
+
+    def _take_affected_hosts(
+        self, record: ClusterRecord, peers: list[HostRecord], names: Iterable[str]
+    ) -> list[HostRecord]:
+        """Return the named hosts and those whose spec may have changed since the last call, and forget the changes."""
+        worker_inputs = self._current_worker_inputs(record, peers)
+        affected_names = [*self._written, *names]
         self._written = {}
-        if (services := self._records.service_addresses()) is not self._services:
-            before = self._addresses
-            self._services = services
-            self._addresses = by_node(services)
-            moved = {each for each in {*before, *self._addresses} if before.get(each) != self._addresses.get(each)}
-            wanted |= {host.name: None for host in self._records.hosts() if host.address in moved}
+        affected_names += self._take_hosts_with_changed_services()
         if record != self._control_plane_inputs:
-            wanted |= {each.name: None for each in known}
+            affected_names += [peer.name for peer in peers]
         self._control_plane_inputs = record
-        if (for_workers, bootstrap_sample(record)) != self._worker_inputs:
-            self._worker_inputs = for_workers, bootstrap_sample(record)
+        if worker_inputs != self._worker_inputs:
+            self._worker_inputs = worker_inputs
             return self._records.hosts()
-        return list(filter(None, map(self._records.host, wanted)))
+        hosts = [self._records.host(name) for name in dict.fromkeys(affected_names)]
+        return [host for host in hosts if host is not None]
 
-    def _store(
-        self, record: ClusterRecord, known: list[HostRecord], hosts: list[HostRecord], forced: Collection[str]
+    def _current_worker_inputs(self, record: ClusterRecord, peers: list[HostRecord]) -> object:
+        """Return everything that the specs of all workers depend on, as a value that is only compared."""
+        record_for_workers = msgspec.structs.replace(record, **_CONTROL_PLANE_DEFAULTS)
+        peer_states = [(peer_of(record.cluster, peer), peer.stage, peer.joined) for peer in peers]
+        return self._records.rollbacks, record_for_workers, peer_states, bootstrap_sample(record)
+
+    def _take_hosts_with_changed_services(self) -> list[str]:
+        """Return the names of the hosts whose Service addresses have changed since the last call."""
+        service_addresses = self._records.service_addresses()
+        if service_addresses is self._service_addresses:  # the records return the same object until it is written
+            return []
+        before = self._addresses_by_node
+        after = by_node(service_addresses)
+        self._service_addresses = service_addresses
+        self._addresses_by_node = after
+        return [host.name for host in self._records.hosts() if before.get(host.address) != after.get(host.address)]
+
+    def _store_specs(
+        self, record: ClusterRecord, peers: list[HostRecord], hosts: list[HostRecord], forced: Collection[str]
     ) -> list[NodeSpec]:
         """Render the specs of `hosts`, and store and return those that changed."""
-        has_copies = record.store_epoch and any(host.role == CONTROL_PLANE for host in hosts)
-        copies = self._bundles.copies() if has_copies else {}
-        listed = {each.name for each in known}
-        alike: dict[bytes, NodeSpec] = {}
-        changed = []
+        # With a replicated coordinator, each control-plane host keeps a copy of the bundles.
+        needs_bundle_copies = record.store_epoch and any(host.role == CONTROL_PLANE for host in hosts)
+        bundle_copies = self._bundles.copies() if needs_bundle_copies else {}
+        peer_names = {peer.name for peer in peers}
+        templates: dict[bytes, NodeSpec] = {}
+        changed_specs = []
         for host in hosts:
             published = self._records.spec(host.name)
-            anonymous = host if host.name in listed else msgspec.structs.replace(host, **_ANONYMOUS)
-            has_bgp = record.cluster.bgp is not None or "bgp" in host.fields
-            key = encode((anonymous, peers_of(cluster_of(record.cluster, host).bgp, host) if has_bgp else ()))
-            if key not in alike:
-                artifacts = self.artifacts(version_of(record, host), host)
-                upcoming = self.artifacts(host.node_upgrade.version, host) if host.node_upgrade else ()
-                alike[key] = render(
-                    record, known, host, artifacts, upcoming, self._secret_digests(record, host), copies
-                )
-            rendered = msgspec.structs.replace(alike[key], node=node_of(record.cluster, host))
-            version = rendered.cluster.kubernetes_version
-            if not rendered.artifacts and published is not None and published.cluster.kubernetes_version == version:
-                # The bundle is gone, but the agent needs its artifacts to repair drift.
-                kept = artifacts_for(rendered.cluster, host, published.artifacts)
-                rendered = msgspec.structs.replace(rendered, artifacts=kept)
-            rendered = with_addresses(rendered, record, self._addresses.get(host.address, ()))
-            if (spec := next_spec(published, rendered, force=host.name in forced)) is not None:
+            key = _template_key(record, host, is_peer=host.name in peer_names)
+            if key not in templates:
+                templates[key] = self._render(record, peers, host, bundle_copies)
+            rendered = msgspec.structs.replace(templates[key], node=node_of(record.cluster, host))
+            rendered = _with_kept_artifacts(rendered, published, host)
+            rendered = with_addresses(rendered, record, self._addresses_by_node.get(host.address, ()))
+            spec = next_spec(published, rendered, force=host.name in forced)
+            if spec is not None:
                 self._records.put_spec(spec)
-                changed.append(spec)
-        return changed
+                changed_specs.append(spec)
+        return changed_specs
+
+    def _render(
+        self,
+        record: ClusterRecord,
+        peers: list[HostRecord],
+        host: HostRecord,
+        bundle_copies: Mapping[str, tuple[Artifact, ...]],
+    ) -> NodeSpec:
+        artifacts = self.artifacts(version_of(record, host), host)
+        upcoming = self.artifacts(host.node_upgrade.version, host) if host.node_upgrade else ()
+        secrets = self._secret_digests(record, host)
+        return render(record, peers, host, artifacts, upcoming, secrets=secrets, bundles=bundle_copies)
 
     def spec(self, name: str) -> NodeSpec:
         """Return a host's published spec, and publish first if it has none.
@@ -254,7 +305,7 @@ class Publisher:
         spec = self.spec(name)
         self._records.put_spec(msgspec.structs.replace(spec, generation=max(spec.generation, above) + 1))
 
-    def artifacts(self, version: str = "", host: HostRecord | None = None) -> tuple[Artifact, ...]:
+    def artifacts(self, version: str | None = None, host: HostRecord | None = None) -> tuple[Artifact, ...]:
         """Return the artifacts of a Kubernetes version (default: the cluster's), or () if its bundle is missing.
 
         With `host`, apply that host's component version overrides.
@@ -272,3 +323,20 @@ class Publisher:
             for name, versions in key_versions.rotated_secrets(record, host).items()
             if may_fetch(host.role, name)
         }
+
+
+def _template_key(record: ClusterRecord, host: HostRecord, *, is_peer: bool) -> bytes:
+    """Return a key that is equal for hosts whose specs differ only in `node`, so that they are rendered once."""
+    relevant_fields = host if is_peer else msgspec.structs.replace(host, **_HOST_IDENTITY_DEFAULTS)
+    has_bgp = record.cluster.bgp is not None or "bgp" in host.fields
+    bgp_peers = peers_of(cluster_of(record.cluster, host).bgp, host) if has_bgp else ()
+    return encode((relevant_fields, bgp_peers))
+
+
+def _with_kept_artifacts(rendered: NodeSpec, published: NodeSpec | None, host: HostRecord) -> NodeSpec:
+    """Return the spec with the published artifacts if its bundle is gone. The agent needs them to repair drift."""
+    if rendered.artifacts or published is None:
+        return rendered
+    if published.cluster.kubernetes_version != rendered.cluster.kubernetes_version:
+        return rendered
+    return msgspec.structs.replace(rendered, artifacts=artifacts_for(rendered.cluster, host, published.artifacts))

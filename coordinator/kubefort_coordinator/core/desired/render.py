@@ -40,12 +40,18 @@ MAX_CANDIDATES = 16
 
 _network = functools.lru_cache(8)(ipaddress.ip_network)
 
-_FIELDS = [(field, SETTINGS[field.name]) for field in msgspec.structs.fields(Cluster)]
-_TYPES = {each.name: each.type for each, setting in _FIELDS if setting.change in ("at-once", "rollout")}
+
+def _default_of(field: msgspec.structs.FieldInfo) -> Any:
+    return field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+
+
+_CHANGEABLE_FIELD_TYPES = {
+    field.name: field.type
+    for field in msgspec.structs.fields(Cluster)
+    if SETTINGS[field.name].change in ("at-once", "rollout")
+}
 _COORDINATOR_ONLY = {
-    each.name: each.default if each.default_factory is msgspec.NODEFAULT else each.default_factory()
-    for each, setting in _FIELDS
-    if not setting.on_hosts
+    field.name: _default_of(field) for field in msgspec.structs.fields(Cluster) if not SETTINGS[field.name].on_hosts
 }
 """The defaults that hosts get in place of the settings on which they do not act."""
 
@@ -62,26 +68,29 @@ def pod_cidrs(cluster: Cluster, index: int) -> tuple[str, ...]:
     """
     if cluster.pod_network != "routed":
         return ()
-    return tuple(_part(cluster, subnet, index) for subnet in cluster.pod_subnets)
+    return tuple(_pod_cidr(cluster, subnet, index) for subnet in cluster.pod_subnets)
 
 
-def _part(cluster: Cluster, text: str, index: int) -> str:
-    subnet = _network(text)
+def _pod_cidr(cluster: Cluster, pod_subnet: str, index: int) -> str:
+    subnet = _network(pod_subnet)
     prefix = node_prefix(cluster, subnet)
-    if index >= (capacity := host_capacity(cluster, subnet)):
+    capacity = host_capacity(cluster, subnet)
+    if index >= capacity:
         raise InvalidInput(
             f"pod subnet {subnet} has no /{prefix} left: it holds {capacity} hosts, and this would be host {index + 1}",
             "remove a host with `kfctl node remove NAME`; podSubnets cannot be changed, so more hosts need a new "
             "cluster with a larger subnet",
         )
-    return f"{subnet.network_address + (index << subnet.max_prefixlen - prefix)}/{prefix}"
+    addresses_per_host = 2 ** (subnet.max_prefixlen - prefix)
+    return f"{subnet.network_address + index * addresses_per_host}/{prefix}"
 
 
 def pod_index_of(cluster: Cluster, cidrs: tuple[str, ...]) -> int | None:
     """Reverse `pod_cidrs`. Return None if `cidrs` are not those of any host number."""
     with contextlib.suppress(ValueError, IndexError, InvalidInput):
-        own, subnet = ipaddress.ip_network(cidrs[0]), _network(cluster.pod_subnets[0])
-        index = (int(own.network_address) - int(subnet.network_address)) // own.num_addresses
+        cidr = ipaddress.ip_network(cidrs[0])
+        subnet = _network(cluster.pod_subnets[0])
+        index = (int(cidr.network_address) - int(subnet.network_address)) // cidr.num_addresses
         return index if index >= 0 and pod_cidrs(cluster, index) == cidrs else None
     return None
 
@@ -115,19 +124,24 @@ def peer_of(cluster: Cluster, host: HostRecord) -> Node:
 def labelled_node_of(cluster: Cluster, host: HostRecord) -> Node:
     """Return `node_of`, plus the label that excludes the kube-proxy DaemonSet if the host runs its own kube-proxy."""
     node = node_of(cluster, host)
-    own = run_modes(cluster, host)[PROXY] != "static-pod"
-    return msgspec.structs.replace(node, labels={**node.labels, OWN_PROXY: ""}) if own else node
+    runs_own_proxy = run_modes(cluster, host)[PROXY] != "static-pod"
+    return msgspec.structs.replace(node, labels={**node.labels, OWN_PROXY: ""}) if runs_own_proxy else node
 
 
 def second_address(cluster: Cluster, host: HostRecord) -> str | None:
     """Return the host's address in the other IP family: "" unless the cluster is dual-stack, None if it is missing."""
-    if len({":" in subnet for subnet in cluster.pod_subnets}) < 2:
+    is_dual_stack = len({_is_ipv6(subnet) for subnet in cluster.pod_subnets}) == 2
+    if not is_dual_stack:
         return ""
-    virtual = cluster.vip.address if cluster.vip else ""
-    others = (
-        address for address in host.facts.addresses if (":" in address) != (":" in host.address) and address != virtual
-    )
-    return next(others, None)
+    virtual_ip = cluster.vip.address if cluster.vip else None
+    for address in host.facts.addresses:
+        if _is_ipv6(address) != _is_ipv6(host.address) and address != virtual_ip:
+            return address
+    return None
+
+
+def _is_ipv6(address_or_subnet: str) -> bool:
+    return ":" in address_or_subnet
 
 
 def run_modes(cluster: Cluster, host: HostRecord) -> dict[str, RunMode]:
@@ -158,9 +172,8 @@ def with_fields(cluster: Cluster, fields: Mapping[str, object]) -> Cluster:
     if not fields:
         return cluster
     try:
-        return msgspec.structs.replace(
-            cluster, **{name: msgspec.convert(fields[name], _TYPES[name]) for name in fields}
-        )
+        values = {name: msgspec.convert(data, _CHANGEABLE_FIELD_TYPES[name]) for name, data in fields.items()}
+        return msgspec.structs.replace(cluster, **values)
     except (KeyError, msgspec.ValidationError) as error:
         raise InvalidInput(f"cannot change the cluster settings: invalid field: {error}") from error
 
@@ -173,21 +186,20 @@ def cluster_of(cluster: Cluster, host: HostRecord) -> Cluster:
 def artifacts_for(cluster: Cluster, host: HostRecord, artifacts: Iterable[Artifact]) -> tuple[Artifact, ...]:
     """Return the artifacts that a host needs. A component's binary is needed only in the systemd run mode."""
     modes = run_modes(cluster, host)
-    if host.role == CONTROL_PLANE:
-        return tuple(
-            artifact
-            for artifact in artifacts
-            if artifact.kind == "image" or modes.get(artifact.name, "systemd") == "systemd"
-        )
-    return tuple(
-        artifact
-        for artifact in artifacts
-        if (
-            artifact.name in _WORKERS_BINARIES or modes.get(artifact.name) == "systemd"
-            if artifact.kind == "binary"
-            else artifact.name not in CONTROL_PLANE_COMPONENTS
-        )
-    )
+    is_needed = _control_plane_needs if host.role == CONTROL_PLANE else _worker_needs
+    return tuple(artifact for artifact in artifacts if is_needed(artifact, modes))
+
+
+def _control_plane_needs(artifact: Artifact, modes: Mapping[str, RunMode]) -> bool:
+    if artifact.kind == "image" or artifact.name not in modes:
+        return True
+    return modes[artifact.name] == "systemd"
+
+
+def _worker_needs(artifact: Artifact, modes: Mapping[str, RunMode]) -> bool:
+    if artifact.kind == "binary":
+        return artifact.name in _WORKERS_BINARIES or modes.get(artifact.name) == "systemd"
+    return artifact.name not in CONTROL_PLANE_COMPONENTS
 
 
 def version_of(record: ClusterRecord, host: HostRecord) -> str:
@@ -197,11 +209,9 @@ def version_of(record: ClusterRecord, host: HostRecord) -> str:
 
 def running_version(record: ClusterRecord, host: HostRecord) -> str:
     """Return the Kubernetes version that a host runs: the old one until its own upgrade is done."""
-    return (
-        host.node_upgrade.version
-        if host.node_upgrade is not None and host.node_upgrade.done
-        else version_of(record, host)
-    )
+    if host.node_upgrade is not None and host.node_upgrade.done:
+        return host.node_upgrade.version
+    return version_of(record, host)
 
 
 def bootstrap_sample(record: ClusterRecord) -> tuple[str, ...]:
@@ -217,6 +227,7 @@ def render(
     host: HostRecord,
     artifacts: Iterable[Artifact],
     upcoming: Iterable[Artifact] = (),
+    *,
     secrets: Mapping[str, str] | None = None,
     bundles: Mapping[str, tuple[Artifact, ...]] | None = None,
 ) -> NodeSpec:
@@ -225,37 +236,27 @@ def render(
     Of the `hosts`, only the control-plane hosts and the `bootstrap_sample` matter. `artifacts` belong to the host's
     version and `upcoming` to its upgrade target. See NodeSpec for `secrets` and `bundles`.
     """
-    modules = named_addons.modules(record.cluster.addons)
-    cluster = for_host(cluster_of(record.cluster, host), host.kubelet)
-    cluster = msgspec.structs.replace(
-        cluster, files=files_for(cluster, host.role), bgp=bgp.of_host(cluster.bgp, host), **_COORDINATOR_ONLY
-    )
-    if host.untainted:
-        cluster = msgspec.structs.replace(cluster, control_plane_workloads=True)
-    record = msgspec.structs.replace(
-        record, cluster=in_version(cluster, version_of(record, host), record.removed_gates)
-    )
     hosts = tuple(hosts)
-    node_upgrade = host.node_upgrade
-    peers = sorted(
-        (
-            other
-            for other in hosts
-            if other.role == CONTROL_PLANE and other.name != host.name and reaches(other, "prepared")
-        ),
-        key=lambda other: other.name,
-    )
-    settings = with_run_modes(record.cluster, {**run_modes(record.cluster, host), **balancer_mode(host)})
+    is_control_plane = host.role == CONTROL_PLANE
+    modules = named_addons.modules(record.cluster.addons)
+    host_settings = _host_settings(record.cluster, host)
+    # From here on, `cluster` and `record` have only what this host uses in its Kubernetes version.
+    cluster = in_version(host_settings, version_of(record, host), record.removed_gates)
+    record = msgspec.structs.replace(record, cluster=cluster)
+    settings = with_run_modes(cluster, {**run_modes(cluster, host), **balancer_mode(host)})
     balancer = balancer_of(record, host, hosts)
-    return NodeSpec(
+    upgrade = None
+    if host.node_upgrade:
+        upgrade_artifacts = artifacts_for(host_settings, host, upcoming)
+        upgrade = Upgrade(host.node_upgrade.version, upgrade_artifacts, host.node_upgrade.step, record.removed_gates)
+    spec = NodeSpec(
         generation=0,
-        cluster=settings if host.role == CONTROL_PLANE else _worker_settings(settings, balancer),
-        node=node_of(record.cluster, host),
+        cluster=settings if is_control_plane else _worker_settings(settings, balancer),
+        node=node_of(cluster, host),
         stage=host.stage,
-        peers=tuple(peer_of(record.cluster, other) for other in peers),
+        peers=_peers(cluster, hosts, host),
         candidates=_candidates(record, hosts, host),
-        etcd=host.etcd if host.role == CONTROL_PLANE else None,
-        artifacts=artifacts_for(record.cluster, host, artifacts),
+        artifacts=artifacts_for(cluster, host, artifacts),
         ignored_checks=tuple(dict.fromkeys((*record.ignored_checks, *host.ignored_checks))),
         balancer=balancer,
         paused_until=host.paused_until,
@@ -264,11 +265,7 @@ def render(
         rotating_keys=rotating_keys(record, host),
         key_versions=rotated_keys(record, host),
         renew_before=host.renew_before,
-        upgrade=Upgrade(
-            node_upgrade.version, artifacts_for(cluster, host, upcoming), node_upgrade.step, record.removed_gates
-        )
-        if node_upgrade
-        else None,
+        upgrade=upgrade,
         smoke_test=host.smoke_test,
         snapshots=host.snapshots,
         restore_check=host.restore_check,
@@ -276,15 +273,45 @@ def render(
         term=record.term,
         adopted=host.adopted,
         store_epoch=record.store_epoch,
-        bundles=dict(bundles or {}) if host.role == CONTROL_PLANE else {},
         self_upgrade=host.self_upgrade,
         containerd=host.containerd,
         reboot=host.reboot.request,
         modules=modules,
-        tunnel=record.tunnel if cluster.announces_pods else "",
-        vip_leaving=record.announces_vip and record.drained_api_server == host.name and host.role == CONTROL_PLANE,
-        **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
+        tunnel=record.tunnel if host_settings.announces_pods else "",
     )
+    if not is_control_plane:
+        return spec
+    return msgspec.structs.replace(
+        spec,
+        etcd=host.etcd,
+        bundles=dict(bundles or {}),
+        vip_leaving=record.announces_vip and record.drained_api_server == host.name,
+        vip_keys=record.vip_keys,
+        vip_send_key=record.vip_send_key,
+        vip_auth=record.vip_auth,
+        vip_holder=record.vip_holder,
+        other_vips=record.other_vips,
+    )
+
+
+def _host_settings(cluster: Cluster, host: HostRecord) -> Cluster:
+    """Return the cluster's settings with the host's own, and without those on which this host does not act."""
+    settings = for_host(cluster_of(cluster, host), host.kubelet)
+    settings = msgspec.structs.replace(
+        settings, files=files_for(settings, host.role), bgp=bgp.of_host(settings.bgp, host), **_COORDINATOR_ONLY
+    )
+    if host.untainted:
+        return msgspec.structs.replace(settings, control_plane_workloads=True)
+    return settings
+
+
+def _peers(cluster: Cluster, hosts: Iterable[HostRecord], host: HostRecord) -> tuple[Node, ...]:
+    """Return the other control-plane hosts from the stage "prepared" on, sorted by name."""
+    peers = [
+        peer for peer in hosts if peer.role == CONTROL_PLANE and peer.name != host.name and reaches(peer, "prepared")
+    ]
+    peers.sort(key=lambda peer: peer.name)
+    return tuple(peer_of(cluster, peer) for peer in peers)
 
 
 def _worker_settings(cluster: Cluster, balancer: Balancer | None) -> Cluster:
@@ -292,15 +319,20 @@ def _worker_settings(cluster: Cluster, balancer: Balancer | None) -> Cluster:
 
     It keeps the NodePort range for its firewall, and the API server's SANs, which its own certificate must not have.
     """
-    own = ("kubelet", "containerd", PROXY, *((balancer.kind,) if balancer else ()))
-    components = {name: settings for name, settings in cluster.components.items() if name in own}
+    worker_components = ["kubelet", "containerd", PROXY]
+    if balancer is not None:
+        worker_components.append(balancer.kind)
+    components = {name: settings for name, settings in cluster.components.items() if name in worker_components}
     if ports := cluster.component("kube-apiserver").flag(_NODE_PORTS):
         components["kube-apiserver"] = ComponentSettings(extra_args={_NODE_PORTS: ports})
-    external: dict[CAName, ProvidedCA] = {name: ProvidedCA("") for name in cluster.external_cas if name == "kubernetes"}
+    # Of the CAs, a worker learns only whether the Kubernetes CA is external.
+    external_cas: dict[CAName, ProvidedCA] = {}
+    if "kubernetes" in cluster.external_cas:
+        external_cas["kubernetes"] = ProvidedCA("")
     return msgspec.structs.replace(
         cluster,
         components=components,
-        certificate_authorities=external,
+        certificate_authorities=external_cas,
         etcd_snapshots=EtcdSnapshots(),
         external_etcd=(),
         etcd_cert_sans=(),
@@ -309,20 +341,18 @@ def _worker_settings(cluster: Cluster, balancer: Balancer | None) -> Cluster:
 
 def _candidates(record: ClusterRecord, hosts: Iterable[HostRecord], host: HostRecord) -> tuple[Node, ...]:
     """Return the hosts that are checked together with `host`, and so are not its peers yet."""
-    names = set(bootstrap_sample(record)) - {host.name} if host.stage == "enrolled" else ()
-    return tuple(node_of(record.cluster, each) for each in hosts if each.name in names and each.stage == "enrolled")
-
-
-def _virtual_ip(record: ClusterRecord) -> dict[str, Any]:
-    names = ("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "other_vips")
-    return {name: getattr(record, name) for name in names}
+    if host.stage != "enrolled":
+        return ()
+    names = set(bootstrap_sample(record)) - {host.name}
+    candidates = [candidate for candidate in hosts if candidate.name in names and candidate.stage == "enrolled"]
+    return tuple(node_of(record.cluster, candidate) for candidate in candidates)
 
 
 HOST_OWNED_FIELDS = ("renew_before", "restarts", "snapshots")
 """Spec fields that a restored coordinator copies from a diverged host, whose values are newer."""
 
 
-_STORE = ("store_epoch", "bundles")
+_STORE_FIELDS = ("store_epoch", "bundles")
 
 
 def changed_since(held: NodeSpec, published: NodeSpec, now: float) -> list[str]:
@@ -333,7 +363,7 @@ def changed_since(held: NodeSpec, published: NodeSpec, now: float) -> list[str]:
     """
     if held.paused_until <= now:
         held = msgspec.structs.replace(held, paused_until=published.paused_until)
-    ignored = ("generation", "term", *_STORE, *SERVICE_FIELDS, *HOST_OWNED_FIELDS)
+    ignored = ("generation", "term", *_STORE_FIELDS, *SERVICE_FIELDS, *HOST_OWNED_FIELDS)
     fields = [name for name in NodeSpec.__struct_fields__ if name not in ignored]
     return [name for name in fields if getattr(held, name) != getattr(published, name)]
 
@@ -342,7 +372,10 @@ def next_spec(published: NodeSpec | None, rendered: NodeSpec, *, force: bool = F
     """Return `rendered` with the next generation, or None if nothing changed. SERVICE_FIELDS need no generation."""
     if published is None:
         return msgspec.structs.replace(rendered, generation=1)
-    same = msgspec.structs.replace(rendered, generation=published.generation)
-    if not force and with_addresses_of(published, same) == same:
-        return None if same == published else same
-    return msgspec.structs.replace(rendered, generation=published.generation + 1)
+    same_generation = msgspec.structs.replace(rendered, generation=published.generation)
+    differs_beyond_services = with_addresses_of(published, same_generation) != same_generation
+    if force or differs_beyond_services:
+        return msgspec.structs.replace(rendered, generation=published.generation + 1)
+    if same_generation != published:
+        return same_generation
+    return None

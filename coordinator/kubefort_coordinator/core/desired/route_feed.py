@@ -36,17 +36,20 @@ class Subscriber:
     """One agent's stream.
 
     Attributes:
-        digest: That of the table that the agent has or was sent.
-        confirmed: The newest version that the agent has applied.
+        digest: The digest of the table that the agent has or was sent; "" if it has none.
+        confirmed: The newest version that the agent has applied, or None if that is unknown.
     """
 
     wake: Callable[[], None]
     digest: str
-    confirmed: int = 0
+    confirmed: int | None = None
+
+    def has_applied(self, version: int) -> bool:
+        return self.confirmed is not None and self.confirmed >= version
 
 
 @dataclass(frozen=True, slots=True)
-class _Step:
+class _TableChange:
     """The change from the table with the digest `base` to `version`, offered at the monotonic time `at`."""
 
     base: str
@@ -65,9 +68,10 @@ class RouteFeed:
         self._is_stale = True
         self._timer: asyncio.TimerHandle | None = None
         self._subscribers: set[Subscriber] = set()
-        self._steps: deque[_Step] = deque(maxlen=HISTORY)
-        self._encoded: dict[str, bytes] = {}
-        self._places = asyncio.Semaphore(MAX_IN_FLIGHT)
+        self._history: deque[_TableChange] = deque(maxlen=HISTORY)
+        # The digest of an earlier table → the encoded update from it. The key None has the whole table.
+        self._encoded: dict[str | None, bytes] = {}
+        self._large_update_slots = asyncio.Semaphore(MAX_IN_FLIGHT)
         routes.changed = self._changed
 
     @property
@@ -80,7 +84,9 @@ class RouteFeed:
     def subscribe(self, held: RouteTable, wake: Callable[[], None]) -> Subscriber:
         """Call `wake` after each change, until `unsubscribe`. `held` is from the agent's hello."""
         table = self.table
-        subscriber = Subscriber(wake, held.digest, table.version if held.digest == table.digest else -1)
+        subscriber = Subscriber(wake, held.digest)
+        if held.digest == table.digest:
+            subscriber.confirmed = table.version
         self._subscribers.add(subscriber)
         return subscriber
 
@@ -90,32 +96,43 @@ class RouteFeed:
     def is_behind(self, subscriber: Subscriber) -> bool:
         """Return whether the agent needs an update. Without a routed pod network, none ever does."""
         table = self.table
-        return subscriber.digest != table.digest and bool(subscriber.digest or table.routes)
+        if not subscriber.digest and not table.routes:
+            return False
+        return subscriber.digest != table.digest
 
     @contextlib.asynccontextmanager
     async def update(self, subscriber: Subscriber) -> AsyncIterator[bytes]:
         """Yield the encoded update for an agent. Write it to the stream before leaving the context."""
         is_large = len(self._update_from(subscriber.digest)) > LARGE_BYTES
-        async with self._place() if is_large else contextlib.nullcontext():
-            data = self._update_from(subscriber.digest)
+        slot = self._large_update_slot() if is_large else contextlib.nullcontext()
+        async with slot:
+            data = self._update_from(subscriber.digest)  # again, because the table may have changed during the wait
             subscriber.digest = self.table.digest
             yield data
 
-    def not_confirmed(self, host: str) -> str:
-        """Return "" once the connected agents have the routes to a host, otherwise a text that completes "waiting for".
+    def not_confirmed(self, host: str) -> str | None:
+        """Return None once the connected agents have the routes to a host, otherwise what the caller is "waiting for".
 
         An agent that does not confirm them within CONFIRM_S is not waited for.
         """
         routes = self._routes.to_host(host)
         table = self.table
-        if any(table.routes.get(cidr) != via for cidr, via in routes):
+        if not routes:
+            return None
+        if any(table.routes.get(route.cidr) != route.gateway for route in routes):
             return f"the routes to the pods on {host} to be sent"
-        step = next((each for each in reversed(self._steps) if routes and routes[0][0] in each.routes), None)
-        if step is None or time.monotonic() - step.at > CONFIRM_S:
-            return ""
-        if any(subscriber.confirmed < step.version for subscriber in self._subscribers):
-            return f"the other hosts to add their routes to the pods on {host}"
-        return ""
+        change = self._last_change_of(routes[0].cidr)
+        if change is None or time.monotonic() - change.at > CONFIRM_S:
+            return None
+        if all(subscriber.has_applied(change.version) for subscriber in self._subscribers):
+            return None
+        return f"the other hosts to add their routes to the pods on {host}"
+
+    def _last_change_of(self, cidr: str) -> _TableChange | None:
+        for change in reversed(self._history):
+            if cidr in change.routes:
+                return change
+        return None
 
     def _changed(self) -> None:
         self._is_stale = True
@@ -130,6 +147,7 @@ class RouteFeed:
             self._wake(iter(tuple(self._subscribers)))
 
     def _wake(self, subscribers: Iterator[Subscriber]) -> None:
+        """Wake the next group of subscribers now, and the remaining groups later."""
         group = tuple(itertools.islice(subscribers, WAKE_COUNT))
         for subscriber in group:
             subscriber.wake()
@@ -138,37 +156,49 @@ class RouteFeed:
 
     def _advance(self) -> RouteTable:
         """Offer the table of the current records."""
-        old = self._table
+        previous = self._table
         routes = self._routes.table()
         self._is_stale = False
-        if old is not None and old.routes == routes:
-            return old
-        self._table = RouteTable(self._records.routes().version, digest_of(routes), routes)
+        if previous is not None and previous.routes == routes:
+            return previous
+        table = RouteTable(self._records.routes().version, digest_of(routes), routes)
+        self._table = table
         self._encoded = {}
-        if old is not None:
-            self._steps.append(_Step(old.digest, self._table.version, difference(old.routes, routes), time.monotonic()))
-        return self._table
+        if previous is not None:
+            changed_routes = difference(previous.routes, routes)
+            self._history.append(_TableChange(previous.digest, table.version, changed_routes, time.monotonic()))
+        return table
 
     def _update_from(self, digest: str) -> bytes:
-        """Return the update for the table with this digest. Each is encoded once, for all streams."""
+        """Return the update for the table with this digest: a difference, or the whole table if the digest is unknown.
+
+        Each update is encoded once, for all streams.
+        """
         table = self.table
-        base = digest if digest in self._encoded or any(step.base == digest for step in reversed(self._steps)) else ""
+        is_known = digest in self._encoded or any(change.base == digest for change in reversed(self._history))
+        base = digest if is_known else None
         if base not in self._encoded:
-            changes: dict[str, str] = {}
-            for step in reversed(self._steps) if base else ():
-                changes = step.routes | changes
-                if step.base == base:
-                    break
-            routes = changes if base else table.routes
-            self._encoded[base] = encode_update(RouteUpdate(table.version, table.digest, base, routes))
+            routes = table.routes if base is None else self._changes_since(base)
+            self._encoded[base] = encode_update(RouteUpdate(table.version, table.digest, base or "", routes))
         return self._encoded[base]
 
+    def _changes_since(self, digest: str) -> dict[str, str]:
+        """Merge the changes since the table with this digest. Of two changes to a route, the later one counts."""
+        merged: dict[str, str] = {}
+        for change in reversed(self._history):
+            merged = change.routes | merged
+            if change.base == digest:
+                break
+        return merged
+
     @contextlib.asynccontextmanager
-    async def _place(self) -> AsyncIterator[None]:
-        await self._places.acquire()
-        with contextlib.ExitStack() as held:
-            held.callback(self._places.release)
-            timer = asyncio.get_running_loop().call_later(IN_FLIGHT_S, held.close)
+    async def _large_update_slot(self) -> AsyncIterator[None]:
+        """Hold one of the MAX_IN_FLIGHT slots until the block ends, but for at most IN_FLIGHT_S."""
+        await self._large_update_slots.acquire()
+        # The ExitStack releases the slot only once, whether the timer or the end of the block closes it first.
+        with contextlib.ExitStack() as slot:
+            slot.callback(self._large_update_slots.release)
+            timer = asyncio.get_running_loop().call_later(IN_FLIGHT_S, slot.close)
             try:
                 yield
             finally:

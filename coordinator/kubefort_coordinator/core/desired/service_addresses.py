@@ -17,41 +17,43 @@ from kubefort_coordinator.core.pki.keystore import SERVICE_KEY
 from kubefort_coordinator.core.state.records.documents import ClusterRecord
 
 SERVICE_FIELDS = ("service_addresses", "service_key", "other_service_keys")
+_KEY_IDS = 255
 
 
 def by_node(addresses: Iterable[ServiceAddress]) -> dict[str, list[ServiceAddress]]:
     """Return advertise address → the Service addresses that concern this node."""
-    found: dict[str, list[ServiceAddress]] = {}
-    for each in addresses:
-        for node in (*each.candidates, *each.draining):
-            found.setdefault(node, []).append(_alone(each, node) if each.bgp else each)
-    return found
+    addresses_by_node: dict[str, list[ServiceAddress]] = {}
+    for entry in addresses:
+        for node in (*entry.candidates, *entry.draining):
+            addresses_by_node.setdefault(node, []).append(_bgp_entry_for(entry, node) if entry.bgp else entry)
+    return addresses_by_node
 
 
-def _alone(entry: ServiceAddress, node: str) -> ServiceAddress:
-    candidates, draining = ((node,), ()) if node in entry.candidates else ((), (node,))
-    peers = tuple(
-        fromkey for fromkey in dict.fromkeys((*entry.candidates, *entry.draining, *entry.peers)) if fromkey != node
-    )
-    return msgspec.structs.replace(entry, candidates=candidates, draining=draining, peers=peers[: 2 * MAX_ANNOUNCERS])
+def _bgp_entry_for(entry: ServiceAddress, node: str) -> ServiceAddress:
+    """Return a BGP address as one node sees it: only that node is listed, and all others are its peers."""
+    all_nodes = dict.fromkeys((*entry.candidates, *entry.draining, *entry.peers))
+    peers = tuple(peer for peer in all_nodes if peer != node)[: 2 * MAX_ANNOUNCERS]
+    if node in entry.candidates:
+        return msgspec.structs.replace(entry, candidates=(node,), draining=(), peers=peers)
+    return msgspec.structs.replace(entry, candidates=(), draining=(node,), peers=peers)
 
 
 def with_addresses(spec: NodeSpec, record: ClusterRecord, addresses: Iterable[ServiceAddress]) -> NodeSpec:
     """Return the spec with those of the addresses that are still in the pool, and with their keys."""
     pool = record.cluster.service_load_balancer
     keys = record.service_keys
-    own = tuple(address for address in addresses if in_pool(pool, address.address))
-    if not own or not spec.reaches("node"):
+    pool_addresses = tuple(address for address in addresses if in_pool(pool, address.address))
+    if not pool_addresses or not spec.reaches("node"):
         return spec
-    others = (_key(keys.other),) if keys.other else ()
+    other_keys = (_key_reference(keys.other),) if keys.other else ()
     return msgspec.structs.replace(
-        spec, service_addresses=own, service_key=_key(keys.signing), other_service_keys=others
+        spec, service_addresses=pool_addresses, service_key=_key_reference(keys.signing), other_service_keys=other_keys
     )
 
 
 def key_id(version: int) -> int:
     """Return the ID, from 1 to 255, that advertisements carry for a version of the key."""
-    return (version - 1) % 255 + 1
+    return (version - 1) % _KEY_IDS + 1
 
 
 def in_term(version: int, term: int) -> int:
@@ -59,10 +61,10 @@ def in_term(version: int, term: int) -> int:
 
     Hosts cache a key by its name, so a restored coordinator must not repeat a version that its predecessor created.
     """
-    return max(version, term * 255 + key_id(version))
+    return max(version, term * _KEY_IDS + key_id(version))
 
 
-def _key(version: int) -> VipKeyReference:
+def _key_reference(version: int) -> VipKeyReference:
     return VipKeyReference(key_id(version), f"{SERVICE_KEY}{version}")
 
 
@@ -71,7 +73,7 @@ def key_names(spec: NodeSpec) -> list[str]:
     return [key.secret for key in (spec.service_key, *spec.other_service_keys) if key is not None]
 
 
-def with_addresses_of(spec: NodeSpec, other: NodeSpec) -> NodeSpec:
-    """Return `spec` with the SERVICE_FIELDS of `other`."""
-    fields: dict[str, Any] = {name: getattr(other, name) for name in SERVICE_FIELDS}
+def with_addresses_of(spec: NodeSpec, source: NodeSpec) -> NodeSpec:
+    """Return `spec` with the SERVICE_FIELDS of `source`."""
+    fields: dict[str, Any] = {name: getattr(source, name) for name in SERVICE_FIELDS}
     return msgspec.structs.replace(spec, **fields)

@@ -12,6 +12,7 @@ Both rest on the host's word, so they affect only that host, and a host can dive
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kubefort.errors import Refused
 from kubefort.model.hosts.spec import NodeSpec
@@ -25,6 +26,14 @@ from kubefort_coordinator.core.state.records.access import Records
 
 _NO_ROUTES = RouteTable(0, "")
 _NEVER_REVERTED = {"spec", "stage", "artifacts", "upgrade", "secrets", "key_versions", "rotating_keys"}
+"""If a host differs in one of these, only an operator can sync it. "spec" stands for a spec that cannot be decoded."""
+
+
+class _HeldState(NamedTuple):
+    """The generation and the spec in a host's hello. `spec` is None if there is none, or it cannot be decoded."""
+
+    generation: int
+    spec: NodeSpec | None
 
 
 class Terms:
@@ -38,8 +47,7 @@ class Terms:
         self._publisher = publisher
         self._feed = feed
         self._events = events
-        # Host name → the generation and spec in its hello.
-        self._diverged: dict[str, tuple[int, NodeSpec | None]] = {}
+        self._diverged: dict[str, _HeldState] = {}
         # Host name → the digest of its route table, if that is newer than the backup.
         self._newer_routes: dict[str, str] = {}
 
@@ -67,18 +75,28 @@ class Terms:
             )
         if term == spec.term:
             self._publisher.update_host(name, synced_term=term)
+        predates_restore = max(term, host.synced_term) < spec.term
         # A node that joined after the backup enrols like a new host, but must not be set up again; see KeepRunningNode.
-        is_running = held is not None and held.stage == "node" and not (host.restored_generation or host.adopted)
-        if spec.stage == "enrolled" and not (is_running and max(term, host.synced_term) < spec.term):
+        is_running_node = held is not None and held.stage == "node"
+        is_missing_from_backup = not host.restored_generation and not host.adopted
+        joined_after_backup = predates_restore and is_running_node and is_missing_from_backup
+        if spec.stage == "enrolled" and not joined_after_backup:
             if spec.generation < generation:
                 self._publisher.bump_generation(name, generation)
-        elif max(term, host.synced_term) < spec.term:
-            if routes.version > self._records.routes().restored_version:
-                self._newer_routes[name] = routes.digest
-            if generation > host.restored_generation or self._routes_differ(name):
-                self._diverged[name] = (generation, held)
-            if not self.may_send_spec(name):
-                self._events.warn_rarely(name, "HostDiverged", f"waiting for {self.blocker(name)}")
+        elif predates_restore:
+            self._check_divergence(name, _HeldState(generation, held), routes)
+
+    def _check_divergence(self, name: str, held: _HeldState, routes: RouteTable) -> None:
+        """Mark a host as diverged if its spec or its routes are newer than the backup, and warn if it stays so."""
+        if routes.version > self._records.routes().restored_version:
+            self._newer_routes[name] = routes.digest
+        if self._is_newer_than_backup(name, held) or self._routes_differ(name):
+            self._diverged[name] = held
+        if not self.may_send_spec(name):
+            self._events.warn_rarely(name, "HostDiverged", f"waiting for {self.blocker(name)}")
+
+    def _is_newer_than_backup(self, name: str, held: _HeldState) -> bool:
+        return held.generation > self._records.require_host(name).restored_generation
 
     def may_send_spec(self, name: str) -> bool:
         """Return whether a host may receive its spec. A diverged host whose spec matches again is synced first.
@@ -86,33 +104,43 @@ class Terms:
         After `kfctl restore`, the operator has accepted the loss of later changes. A host is then synced unless that
         would revert its versions or keys.
         """
-        if name in self._diverged:
-            fields = set(self.diverged_fields(name))
-            record = self._records.require_cluster()
-            if not fields or (record.reverted_term == record.term and not fields & _NEVER_REVERTED):
-                self.force_sync(name)
-        return name not in self._diverged
+        if name not in self._diverged:
+            return True
+        fields = self.diverged_fields(name)
+        record = self._records.require_cluster()
+        is_loss_accepted = record.reverted_term == record.term
+        if not fields or (is_loss_accepted and _NEVER_REVERTED.isdisjoint(fields)):
+            self.force_sync(name)
+            return True
+        return False
 
     def diverged_fields(self, name: str) -> list[str]:
         """Return the spec fields in which a diverged host differs, or ["spec"] if its spec cannot be decoded."""
-        if name not in self._diverged:
-            return []
-        generation, held = self._diverged[name]
+        held = self._diverged.get(name)
         if held is None:
+            return []
+        if held.spec is None:
             return ["spec"]
-        # A host that has only newer routes may be behind with its spec.
-        is_newer = generation > self._records.require_host(name).restored_generation
-        fields = changed_since(held, self._publisher.spec(name), self._clock()) if is_newer else []
-        return [*fields, *(["routes"] if self._routes_differ(name) else [])]
+        fields = []
+        # A host that has only newer routes may be behind with its spec, which is no divergence.
+        if self._is_newer_than_backup(name, held):
+            fields = changed_since(held.spec, self._publisher.spec(name), self._clock())
+        if self._routes_differ(name):
+            fields.append("routes")
+        return fields
 
     def newer_spec(self, name: str) -> NodeSpec | None:
         """Return the spec of a diverged host, if the host received it after the backup."""
-        generation, held = self._diverged.get(name, (0, None))
-        return held if generation > self._records.require_host(name).restored_generation else None
+        self._records.require_host(name)
+        held = self._diverged.get(name)
+        if held is not None and self._is_newer_than_backup(name, held):
+            return held.spec
+        return None
 
     def _routes_differ(self, name: str) -> bool:
         """Return whether the host knows of a join or a removal that the backup lacks. Its routes must then stay."""
-        return self._newer_routes.get(name, self._feed.table.digest) != self._feed.table.digest
+        offered_digest = self._feed.table.digest
+        return name in self._newer_routes and self._newer_routes[name] != offered_digest
 
     def require_current_keys(self) -> None:
         """Raise Refused if a control-plane host may have keys that a restored coordinator has yet to learn."""
@@ -124,13 +152,13 @@ class Terms:
                     f"run `kfctl restore --sync {host.name}` first",
                 )
 
-    def blocker(self, name: str) -> str:
-        """Describe the operator decision that a diverged host waits for. Return "" for any other host."""
+    def blocker(self, name: str) -> str | None:
+        """Describe the decision that a diverged host needs, to complete "waiting for". None for any other host."""
         fields = self.diverged_fields(name)
         if not fields:
-            return ""
-        what = f"{name} has diverged from the restored coordinator state ({', '.join(fields)})"
-        return f"an operator: {what} and gets no updates until you run `kfctl restore --sync {name}`"
+            return None
+        problem = f"{name} has diverged from the restored coordinator state ({', '.join(fields)})"
+        return f"an operator: {problem} and gets no updates until you run `kfctl restore --sync {name}`"
 
     def force_sync(self, name: str) -> None:
         """Make the coordinator's state authoritative for a diverged host. Does nothing for any other host.
@@ -138,13 +166,16 @@ class Terms:
         The HOST_OWNED_FIELDS are copied from the host first, because its values are the newer ones. A pause is not:
         only an operator can pause a host.
         """
-        if name in self._diverged:
-            generation, held = self._diverged.pop(name)
-            self._newer_routes.pop(name, None)
-            spec = self._publisher.spec(name)
-            owned = [field for field in HOST_OWNED_FIELDS if field != "snapshots" or spec.is_control_plane]
-            is_newer = generation > self._records.require_host(name).restored_generation
-            copied = {field: getattr(held, field) for field in owned} if held is not None and is_newer else {}
-            with self._records.transaction():
-                self._publisher.update_host(name, synced_term=spec.term, **copied)
-                self._publisher.bump_generation(name, generation)
+        held = self._diverged.pop(name, None)
+        if held is None:
+            return
+        self._newer_routes.pop(name, None)
+        spec = self._publisher.spec(name)
+        copied_fields = {}
+        if held.spec is not None and self._is_newer_than_backup(name, held):
+            copied_fields = {field: getattr(held.spec, field) for field in HOST_OWNED_FIELDS}
+            if not spec.is_control_plane:  # a worker has no etcd snapshots
+                del copied_fields["snapshots"]
+        with self._records.transaction():
+            self._publisher.update_host(name, synced_term=spec.term, **copied_fields)
+            self._publisher.bump_generation(name, held.generation)

@@ -33,30 +33,33 @@ LAST_STOPS: Mapping[tuple[int, ...], str] = {(3, 5): "3.5.26", (3, 6): "3.6.11"}
 
 def source(bundles: Bundles, version: str, overrides: Mapping[str, str], component: str) -> str:
     """Return the version of the bundle that provides a component. Raises Refused if a bundle is missing."""
-    other = overrides.get(component)
-    if other is None:
+    override = overrides.get(component)
+    if override is None:
         return version
+    # Of two equal components, `max` chooses the first, which is the one in the host's own bundle.
     if component == "etcd":
-        return max(version, other, key=lambda each: etcd_sort_key(bundles.get(each).etcd_version))
+        return max(version, override, key=lambda bundle: etcd_sort_key(bundles.get(bundle).etcd_version))
     if component == "containerd":
-        return max(version, other, key=lambda each: _runtime_sort_key(bundles.artifacts(each)))
-    return (
-        max(version, other, key=lambda each: sort_key(parse(each))) if minor_of(other) == minor_of(version) else version
-    )
+        return max(version, override, key=lambda bundle: _runtime_sort_key(bundles.artifacts(bundle)))
+    if minor_of(override) != minor_of(version):  # a kubelet can only be a newer patch release
+        return version
+    return max(version, override, key=lambda bundle: sort_key(parse(bundle)))
 
 
-def _runtime_sort_key(found: tuple[Artifact, ...]) -> list[tuple[int, ...]]:
-    return [runtimes.numbers(runtimes.version_of(part, found)) for part in runtimes.BINARIES]
+def _runtime_sort_key(bundle_artifacts: tuple[Artifact, ...]) -> list[tuple[int, ...]]:
+    return [runtimes.numbers(runtimes.version_of(part, bundle_artifacts)) for part in runtimes.BINARIES]
 
 
 def artifacts(bundles: Bundles, version: str, overrides: Mapping[str, str]) -> tuple[Artifact, ...]:
     """Return all artifacts for a host at `version`, with its overrides applied."""
-    found = bundles.artifacts(version)
+    selected = bundles.artifacts(version)
     for component, names in PARTS.items():
-        if (other := source(bundles, version, overrides, component)) != version:
-            replacements = (artifact for artifact in bundles.artifacts(other) if artifact.name in names)
-            found = (*(each for each in found if each.name not in names), *replacements)
-    return found
+        source_version = source(bundles, version, overrides, component)
+        if source_version != version:
+            kept = [artifact for artifact in selected if artifact.name not in names]
+            replacements = [artifact for artifact in bundles.artifacts(source_version) if artifact.name in names]
+            selected = (*kept, *replacements)
+    return selected
 
 
 def etcd_version(bundles: Bundles, version: str, overrides: Mapping[str, str]) -> str:
@@ -64,20 +67,26 @@ def etcd_version(bundles: Bundles, version: str, overrides: Mapping[str, str]) -
     return bundles.get(source(bundles, version, overrides, "etcd")).etcd_version
 
 
-def etcd_blocker(old: str, new: str) -> str:
-    """Return why a member cannot go from `old` to `new`, or "" if it can (etcd.io/docs/v3.6/upgrades)."""
-    steps = etcd_sort_key(new)[1] - etcd_sort_key(old)[1]
-    if steps < 0:
+def etcd_blocker(old: str, new: str) -> str | None:
+    """Return why a member cannot go from `old` to `new`, or None if it can (etcd.io/docs/v3.6/upgrades)."""
+    old_numbers = etcd_sort_key(old)
+    minor_steps = etcd_sort_key(new)[1] - old_numbers[1]
+    if minor_steps < 0:
         return f"etcd {new} cannot read the data of etcd {old}"
-    if steps == 1 and etcd_sort_key(old) < etcd_sort_key(needed := LAST_STOPS.get(etcd_sort_key(old)[:2], "")):
-        return f"etcd {new} requires all members to run {needed} or later first, but found {old}"
-    return f"etcd {old} and {new} are {steps} minor versions apart (upgrade one at a time)" if steps > 1 else ""
+    if minor_steps > 1:
+        return f"etcd {old} and {new} are {minor_steps} minor versions apart (upgrade one at a time)"
+    last_stop = LAST_STOPS.get(old_numbers[:2])
+    if minor_steps == 1 and last_stop is not None and old_numbers < etcd_sort_key(last_stop):
+        return f"etcd {new} requires all members to run {last_stop} or later first, but found {old}"
+    return None
 
 
-def etcd_revert_blocker(old: str, new: str, failure: Condition | None) -> str:
-    """Return why a member that has started `new` must not be reverted to `old` automatically, or "" if it may."""
-    if minor_of(old) in (minor_of(new), failure and minor_of(failure.data_version)):
-        return ""
+def etcd_revert_blocker(old: str, new: str, failure: Condition | None) -> str | None:
+    """Return why a member that has started `new` must not be reverted to `old` automatically, or None if it may."""
+    is_patch_upgrade = minor_of(old) == minor_of(new)
+    is_data_still_old = failure is not None and minor_of(failure.data_version) == minor_of(old)
+    if is_patch_upgrade or is_data_still_old:
+        return None
     return f"etcd {new} may have changed its data in a way that etcd {old} cannot read"
 
 
@@ -95,13 +104,13 @@ def require_etcd_flags(cluster: Cluster, version: str) -> None:
         )
 
 
-def etcd_warning(old: str, new: str) -> str:
-    """Return a warning about an etcd upgrade from `old` to `new`, or "" for a patch upgrade."""
+def etcd_warning(old: str, new: str) -> str | None:
+    """Return a warning about an etcd upgrade from `old` to `new`, or None for a patch upgrade."""
     if minor_of(old) == minor_of(new):
-        return ""
+        return None
     return f"once all members run etcd {new}, you cannot roll back to {old}"
 
 
 def etcd_sort_key(version: str) -> tuple[int, ...]:
-    """Return a sort key for an etcd version."""
+    """Return the numbers of an etcd version, such as (3, 6, 13), which sort in the order of the releases."""
     return tuple(map(int, re.findall(r"\d+", version)))

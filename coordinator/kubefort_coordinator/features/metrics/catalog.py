@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 ALL: list[Metric] = []
 
@@ -15,16 +15,25 @@ class Metric:
     labels: tuple[str, ...]
     help: str
 
+    def sample(self, value: float, *label_values: str) -> MetricSample:
+        """Return a sample of this metric. `label_values` are in the order of `labels`."""
+        return MetricSample(self, value, label_values)
 
-Sample = tuple[Metric, float, tuple[str, ...]]
-"""A metric, a value, and the values of the metric's labels."""
+
+class MetricSample(NamedTuple):
+    """One value of a metric."""
+
+    metric: Metric
+    value: float
+    label_values: tuple[str, ...]
 
 
 def _add(name: str, labels: str, help: str) -> Metric:
-    ALL.append(
-        Metric(f"kubefort_{name}", "counter" if name.endswith("_total") else "gauge", tuple(labels.split()), help)
-    )
-    return ALL[-1]
+    """Define a metric. `labels` are separated by spaces. A name that ends in _total is a counter."""
+    kind: Literal["gauge", "counter"] = "counter" if name.endswith("_total") else "gauge"
+    metric = Metric(f"kubefort_{name}", kind, tuple(labels.split()), help)
+    ALL.append(metric)
+    return metric
 
 
 BUILD = _add("coordinator_build_info", "version", "Always 1.")

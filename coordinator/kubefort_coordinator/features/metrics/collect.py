@@ -23,7 +23,7 @@ from kubefort.model.operations.operation import OperationState
 from kubefort.model.reports.fleet import ABSENCES, NO_HOSTS, STATES
 from kubefort.model.reports.health import ClusterHealth
 from kubefort.model.reports.overview import HostOverview, Overview
-from kubefort.model.settings.cluster import CONTROL_PLANE, EtcdSnapshots
+from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, EtcdSnapshots
 from kubefort.system import paths
 from msgspec.structs import replace
 from prometheus_client import ProcessCollector, generate_latest
@@ -31,6 +31,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric as Family
 
 from kubefort_coordinator.core.api import fleet_view
+from kubefort_coordinator.core.api.access import short_name
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.engine import controller, journal
@@ -38,7 +39,7 @@ from kubefort_coordinator.core.state.records.documents import ClusterRecord, Ope
 from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.connectivity import reporting as connectivity
 from kubefort_coordinator.features.metrics import catalog, hosts
-from kubefort_coordinator.features.metrics.catalog import Metric, Sample
+from kubefort_coordinator.features.metrics.catalog import Metric, MetricSample
 from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 
@@ -58,6 +59,8 @@ _ADDRESS_FAULTS = (
 
 @dataclass
 class _Collector:
+    """Presents one metric to prometheus_client, which renders only collectors."""
+
     family: Family
 
     def collect(self) -> Iterable[Family]:
@@ -70,17 +73,21 @@ class Page:
     def __init__(self) -> None:
         self._pieces: dict[Metric, list[bytes]] = {}
 
-    def add(self, samples: Iterable[Sample]) -> Page:
+    def add(self, samples: Iterable[MetricSample]) -> Page:
+        """Render the samples, and return this page."""
         families: dict[Metric, CounterMetricFamily | GaugeMetricFamily] = {}
-        for metric, value, labels in samples:
+        for metric, value, label_values in samples:
             if metric not in families:
-                kind = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
-                families[metric] = kind(metric.name, metric.help, labels=metric.labels)
-            families[metric].add_metric(labels, value)
+                family_class = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
+                families[metric] = family_class(metric.name, metric.help, labels=metric.labels)
+            families[metric].add_metric(label_values, value)
         for metric, family in families.items():
             text = generate_latest(_Collector(family))
-            pieces = self._pieces.setdefault(metric, [])
-            pieces.append(text.split(b"\n", 2)[2] if pieces else text)  # without the lines HELP and TYPE
+            if metric in self._pieces:  # its first piece has the header
+                _help_line, _type_line, sample_lines = text.split(b"\n", 2)
+                self._pieces[metric].append(sample_lines)
+            else:
+                self._pieces[metric] = [text]
         return self
 
     def pieces(self) -> list[bytes]:
@@ -92,145 +99,197 @@ def process() -> bytes:
     return generate_latest(ProcessCollector(registry=None))
 
 
-def own(directory: Path, server: Server | None, client_expiry: float) -> Iterator[Sample]:
+def coordinator_samples(directory: Path, server: Server | None, client_expiry: float) -> Iterator[MetricSample]:
     """Yield the samples of this process. `server` is None on a follower."""
-    standalone = (directory / paths.DATABASE.name).exists()
-    database = (paths.DATABASE if standalone else paths.REPLICA).name
-    size = 0
-    for name in (database, f"{database}-wal"):
+    is_standalone = (directory / paths.DATABASE.name).exists()
+    database_name = paths.DATABASE.name if is_standalone else paths.REPLICA.name
+    store_bytes = 0
+    for name in (database_name, f"{database_name}-wal"):
         with contextlib.suppress(FileNotFoundError):
-            size += (directory / name).stat().st_size
-    yield catalog.BUILD, 1, (kubefort.__version__,)
-    yield catalog.LEADER, server is not None, ()
-    yield catalog.STORE, 1, ("sqlite" if standalone else "etcd",)
-    yield catalog.STORE_SIZE, size, ()
-    yield catalog.CLIENT_EXPIRY, client_expiry, ()
-    if server is None:
-        return
+            store_bytes += (directory / name).stat().st_size
+    yield catalog.BUILD.sample(1, kubefort.__version__)
+    yield catalog.LEADER.sample(server is not None)
+    yield catalog.STORE.sample(1, "sqlite" if is_standalone else "etcd")
+    yield catalog.STORE_SIZE.sample(store_bytes)
+    yield catalog.CLIENT_EXPIRY.sample(client_expiry)
+    if server is not None:
+        yield from _server_samples(server)
+
+
+def _server_samples(server: Server) -> Iterator[MetricSample]:
     for port, count in server.connections().items():
-        yield catalog.CONNECTIONS, count, (port,)
+        yield catalog.CONNECTIONS.sample(count, port)
     rpcs = server.rpcs
-    for metric, totals in (
-        (catalog.RPCS, rpcs.started),
-        (catalog.RPCS_TIMED, rpcs.timed),
-        (catalog.RPC_SECONDS, rpcs.seconds),
-    ):
-        for method, total in totals.items():
-            yield metric, total, (method.rpartition("/")[2],)
+    for method, count in rpcs.started.items():
+        yield catalog.RPCS.sample(count, short_name(method))
+    for method, count in rpcs.timed.items():
+        yield catalog.RPCS_TIMED.sample(count, short_name(method))
+    for method, seconds in rpcs.seconds.items():
+        yield catalog.RPC_SECONDS.sample(seconds, short_name(method))
     for (method, code), count in rpcs.errors.items():
-        yield catalog.RPC_ERRORS, count, (method.rpartition("/")[2], code)
+        yield catalog.RPC_ERRORS.sample(count, short_name(method), code)
 
 
 async def fleet(coordinator: Coordinator) -> list[bytes]:
     """Return the text for the cluster and its hosts, in pieces. Raises Unavailable if the store closes meanwhile."""
     page = Page()
-    cluster = coordinator.records.cluster()
-    page.add((catalog.APPLIED, count, (reason,)) for reason, count in coordinator.events.applied.items())
-    described, rows = await _add_hosts(page, coordinator, cluster)
-    overview = fleet_view.without_hosts(coordinator, await _add_operations(page, coordinator))
+    record = coordinator.records.cluster()
+    page.add(catalog.APPLIED.sample(count, reason) for reason, count in coordinator.events.applied.items())
+    overviews_by_name, rows = await _add_hosts(page, coordinator, record)
+    operations = await _add_operations(page, coordinator)
+    overview = fleet_view.without_hosts(coordinator, operations)
     await asyncio.sleep(0)
-    overview, _ = with_hosts(overview, rows, NO_HOSTS, described.__getitem__)
-    of_pods = connectivity.problems(connectivity.current(coordinator), coordinator.monotonic(), unchecked=False)
-    found = (*coordinator.memory(Background).api_problems, *of_pods, *controller.problems(coordinator))
-    page.add(_problems(replace(overview, health=ClusterHealth(found))))
-    page.add([(catalog.FLEET_CA_EXPIRY, min(each.not_after for each in overview.fleet_cas), ())])
-    if cluster is not None:
+    overview, _ = with_hosts(overview, rows, NO_HOSTS, lambda name: overviews_by_name[name])
+    page.add(_problem_samples(replace(overview, health=_background_health(coordinator))))
+    page.add([catalog.FLEET_CA_EXPIRY.sample(min(ca.not_after for ca in overview.fleet_cas))])
+    if record is not None:
         await asyncio.sleep(0)
-        page.add([(catalog.CLUSTER, 1, (cluster.cluster.name, cluster.cluster.kubernetes_version))])
-        page.add(_vip(overview) if cluster.cluster.vip else ())
-        page.add(_service_addresses(coordinator, overview) if cluster.cluster.service_load_balancer else ())
-        page.add(_recovery(overview, cluster.cluster.etcd_snapshots) if cluster.bootstrapped else ())
+        cluster = record.cluster
+        page.add([catalog.CLUSTER.sample(1, cluster.name, cluster.kubernetes_version)])
+        if cluster.vip:
+            page.add(_vip_samples(overview))
+        if cluster.service_load_balancer:
+            page.add(_service_address_samples(coordinator, overview))
+        if record.bootstrapped:
+            page.add(_recovery_samples(overview, cluster.etcd_snapshots))
     return page.pieces()
+
+
+def _background_health(coordinator: Coordinator) -> ClusterHealth:
+    """Return the problems that the checks in the background have found. A scrape runs no check itself."""
+    pod_problems = connectivity.problems(connectivity.current(coordinator), coordinator.monotonic(), unchecked=False)
+    api_problems = coordinator.memory(Background).api_problems
+    return ClusterHealth((*api_problems, *pod_problems, *controller.problems(coordinator)))
 
 
 async def _add_hosts(
     page: Page, coordinator: Coordinator, cluster: ClusterRecord | None
 ) -> tuple[dict[str, HostOverview], list[Row]]:
-    states = Counter(
-        {(role, state): 0 for role in (CONTROL_PLANE, "worker") for state in STATES if state not in ABSENCES}
-    )
-    every = list(coordinator.records.hosts())
-    described = dict[str, HostOverview]()
-    rows = list[Row]()
-    bgp = cluster.cluster.bgp if cluster else None
-    peers = {str(ipaddress.ip_address(peer.address)) for peer in bgp.peers} if bgp else ()
-    for start in range(0, len(every), BATCH):
+    """Add the samples of all hosts, a batch at a time. Return the hosts' overviews by name, and their rows."""
+    host_counts = _zero_host_counts()
+    names = [record.name for record in coordinator.records.hosts()]
+    bgp_peers = _bgp_peer_addresses(cluster)
+    overviews_by_name: dict[str, HostOverview] = {}
+    rows: list[Row] = []
+    for start in range(0, len(names), BATCH):
         await asyncio.sleep(0)
-        found = list[Sample]()
+        samples: list[MetricSample] = []
         now = coordinator.clock()
-        for name in (each.name for each in every[start : start + BATCH]):
-            if (record := coordinator.records.host(name)) is None:  # removed during this scrape
+        for name in names[start : start + BATCH]:
+            record = coordinator.records.host(name)
+            if record is None:  # removed during this scrape
                 continue
             generation = coordinator.publisher.generation(name) if cluster else 0
-            described[name] = host = fleet_view.describe(coordinator, cluster, record, now, generation, {})
-            rows.append(row := row_of(host, now, kubefort.__version__))
-            states[record.role, row.state] += 1
-            found += hosts.samples(host, row, record, coordinator.sessions.session(name).drift_repairs, _VERSIONS, now)
-            found += hosts.bgp_samples(host, peers)
-        page.add(found)
-    page.add((catalog.HOSTS, count, labels) for labels, count in states.items())
-    return described, rows
+            host = fleet_view.describe(coordinator, cluster, record, now, generation=generation, modes={})
+            row = row_of(host, now, kubefort.__version__)
+            overviews_by_name[name] = host
+            rows.append(row)
+            host_counts[record.role, row.state] += 1
+            drift_repairs = coordinator.sessions.session(name).drift_repairs
+            samples += hosts.samples(host, row, record, drift_repairs=drift_repairs, versions=_VERSIONS, now=now)
+            samples += hosts.bgp_samples(host, bgp_peers)
+        page.add(samples)
+    page.add(catalog.HOSTS.sample(count, role, state) for (role, state), count in host_counts.items())
+    return overviews_by_name, rows
+
+
+def _zero_host_counts() -> Counter[tuple[str, str]]:
+    """Return a count of 0 for each (role, state) that has a series even if no host is in that state."""
+    counts: Counter[tuple[str, str]] = Counter()
+    for role in (CONTROL_PLANE, WORKER):
+        for state in STATES:
+            if state not in ABSENCES:
+                counts[role, state] = 0
+    return counts
+
+
+def _bgp_peer_addresses(record: ClusterRecord | None) -> set[str]:
+    if record is None or record.cluster.bgp is None:
+        return set()
+    return {str(ipaddress.ip_address(peer.address)) for peer in record.cluster.bgp.peers}
 
 
 async def _add_operations(page: Page, coordinator: Coordinator) -> list[OperationState]:
-    """Also return the operations to judge, in the order of the journal."""
+    """Add the samples of the operations. Return the states in which to look for problems, in the journal's order.
+
+    Of the failed or paused operations of each kind, only the newest STOPPED_CHECKED are returned.
+    """
     await asyncio.sleep(0)
-    every = coordinator.records.operations()
-    kinds = defaultdict[str, list[OperationRecord]](list)
-    judged = {each.state.id: each.state for each in every}
-    for record in every:
-        kinds[record.state.kind].append(record)
-    for kind, records in kinds.items():
+    all_operations = coordinator.records.operations()
+    states_by_id = {operation.state.id: operation.state for operation in all_operations}
+    operations_by_kind: defaultdict[str, list[OperationRecord]] = defaultdict(list)
+    for operation in all_operations:
+        operations_by_kind[operation.state.kind].append(operation)
+    for kind, operations in operations_by_kind.items():
         await asyncio.sleep(0)
-        statuses = Counter(each.state.status for each in records)
-        found: list[Sample] = [(catalog.OPERATIONS, count, (kind, status)) for status, count in statuses.items()]
-        stopped = [each for each in records if each.state.status in ("failed", "paused")]
-        for record in stopped[:-STOPPED_CHECKED]:
-            del judged[record.state.id]
-        for record in stopped[-STOPPED_CHECKED:]:
-            judged[record.state.id] = replace(record.state, superseded_by=journal.superseded_by(record, every))
-        if running := [each.state for each in records if each.state.status == "running"]:
-            phases = Counter(phase.status for state in running for phase in state.phases)
-            found += [(catalog.PHASES, phases[each], (kind, each)) for each in ("pending", "running", "done")]
-            moved = (max([each.created, *(max(one.started, one.ended) for one in each.phases)]) for each in running)
-            found.append((catalog.PROGRESS, min(moved), (kind,)))
-        page.add(found)
-    return list(judged.values())
+        stopped = [operation for operation in operations if operation.state.status in ("failed", "paused")]
+        for operation in stopped[:-STOPPED_CHECKED]:
+            del states_by_id[operation.state.id]
+        for operation in stopped[-STOPPED_CHECKED:]:
+            successor = journal.superseded_by(operation, all_operations)
+            states_by_id[operation.state.id] = replace(operation.state, superseded_by=successor)
+        page.add(_operation_samples(kind, [operation.state for operation in operations]))
+    return list(states_by_id.values())
 
 
-def _problems(overview: Overview) -> Iterator[Sample]:
-    for labels in dict.fromkeys((finding.reason, finding.severity) for finding in diagnose(overview, advice=True)):
-        yield catalog.PROBLEM, 1, labels
-    failed = {each.kind for each in overview.failed}
+def _operation_samples(kind: str, states: list[OperationState]) -> Iterator[MetricSample]:
+    """Yield the samples of all operations of one kind."""
+    for status, count in Counter(state.status for state in states).items():
+        yield catalog.OPERATIONS.sample(count, kind, status)
+    running = [state for state in states if state.status == "running"]
+    if not running:
+        return
+    phase_counts = Counter(phase.status for state in running for phase in state.phases)
+    for phase_status in ("pending", "running", "done"):
+        yield catalog.PHASES.sample(phase_counts[phase_status], kind, phase_status)
+    yield catalog.PROGRESS.sample(min(_last_progress(state) for state in running), kind)
+
+
+def _last_progress(state: OperationState) -> float:
+    """Return when an operation last started or ended a phase, or else when it was created."""
+    times = [state.created]
+    for phase in state.phases:
+        times += [phase.started, phase.ended]
+    return max(times)
+
+
+def _problem_samples(overview: Overview) -> Iterator[MetricSample]:
+    distinct_problems = dict.fromkeys((finding.reason, finding.severity) for finding in diagnose(overview, advice=True))
+    for reason, severity in distinct_problems:
+        yield catalog.PROBLEM.sample(1, reason, severity)
+    failed_kinds = {operation.kind for operation in overview.failed}
     for kind in dict.fromkeys(operation.kind for operation in overview.operations):
-        yield catalog.OPERATION_FAILED, kind in failed, (kind,)
+        yield catalog.OPERATION_FAILED.sample(kind in failed_kinds, kind)
 
 
-def _vip(overview: Overview) -> Iterator[Sample]:
-    if members := vip.members(overview):
-        yield catalog.VIP_ANNOUNCERS if members[0].anycast else catalog.VIP_HOLDERS, len(vip.holders(overview)), ()
-    yield from ((catalog.VIP_HOLDER, member.holds, (member.name,)) for member in members if member.known)
+def _vip_samples(overview: Overview) -> Iterator[MetricSample]:
+    members = vip.members(overview)
+    if not members:
+        return
+    count_metric = catalog.VIP_ANNOUNCERS if members[0].anycast else catalog.VIP_HOLDERS
+    yield count_metric.sample(len(vip.holders(overview)))
+    for member in members:
+        if member.known:
+            yield catalog.VIP_HOLDER.sample(member.holds, member.name)
 
 
-def _service_addresses(coordinator: Coordinator, overview: Overview) -> Iterator[Sample]:
-    for each in overview.service_addresses:
-        yield catalog.ADDRESS_HOLDERS, len(each.holders), (each.address, each.service)
-    reasons = Counter(dict.fromkeys(_ADDRESS_FAULTS, 0))
-    # An overview has only the first of these problems.
-    reasons.update(
-        each.reason for each in (*holders.faults(coordinator), *coordinator.memory(ServiceProgress).problems)
-    )
-    for reason, count in reasons.items():
-        yield catalog.ADDRESS_PROBLEMS, count, (reason,)
+def _service_address_samples(coordinator: Coordinator, overview: Overview) -> Iterator[MetricSample]:
+    for entry in overview.service_addresses:
+        yield catalog.ADDRESS_HOLDERS.sample(len(entry.holders), entry.address, entry.service)
+    # These come from their sources, because an overview has only the first few of them.
+    problems = (*holders.faults(coordinator), *coordinator.memory(ServiceProgress).problems)
+    counts = Counter(dict.fromkeys(_ADDRESS_FAULTS, 0))
+    counts.update(problem.reason for problem in problems)
+    for reason, count in counts.items():
+        yield catalog.ADDRESS_PROBLEMS.sample(count, reason)
 
 
-def _recovery(overview: Overview, settings: EtcdSnapshots) -> Iterator[Sample]:
-    yield catalog.SNAPSHOT, newest.created if (newest := newest_snapshot(overview)) else 0, ()
-    yield catalog.SNAPSHOT_INTERVAL, settings.interval_hours * 3600, ()
+def _recovery_samples(overview: Overview, settings: EtcdSnapshots) -> Iterator[MetricSample]:
+    """Yield the times of the newest snapshot, upload and backup. Each is 0 if there is none."""
+    newest = newest_snapshot(overview)
+    yield catalog.SNAPSHOT.sample(newest.created if newest else 0)
+    yield catalog.SNAPSHOT_INTERVAL.sample(settings.interval_hours * 3600)
     if settings.s3 is not None:
-        yield (
-            catalog.UPLOAD,
-            max((snapshot.created for snapshot in overview.snapshots if snapshot.uploaded), default=0.0),
-            (),
-        )
-    yield catalog.BACKUP, overview.backup.created if overview.backup else 0, ()
+        uploaded_times = [snapshot.created for snapshot in overview.snapshots if snapshot.uploaded]
+        yield catalog.UPLOAD.sample(max(uploaded_times, default=0.0))
+    yield catalog.BACKUP.sample(overview.backup.created if overview.backup else 0)

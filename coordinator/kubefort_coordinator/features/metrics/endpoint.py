@@ -14,6 +14,7 @@ import socket
 import tempfile
 import zlib
 from collections.abc import Iterable
+from typing import NamedTuple
 
 import h11
 from kubefort.errors import KubefortError, Refused, describe
@@ -46,6 +47,20 @@ _METRICS = "text/plain; version=0.0.4; charset=utf-8"
 _TEXT = "text/plain; charset=utf-8"
 
 
+class _HttpAnswer(NamedTuple):
+    """The status of a response, and its body in pieces."""
+
+    status: http.HTTPStatus
+    pieces: list[bytes]
+
+
+class _FleetText(NamedTuple):
+    """The rendered metrics of the cluster and its hosts, and the leader that they were collected from."""
+
+    coordinator: Coordinator
+    pieces: list[bytes]
+
+
 class Endpoint(Watcher):
     """The metrics port. `port` is the bound port's number while `listening` is set."""
 
@@ -58,42 +73,49 @@ class Endpoint(Watcher):
         self._election = election
         self._trust = Trust(election)
         self._log = SampledLog(LOG)
-        self._turn = asyncio.Lock()
-        self._recent: tuple[Coordinator, list[bytes]] | None = None
+        self._collecting = asyncio.Lock()
+        self._cached_fleet: _FleetText | None = None
 
     async def check(self) -> None:
         """Serve until cancelled. Raises an error if the port is in use: the coordinator works without its metrics."""
-        loop = asyncio.get_running_loop()
-        tasks = set[asyncio.Task[None]]()
         with contextlib.ExitStack() as stack:
-            public = stack.enter_context(listen_on(self._election.listen, self.port))
-            private = stack.enter_context(socket.socket(socket.AF_UNIX))
+            public_socket = stack.enter_context(listen_on(self._election.listen, self.port))
+            private_socket = stack.enter_context(socket.socket(socket.AF_UNIX))
+            # The socket's file is deleted at once. It stays reachable only through this descriptor.
             with tempfile.TemporaryDirectory(dir=os.environ.get("RUNTIME_DIRECTORY")) as directory:
-                private.bind(f"{directory}/metrics")
+                private_socket.bind(f"{directory}/metrics")
                 descriptor = os.open(f"{directory}/metrics", os.O_PATH)
             stack.callback(os.close, descriptor)
-            private.listen(128)
-            private.setblocking(False)
-            listener = FairListener(public, f"/proc/self/fd/{descriptor}", LIMITS, is_worker=lambda _: False)
+            private_socket.listen(128)
+            private_socket.setblocking(False)  # noqa: FBT003
+            listener = FairListener(public_socket, f"/proc/self/fd/{descriptor}", LIMITS, is_worker=lambda _: False)
             stack.callback(listener.close)
             stack.callback(self.listening.clear)
             listener.start()
             self.port = listener.port
             self.listening.set()
-            try:
-                while True:
-                    accepted, peer = await loop.sock_accept(private)
-                    task = asyncio.create_task(self._handle(accepted, listener, bytes(peer)[1:].decode()))
-                    tasks.add(task)
-                    task.add_done_callback(tasks.discard)
-            finally:
-                for task in tasks:
-                    task.cancel()
+            await self._accept_forever(private_socket, listener)
 
-    async def _handle(self, accepted: socket.socket, listener: FairListener, name: str) -> None:
+    async def _accept_forever(self, private_socket: socket.socket, listener: FairListener) -> None:
+        """Handle each connection that the listener relays to the private socket in a task of its own."""
+        loop = asyncio.get_running_loop()
+        tasks: set[asyncio.Task[None]] = set()
+        try:
+            while True:
+                accepted, peer = await loop.sock_accept(private_socket)
+                connection_name = bytes(peer)[1:].decode()  # the name of an abstract socket begins with a null byte
+                task = asyncio.create_task(self._handle(accepted, listener, connection_name))
+                tasks.add(task)
+                task.add_done_callback(tasks.discard)
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    async def _handle(self, accepted: socket.socket, listener: FairListener, connection_name: str) -> None:
+        """Do the TLS handshake on a relayed connection, and answer its one request. Any failure closes it."""
         loop = asyncio.get_running_loop()
         reader = asyncio.StreamReader(REQUEST_BYTES)
-        if (connection := listener.connections.get(name)) is None:
+        if (connection := listener.connections.get(connection_name)) is None:
             accepted.close()
             return
         with contextlib.ExitStack() as stack:
@@ -117,66 +139,81 @@ class Endpoint(Watcher):
     async def _answer(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, listener: FairListener, connection: Connection
     ) -> None:
+        """Read one HTTP request, check the client's access, and write the response."""
         exchange = h11.Connection(h11.SERVER)
         exchange.receive_data(await reader.readuntil(b"\r\n\r\n"))
         request = exchange.next_event()
         if not isinstance(request, h11.Request):
             raise EOFError
         certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        status = http.HTTPStatus.OK
-        pieces = list[bytes]()
         path = request.target.partition(b"?")[0]
         try:
             caller = self._trust.authorize(certificate, connection.address, path)
             if not connection.closed:
                 listener.recognise(connection, caller.name, caller.key, SCRAPER)
-            if connection.closed:
+            if connection.closed:  # `recognise` closes it if the caller has too many connections
                 return
-            if path not in (b"/metrics", STATUS_PATH):
-                status = http.HTTPStatus.NOT_FOUND
-                pieces = [b"the metrics are at /metrics\n"]
-            elif request.method != b"GET":
-                status = http.HTTPStatus.METHOD_NOT_ALLOWED
-            elif path == STATUS_PATH:
-                pieces = [document.encode(self._trust.status()) + b"\n"]
-            else:
-                pieces = await self._render(identity.load_certificate(certificate).not_valid_after_utc.timestamp())
+            answer = await self._route(request.method, path, certificate)
         except KubefortError as error:
             self._log.warning("scrape refused", connection.address, error=error.message)
             status = http.HTTPStatus.FORBIDDEN if isinstance(error, Refused) else http.HTTPStatus.SERVICE_UNAVAILABLE
-            pieces = [f"{error.message}\n".encode()]
-        headers = [("Content-Type", _METRICS if status is http.HTTPStatus.OK else _TEXT), ("Connection", "close")]
-        body: Iterable[bytes] = pieces
-        if any(name == b"accept-encoding" and b"gzip" in value for name, value in request.headers):
-            headers.append(("Content-Encoding", "gzip"))
-            body = _gzip(pieces)
-        writer.write(exchange.send(h11.Response(status_code=status, reason=status.phrase, headers=headers)))
-        for piece in body if request.method != b"HEAD" else ():
+            answer = _HttpAnswer(status, [f"{error.message}\n".encode()])
+        await _write_response(writer, exchange, request, answer)
+
+    async def _route(self, method: bytes, path: bytes, certificate: bytes) -> _HttpAnswer:
+        """Return the answer to an authorized request. `certificate` is the client's."""
+        if path not in (b"/metrics", STATUS_PATH):
+            return _HttpAnswer(http.HTTPStatus.NOT_FOUND, [b"the metrics are at /metrics\n"])
+        if method != b"GET":
+            return _HttpAnswer(http.HTTPStatus.METHOD_NOT_ALLOWED, [])
+        if path == STATUS_PATH:
+            return _HttpAnswer(http.HTTPStatus.OK, [document.encode(self._trust.status()) + b"\n"])
+        client_expiry = identity.load_certificate(certificate).not_valid_after_utc.timestamp()
+        return _HttpAnswer(http.HTTPStatus.OK, await self._render(client_expiry))
+
+    async def _render(self, client_expiry: float) -> list[bytes]:
+        """Return the text of all metrics, in pieces. Only the leader has those of the fleet."""
+        from kubefort_coordinator.features.metrics import collect  # prometheus_client, only if someone scrapes
+
+        fleet_pieces: list[bytes] = []
+        async with self._collecting:
+            coordinator = self._election.serving
+            if coordinator is not None:
+                if self._cached_fleet is None or self._cached_fleet.coordinator is not coordinator:
+                    self._cached_fleet = _FleetText(coordinator, await collect.fleet(coordinator))
+                    reuse_s = REUSE_S_PER_BYTE * sum(map(len, self._cached_fleet.pieces))
+                    asyncio.get_running_loop().call_later(reuse_s, self._forget_fleet_text)
+                if self._election.serving is coordinator:  # it may have lost the lease while collecting
+                    fleet_pieces = self._cached_fleet.pieces
+        samples = collect.coordinator_samples(self._election.directory, self._election.server, client_expiry)
+        return [collect.process(), *collect.Page().add(samples).pieces(), *fleet_pieces]
+
+    def _forget_fleet_text(self) -> None:
+        self._cached_fleet = None
+
+
+async def _write_response(
+    writer: asyncio.StreamWriter, exchange: h11.Connection, request: h11.Request, answer: _HttpAnswer
+) -> None:
+    """Write a response one piece at a time, and let other tasks run in between."""
+    status = answer.status
+    headers = [("Content-Type", _METRICS if status is http.HTTPStatus.OK else _TEXT), ("Connection", "close")]
+    body: Iterable[bytes] = answer.pieces
+    accepts_gzip = any(name == b"accept-encoding" and b"gzip" in value for name, value in request.headers)
+    if accepts_gzip:
+        headers.append(("Content-Encoding", "gzip"))
+        body = _gzip(answer.pieces)
+    writer.write(exchange.send(h11.Response(status_code=status, reason=status.phrase, headers=headers)))
+    if request.method != b"HEAD":
+        for piece in body:
             if piece:
                 writer.write(exchange.send(h11.Data(piece)))
                 await writer.drain()
             await asyncio.sleep(0)
-        writer.write(exchange.send(h11.EndOfMessage()))
-
-    async def _render(self, client_expiry: float) -> list[bytes]:
-        from kubefort_coordinator.features.metrics import collect  # prometheus_client, only if someone scrapes
-
-        fleet: list[bytes] = []
-        async with self._turn:
-            if (coordinator := self._election.serving) is not None:
-                if self._recent is None or self._recent[0] is not coordinator:
-                    self._recent = coordinator, await collect.fleet(coordinator)
-                    reuse_s = REUSE_S_PER_BYTE * sum(map(len, self._recent[1]))
-                    asyncio.get_running_loop().call_later(reuse_s, self._forget)
-                fleet = self._recent[1] if self._election.serving is coordinator else []
-        own = collect.own(self._election.directory, self._election.server, client_expiry)
-        return [collect.process(), *collect.Page().add(own).pieces(), *fleet]
-
-    def _forget(self) -> None:
-        self._recent = None
+    writer.write(exchange.send(h11.EndOfMessage()))
 
 
 def _gzip(pieces: Iterable[bytes]) -> Iterable[bytes]:
-    compressor = zlib.compressobj(1, wbits=31)
+    compressor = zlib.compressobj(level=1, wbits=31)  # the fastest level, in the gzip format
     yield from map(compressor.compress, pieces)
     yield compressor.flush()

@@ -15,7 +15,7 @@ from kubefort.model.settings.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.metrics import catalog
-from kubefort_coordinator.features.metrics.catalog import Sample
+from kubefort_coordinator.features.metrics.catalog import MetricSample
 
 OTHER = "other"
 COMPONENTS = frozenset({*CONTROL_PLANE_COMPONENTS, *BALANCERS, "kubelet", "kube-proxy", "containerd", "docker"})
@@ -29,7 +29,7 @@ _HAVE_OTHER_METRICS = frozenset(
         findings.BGP_SESSION_DOWN.id,
     }
 )
-_CHECKS = frozenset(
+_LABELLED_CHECKS = frozenset(
     {
         findings.LOCAL_DNS_FAILED.id,
         findings.SERVICE_UNREACHABLE.id,
@@ -46,74 +46,95 @@ class Versions:
     """The agent versions that may be label values: the first MAX_VERSIONS well-formed ones that this process saw."""
 
     def __init__(self) -> None:
-        self._known = {kubefort.__version__}
+        self._allowed = {kubefort.__version__}
 
     def label(self, version: str) -> str:
-        if version not in self._known and len(self._known) < MAX_VERSIONS and _VERSION.fullmatch(version):
-            self._known.add(version)
-        return version if not version or version in self._known else OTHER
+        """Return the label value for a version: itself, or OTHER if it is malformed or there are too many."""
+        if not version or version in self._allowed:
+            return version
+        if len(self._allowed) < MAX_VERSIONS and _VERSION.fullmatch(version):
+            self._allowed.add(version)
+            return version
+        return OTHER
 
 
 def samples(
-    host: HostOverview, row: Row, record: HostRecord, drift_repairs: int, versions: Versions, now: float
-) -> Iterator[Sample]:
+    host: HostOverview, row: Row, record: HostRecord, *, drift_repairs: int, versions: Versions, now: float
+) -> Iterator[MetricSample]:
     """Yield the samples of a host. The last report of a disconnected host counts only for version and certificates."""
-    name = (host.name,)
     status = host.status
-    agent = versions.label(status.version) if status else ""
-    yield catalog.HOST, 1, (host.name, host.role, host.kubernetes_version, agent)
-    yield catalog.CONNECTED, host.connected, name
-    yield catalog.DRIFT, drift_repairs, name
-    expiries = [record.certificate_not_after]
-    for each in status.certificates if status else ():
-        expiries += each.not_after, each.served_not_after
-    if earliest := min((expiry for expiry in expiries if expiry > 0), default=0.0):
-        yield catalog.EXPIRY, earliest, name
+    agent_version = versions.label(status.version) if status else ""
+    yield catalog.HOST.sample(1, host.name, host.role, host.kubernetes_version, agent_version)
+    yield catalog.CONNECTED.sample(host.connected, host.name)
+    yield catalog.DRIFT.sample(drift_repairs, host.name)
+    if expiry := _earliest_expiry(record, status):
+        yield catalog.EXPIRY.sample(expiry, host.name)
     if host.paused_until > now:
-        yield catalog.PAUSED, 1, name
+        yield catalog.PAUSED.sample(1, host.name)
     if host.power and host.power.absence:
-        yield catalog.AWAY, 1, (host.name, host.power.absence)
-    if not host.connected and host.last_seen:
-        yield catalog.LAST_SEEN, host.last_seen, name
-    if host.connected and status is not None:
-        yield from _reported(host, status)
+        yield catalog.AWAY.sample(1, host.name, host.power.absence)
     if host.connected:
-        yield from ((catalog.ERROR, 1, (host.name, reason)) for reason in sorted(_errors(row, record)))
+        if status is not None:
+            yield from _status_samples(host, status)
+        for reason in sorted(_error_reasons(row, record)):
+            yield catalog.ERROR.sample(1, host.name, reason)
+    elif host.last_seen:
+        yield catalog.LAST_SEEN.sample(host.last_seen, host.name)
 
 
-def bgp_samples(host: HostOverview, peers: Container[str]) -> Iterator[Sample]:
+def _earliest_expiry(record: HostRecord, status: NodeStatus | None) -> float | None:
+    """Return when the first of a host's certificates expires, or None if no expiry is known."""
+    expiries = [record.certificate_not_after]
+    if status is not None:
+        for certificate in status.certificates:
+            expiries += [certificate.not_after, certificate.served_not_after]
+    return min((expiry for expiry in expiries if expiry > 0), default=None)  # 0 stands for unknown
+
+
+def bgp_samples(host: HostOverview, peers: Container[str]) -> Iterator[MetricSample]:
     """Yield the samples of a host's BGP sessions. Only the configured `peers` can be label values."""
     status = host.status.bgp if host.connected and host.status else None
     if status is None or status.unknown:
         return
-    yield catalog.ANNOUNCED, len(status.announced), (host.name,)
-    for peer, each in {session.peer: session for session in status.sessions if session.peer in peers}.items():
-        yield catalog.BGP_SESSION, each.established, (host.name, peer)
-        if each.established and each.bfd:
-            yield catalog.BFD_SESSION, each.bfd != "down", (host.name, peer)
+    yield catalog.ANNOUNCED.sample(len(status.announced), host.name)
+    sessions_by_peer = {session.peer: session for session in status.sessions if session.peer in peers}
+    for peer, session in sessions_by_peer.items():
+        yield catalog.BGP_SESSION.sample(session.established, host.name, peer)
+        if session.established and session.bfd:
+            yield catalog.BFD_SESSION.sample(session.bfd != "down", host.name, peer)
 
 
-def _errors(row: Row, record: HostRecord) -> set[str]:
+def _error_reasons(row: Row, record: HostRecord) -> set[str]:
     """Return the reasons for which `kfctl status` reports an error for the host, unless another metric shows them."""
-    found: set[str] = {finding.reason for finding in row.findings if finding.severity == "error"}
+    reasons: set[str] = {finding.reason for finding in row.findings if finding.severity == "error"}
     if record.joined:
-        failed = {each.name for each in row.checks or () if each.severity == "error"} - _DNS_CHECKS
-        found |= {each if each in _CHECKS else OTHER for each in failed}
-    return found - _HAVE_OTHER_METRICS
+        for check in row.checks or ():
+            if check.severity == "error" and check.name not in _DNS_CHECKS:
+                reasons.add(check.name if check.name in _LABELLED_CHECKS else OTHER)
+    return reasons - _HAVE_OTHER_METRICS
 
 
-def _reported(host: HostOverview, status: NodeStatus) -> Iterator[Sample]:
-    name = (host.name,)
-    yield catalog.CONVERGED, status.converged and status.observed_generation == host.generation, name
-    components: dict[str, bool] = {}
-    for each in status.conditions:
-        component = each.name if each.name in COMPONENTS else OTHER
-        components[component] = not each.failed and components.get(component, True)
-    yield catalog.HEALTHY, all(components.values()), name
-    for component, healthy in components.items():
-        if not healthy or host.role == CONTROL_PLANE:
-            yield catalog.COMPONENT, healthy, (host.name, component)
+def _status_samples(host: HostOverview, status: NodeStatus) -> Iterator[MetricSample]:
+    """Yield the samples that come from the status of a connected host."""
+    has_converged = status.converged and status.observed_generation == host.generation
+    yield catalog.CONVERGED.sample(has_converged, host.name)
+    health_by_component = _component_health(status)
+    yield catalog.HEALTHY.sample(all(health_by_component.values()), host.name)
+    for component, is_healthy in health_by_component.items():
+        if not is_healthy or host.role == CONTROL_PLANE:
+            yield catalog.COMPONENT.sample(is_healthy, host.name, component)
     if status.pending:
-        yield catalog.PENDING, len(status.pending), name
+        yield catalog.PENDING.sample(len(status.pending), host.name)
     if status.reboot_required:
-        yield catalog.REBOOT, 1, name
+        yield catalog.REBOOT.sample(1, host.name)
+
+
+def _component_health(status: NodeStatus) -> dict[str, bool]:
+    """Return component → whether it is healthy. All unknown components count as one, OTHER."""
+    health: dict[str, bool] = {}
+    for condition in status.conditions:
+        component = condition.name if condition.name in COMPONENTS else OTHER
+        health.setdefault(component, True)
+        if condition.failed:
+            health[component] = False
+    return health

@@ -28,25 +28,26 @@ RECHECK_S = 1.0
 
 
 class Trust:
-    """All methods raise KubefortError if this host has no usable copy of the state."""
+    """Decides who may use the metrics port. All methods raise KubefortError without a usable copy of the state."""
 
     def __init__(self, election: LeaderElection) -> None:
         self._election = election
         self._context: ssl.SSLContext | None = None
-        self._issued_for = ""
-        self._checked = 0.0
+        self._issued_for: str | None = None  # the fleet CA bundle of `_context`
+        self._checked_at = 0.0
 
     def context(self) -> ssl.SSLContext:
         """Return the TLS settings for a new connection: a current server certificate, and the current fleet CAs."""
-        if self._context and not self._election.serving and time.monotonic() - self._checked < RECHECK_S:
+        is_follower = self._election.serving is None
+        if self._context is not None and is_follower and time.monotonic() - self._checked_at < RECHECK_S:
             return self._context
-        with self._state() as (records, pki):
-            wanted = pki.fleet_bundle
-            if self._context is None or wanted != self._issued_for:
+        with self._open_state() as (records, pki):
+            ca_bundle = pki.fleet_bundle
+            if self._context is None or ca_bundle != self._issued_for:
                 address = self._election.own_address() or records.settings().address
-                self._context = _issue(pki, address)
-                self._issued_for = wanted
-        self._checked = time.monotonic()
+                self._context = _new_tls_context(pki, address)
+                self._issued_for = ca_bundle
+        self._checked_at = time.monotonic()
         return self._context
 
     def authorize(self, certificate: bytes, address: str, path: bytes) -> Caller:
@@ -55,13 +56,14 @@ class Trust:
         Operators may read everything, and control-plane hosts the status of this replica.
         """
         presented = identity.load_certificate(certificate)
-        caller = Caller(*identity.subject_names(presented), address, identity.public_key_hash(presented))
-        is_host = caller.organization == identity.AGENTS and path == STATUS_PATH
-        if caller.organization != identity.OPERATORS and not is_host:
+        organization, name = identity.subject_names(presented)
+        caller = Caller(organization, name, address, identity.public_key_hash(presented))
+        host_asks_for_status = caller.is_host and path == STATUS_PATH
+        if not caller.is_operator and not host_asks_for_status:
             raise Refused(f"{caller.name} is not an operator", "run `kfctl metrics setup` to get a certificate")
-        with self._state() as (records, _):
+        with self._open_state() as (records, _):
             check_key(caller, records)
-            if not is_host:
+            if caller.is_operator:
                 require_role(caller, "viewer", "reading metrics", records)
             elif records.require_host(caller.name).role != CONTROL_PLANE:
                 raise Refused(f"{caller.name} is not a control-plane host")
@@ -70,18 +72,23 @@ class Trust:
     def status(self) -> ReplicaStatus:
         """Return what this coordinator tells a host that has found no leader."""
         sees_leader = self._election.serving is not None or self._election.sees_leader
-        with self._state() as (records, _):
+        with self._open_state() as (records, _):
             return replica_status.describe(records, self._election.directory, sees_leader=sees_leader)
 
     @contextlib.contextmanager
-    def _state(self) -> Iterator[tuple[Records, Pki]]:
-        """Yield the state. Do not await in the block: the election can close or rename the database."""
+    def _open_state(self) -> Iterator[tuple[Records, Pki]]:
+        """Yield the leader's state, or a follower's copy of it. Raises Unavailable if there is neither.
+
+        Do not await in the block: the election can close or rename the database.
+        """
         if (serving := self._election.serving) is not None:
             yield serving.records, serving.pki
             return
         directory = self._election.directory
         no_copy = Unavailable("the coordinator is starting, or has no copy of the state yet")
-        if not (directory / paths.REPLICA.name).exists() or (directory / paths.DATABASE.name).exists():
+        has_replica = (directory / paths.REPLICA.name).exists()
+        is_standalone = (directory / paths.DATABASE.name).exists()
+        if not has_replica or is_standalone:
             raise no_copy
         with contextlib.closing(SqliteStore(directory / paths.REPLICA.name)) as store:
             records = Records(store)
@@ -90,7 +97,8 @@ class Trust:
             yield records, Pki(directory, records.fleet_ca)
 
 
-def _issue(pki: Pki, address: str) -> ssl.SSLContext:
+def _new_tls_context(pki: Pki, address: str) -> ssl.SSLContext:
+    """Return server TLS settings with a new certificate for `address`, which require a client of the fleet CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_mode = ssl.CERT_REQUIRED
@@ -99,6 +107,8 @@ def _issue(pki: Pki, address: str) -> ssl.SSLContext:
     context.load_verify_locations(cadata=pki.fleet_bundle)
     # A key of its own, because a follower must not create the files that the leader replicates.
     with tempfile.TemporaryDirectory(dir=os.environ.get("RUNTIME_DIRECTORY")) as directory:
-        files.write(Path(directory, "tls.pem"), "".join(pki.server(address, identity.new_key())), 0o600)
-        context.load_cert_chain(Path(directory, "tls.pem"))
+        pem_file = Path(directory, "tls.pem")  # the ssl module can load a key only from a file
+        pems = pki.server(address, identity.new_key())
+        files.write(pem_file, "".join(pems), 0o600)
+        context.load_cert_chain(pem_file)
     return context
