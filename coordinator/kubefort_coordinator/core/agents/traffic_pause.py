@@ -26,7 +26,7 @@ LOG = log.get("holds")
 
 
 @dataclass
-class _Pause:
+class _TrafficPause:
     """One pause. `begun` is set once no host is left in `unconfirmed`, and `over` when the traffic may resume."""
 
     unconfirmed: set[str]
@@ -39,7 +39,7 @@ class TrafficPauses:
 
     def __init__(self, notifier: Callable[[str], Notifier]) -> None:
         self._notifier = notifier
-        self._pauses: dict[str, _Pause] = {}
+        self._pauses: dict[str, _TrafficPause] = {}
 
     def pending(self, host: str) -> list[str]:
         """Return the IDs of the pauses that a host has not yet confirmed."""
@@ -49,7 +49,7 @@ class TrafficPauses:
     async def pause(self, hosts: Iterable[str]) -> AsyncIterator[None]:
         """Pause these hosts' requests to etcd inside the block. Proceed without any host that responds too late."""
         id = secrets.token_hex(8)
-        pause = _Pause(unconfirmed=set(hosts))
+        pause = _TrafficPause(unconfirmed=set(hosts))
         self._pauses[id] = pause
         try:
             if pause.unconfirmed:
@@ -59,7 +59,7 @@ class TrafficPauses:
             pause.over.set()
             del self._pauses[id]
 
-    async def _begin(self, pause: _Pause) -> None:
+    async def _begin(self, pause: _TrafficPause) -> None:
         for host in pause.unconfirmed:
             self._notifier(host).notify()
         try:

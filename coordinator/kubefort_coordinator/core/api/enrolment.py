@@ -92,7 +92,7 @@ class _Authentication(NamedTuple):
     is_retry: bool
 
 
-class _EnrolledHost(NamedTuple):
+class _EnrolmentResult(NamedTuple):
     """A stored host. `operation_id` names its join, and is None if it does not need one."""
 
     host: HostRecord
@@ -188,7 +188,7 @@ class Enrolment(EnrolmentServiceServicer):
                 f"compromised, run `kfctl node revoke {name}` first",
             ) from error
 
-    def _repeat_enrolment(self, applicant: _Applicant, existing: HostRecord, not_after: float) -> _EnrolledHost:
+    def _repeat_enrolment(self, applicant: _Applicant, existing: HostRecord, not_after: float) -> _EnrolmentResult:
         """Handle a retry: store the new certificate's expiry, and find the join that the first call started.
 
         A retry changes nothing else that the first call recorded, and never starts an operation.
@@ -199,9 +199,9 @@ class Enrolment(EnrolmentServiceServicer):
             records.put_host(host)
             operation = records.operation_of(host.name)
             if host.joined or operation is None or operation.state.kind != "join":
-                return _EnrolledHost(host, operation_id=None)
+                return _EnrolmentResult(host, operation_id=None)
             own_operation.resume_join(records, self._runner, operation, applicant.ignored_checks)
-            return _EnrolledHost(host, operation.state.id)
+            return _EnrolmentResult(host, operation.state.id)
 
     def _enrol(
         self,
@@ -210,7 +210,7 @@ class Enrolment(EnrolmentServiceServicer):
         cluster: ClusterRecord,
         existing: HostRecord | None,
         not_after: float,
-    ) -> _EnrolledHost:
+    ) -> _EnrolmentResult:
         """Use up the token, store the host and start its join, in one transaction. Raises Refused."""
         coordinator = self._coordinator
         with coordinator.publisher.transaction():
@@ -233,7 +233,7 @@ class Enrolment(EnrolmentServiceServicer):
             if host.role == CONTROL_PLANE and (has_lost_state or existing is None):
                 host = self._at_running_version(cluster, host)
             coordinator.records.put_host(host)
-            return _EnrolledHost(host, self._begin_join(cluster, host, has_lost_state=has_lost_state))
+            return _EnrolmentResult(host, self._begin_join(cluster, host, has_lost_state=has_lost_state))
 
     def _new_host(self, applicant: _Applicant, token: TokenRecord, cluster: ClusterRecord) -> HostRecord:
         """Return the record of a host that enrols for the first time. Raises InvalidInput if no pod CIDR is left."""

@@ -68,7 +68,7 @@ _CHECKS_FIELDS: dict[type, str] = {VirtualIP: "vip", Bgp: "bgp", ServiceLoadBala
 """The field of RunChecks for each type of change. An Upgrade goes into "upgrade"."""
 
 
-class _PendingRequest(NamedTuple):
+class _AgentRequest(NamedTuple):
     """A message for an agent. It is sent once, for as long as a request with the same `id` stays pending."""
 
     id: str
@@ -225,21 +225,21 @@ class Fleet(FleetServiceServicer):
         if not reader.cancelled():
             reader.result()  # raises the reader's error
 
-    def _pending_requests(self, host: str, stream: contested.Stream) -> Iterator[_PendingRequest]:
+    def _pending_requests(self, host: str, stream: contested.Stream) -> Iterator[_AgentRequest]:
         """Yield everything but specs and routes that the host should get. Without a leader, that is only a shutdown."""
         coordinator = self._coordinator
         shutdown = coordinator.shutdown
         if (order := shutdown.message()) is not None:
-            yield _PendingRequest(str(shutdown.countdown), wire.ConnectResponse(shutdown=order))
+            yield _AgentRequest(str(shutdown.countdown), wire.ConnectResponse(shutdown=order))
         if not shutdown.leaderless:
             session = coordinator.sessions.session(host)
             if session.paced and session.asked:  # an agent answers a Pace message with its status
-                yield _PendingRequest(f"status {session.asked}", _pace_message(coordinator, host))
+                yield _AgentRequest(f"status {session.asked}", _pace_message(coordinator, host))
             if (trust := fleet_ca.trust_update(coordinator, CALLER.get().key, session.trusts)) is not None:
-                yield _PendingRequest(trust.ca, wire.ConnectResponse(trust=trust))
+                yield _AgentRequest(trust.ca, wire.ConnectResponse(trust=trust))
             yield from _open_questions(coordinator.questions, host)
         if stream.challenge is not None:
-            yield _PendingRequest(stream.challenge, wire.ConnectResponse(health=wire.CheckHealth(id=stream.challenge)))
+            yield _AgentRequest(stream.challenge, wire.ConnectResponse(health=wire.CheckHealth(id=stream.challenge)))
 
     async def _read_reports(
         self, host: str, messages: AsyncIterator[wire.ConnectRequest], subscriber: Subscriber, stream: contested.Stream
@@ -482,27 +482,27 @@ def _decode_held_spec(host: str, hello: wire.Hello) -> NodeSpec | None:
         return None
 
 
-def _open_questions(questions: Questions, host: str) -> Iterator[_PendingRequest]:
+def _open_questions(questions: Questions, host: str) -> Iterator[_AgentRequest]:
     """Yield the message for each question that the host has yet to answer."""
     for id in questions.holds.pending(host):
-        yield _PendingRequest(id, wire.ConnectResponse(hold=wire.HoldRequests(id=id)))
+        yield _AgentRequest(id, wire.ConnectResponse(hold=wire.HoldRequests(id=id)))
     for id, change in questions.preflight.pending(host).items():
         field = _CHECKS_FIELDS.get(type(change), "upgrade")
         checks = wire.RunChecks(id=id, **{field: document.encode(change)})
-        yield _PendingRequest(id, wire.ConnectResponse(checks=checks))
+        yield _AgentRequest(id, wire.ConnectResponse(checks=checks))
     for id in questions.health.pending(host):
-        yield _PendingRequest(id, wire.ConnectResponse(health=wire.CheckHealth(id=id)))
+        yield _AgentRequest(id, wire.ConnectResponse(health=wire.CheckHealth(id=id)))
     for id, request in questions.pods.pending(host).items():
         connectivity_check = wire.CheckHealth(id=id, connectivity=document.encode(request))
-        yield _PendingRequest(id, wire.ConnectResponse(health=connectivity_check))
+        yield _AgentRequest(id, wire.ConnectResponse(health=connectivity_check))
     for id, names in questions.keys.pending(host).items():
-        yield _PendingRequest(id, wire.ConnectResponse(keys=wire.ReadKeys(id=id, names=names)))
+        yield _AgentRequest(id, wire.ConnectResponse(keys=wire.ReadKeys(id=id, names=names)))
     for id, probe in questions.probes.pending(host).items():
         probe_with_id = wire.ProbeHost(id=id)
         probe_with_id.MergeFrom(probe)
-        yield _PendingRequest(id, wire.ConnectResponse(probe=probe_with_id))
+        yield _AgentRequest(id, wire.ConnectResponse(probe=probe_with_id))
     for log_request in questions.logs.pending(host):
-        yield _PendingRequest(log_request.id, wire.ConnectResponse(log=log_request.question))
+        yield _AgentRequest(log_request.id, wire.ConnectResponse(log=log_request.question))
 
 
 def _may_fetch_secret(spec: NodeSpec, name: str) -> bool:

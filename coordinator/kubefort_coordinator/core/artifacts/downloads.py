@@ -116,7 +116,7 @@ class DownloadQueue:
             host.active = True
         if not download.may_send.is_set() and download not in host.waiting:
             host.waiting.append(download)
-            # If it is the current one, its time slice is over, and this request shows that the host took the last chunk.
+            # If it is the current one, its time slice is over, and the host has now taken the last chunk.
             self._requeue(host, ends_current=is_current)
             if host.current is None:
                 host.delayed = True

@@ -70,7 +70,7 @@ class VersionedCredentials:
             return self.client_tls("kubernetes", "system:masters")
         key = identity.new_key()
         certificate = ca.sign(identity.new_csr(key, COMMON_NAME), COMMON_NAME, ("system:masters",), lifetime=lifetime)
-        return ca.certificate.encode(), certificate.encode(), key.encode()
+        return ClientPems.of(ca, certificate, key)
 
     def client_tls(self, name: CAName, *organizations: str) -> ClientPems:
         """Return the CA certificate, client certificate and key (all PEM) with which the coordinator connects.

@@ -131,7 +131,7 @@ class Terms:
 
     def newer_spec(self, name: str) -> NodeSpec | None:
         """Return the spec of a diverged host, if the host received it after the backup."""
-        self._records.require_host(name)
+        self._records.require_host(name)  # raises Refused for an unknown host
         held = self._diverged.get(name)
         if held is not None and self._is_newer_than_backup(name, held):
             return held.spec

@@ -36,9 +36,9 @@ def test_host_with_newer_generation_is_not_converged() -> None:
     facts, sessions = Facts("w1", "id", "10.0.0.1"), AgentSessions(Notifier())
     spec = NodeSpec(3, Cluster("v1.36.2"), Node("w1", "10.0.0.1", "worker"), "node")
     sessions.status("w1", NodeStatus(3, True, facts))
-    assert sessions.not_converged("w1", spec.generation) == ""
+    assert sessions.not_converged("w1", spec.generation) is None
     sessions.status("w1", NodeStatus(57, True, facts))
-    assert all(fact in sessions.not_converged("w1", spec.generation) for fact in ("w1", "generation 3", "57"))
+    assert all(fact in (sessions.not_converged("w1", spec.generation) or "") for fact in ("w1", "generation 3", "57"))
 
 
 def test_old_disconnect_does_not_affect_rejoined_host() -> None:
