@@ -120,4 +120,6 @@ async def _not_arrived(coordinator: Coordinator, name: str) -> str:
     if host.address not in [each.get("address") for each in (node.get("status") or {}).get("addresses") or ()]:
         return f"node {name} to report the address {host.address}"
     ready, why = readiness(node)
-    return coordinator.routes.not_confirmed(name) if ready else f"node {name} to be Ready ({why})"
+    if not ready:
+        return f"node {name} to be Ready ({why})"
+    return coordinator.routes.not_confirmed(name) or ""

@@ -332,9 +332,8 @@ class UpgradeComponent(ChangeHosts):
         record = coordinator.records.require_cluster()
         bundles = coordinator.bundles
         old = version_overrides.etcd_version(bundles, record.cluster.kubernetes_version, record.overrides)
-        return version_overrides.etcd_revert_blocker(
-            old, bundles.get(self.version).etcd_version, etcd_members.failure(coordinator, host.name)
-        )
+        new = bundles.get(self.version).etcd_version
+        return version_overrides.etcd_revert_blocker(old, new, etcd_members.failure(coordinator, host.name)) or ""
 
     def hint(self, coordinator: Coordinator) -> str:
         record = coordinator.records.require_cluster()

@@ -184,7 +184,7 @@ class UpgradeNodes(ChangeVersion):
         new_etcd = etcd_version(coordinator.bundles, self.version, host.overrides)
         if host.etcd is None:
             return ""
-        return etcd_revert_blocker(old_etcd, new_etcd, failure(coordinator, host.name))
+        return etcd_revert_blocker(old_etcd, new_etcd, failure(coordinator, host.name)) or ""
 
     def hint(self, coordinator: Coordinator) -> str:
         return "to give up the upgrade and return every host to the previous version, run `kfctl upgrade rollback`"

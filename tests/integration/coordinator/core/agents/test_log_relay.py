@@ -94,7 +94,7 @@ async def test_stalled_reader_blocks_only_its_own_log(
             await anext(chunks)
         assert endless.sent > before + 100
     await within(LONG, endless.closed.wait())
-    assert coordinator.questions.logs._relays == {}
+    assert coordinator.questions.logs._requests == {}
 
 
 async def test_reader_disconnect_closes_an_idle_log(world: World, agent: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,8 +140,8 @@ async def test_agent_disconnect_during_log_is_reported(world: World) -> None:
     line = document.encode((LogLine(1.0, "a line"),))
 
     async def half() -> None:
-        await world.until(lambda: bool(world.coordinator.questions.logs._relays))
-        (id,) = world.coordinator.questions.logs._relays
+        await world.until(lambda: bool(world.coordinator.questions.logs._requests))
+        (id,) = world.coordinator.questions.logs._requests
         async with host.stub() as stub:
             call = stub.SendLog()
             await call.write(fleet_pb2.SendLogRequest(id=id))
@@ -180,9 +180,9 @@ async def test_host_cannot_answer_log_request_for_another_host(world: World) -> 
     for name, role in (("cp-1", "control-plane"), ("w-1", "worker")):
         await world.host(name).enrol(await world.token(role))
     reading = asyncio.ensure_future(anext(coordinator.questions.logs.read("cp-1", LogQuery("etcd"))))
-    await world.until(lambda: bool(coordinator.questions.logs._relays))
+    await world.until(lambda: bool(coordinator.questions.logs._requests))
     async with world.hosts[1].stub() as stub:
-        call = stub.SendLog(iter([fleet_pb2.SendLogRequest(id=next(iter(coordinator.questions.logs._relays)))]))
+        call = stub.SendLog(iter([fleet_pb2.SendLogRequest(id=next(iter(coordinator.questions.logs._requests)))]))
         with pytest.raises(grpc.aio.AioRpcError, match="no longer pending"):
             await call
     reading.cancel()

@@ -70,7 +70,7 @@ async def test_host_reads_its_own_diff_but_no_other(world: World, kind: str) -> 
     host, sessions = await node(world), world.coordinator.sessions
     for name, line in (("w-1", "disk is full"), ("cp-1", f"+ --oidc-client={WEAK}")):
         sessions.status(name, NodeStatus(1, False, host.facts, pending=(Pending("file", "OutOfSync", line),)))
-    error = "; ".join((*(sessions.not_converged(name, 1) for name in ("cp-1", "w-1")), f"unmarked {STRONG}"))
+    error = "; ".join((*(sessions.not_converged(name, 1) or "" for name in ("cp-1", "w-1")), f"unmarked {STRONG}"))
     store_values(world, STRONG)
     state = OperationState(f"{kind}-9", kind, "", "failed", (PhaseState("a", "A", "failed"),), error=error)
     world.coordinator.records.put_operation(OperationRecord(state, {}, ("w-1",)))

@@ -107,7 +107,9 @@ async def test_only_an_admin_sees_secrets(running: Running, tmp_path: Path) -> N
     coordinator.sessions.session("cp-1").status = status
     failed = OperationState("configure-9", "configure", "Configure", "failed", (), error="s3cr3t-error")
     coordinator.records.put_operation(OperationRecord(failed, {}))
-    errors = coordinator.sessions.not_converged("cp-1", 1), f"keeps exiting {quoted('last log line', 's3cr3t-log')}"
+    wait = coordinator.sessions.not_converged("cp-1", 1)
+    assert wait is not None
+    errors = wait, f"keeps exiting {quoted('last log line', 's3cr3t-log')}"
     for number, error in enumerate(errors):
         restart = OperationState(f"restart-{number}", "restart", "Restart", "failed", (), error=error)
         coordinator.records.put_operation(OperationRecord(restart, {}))
