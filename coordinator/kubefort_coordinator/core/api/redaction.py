@@ -286,7 +286,7 @@ class Redactor:
 
 def _quotations_of(host: str | None, message: str) -> list[re.Match[str]]:
     """Return the complete quotations of a host in a message. Without a host, there are none."""
-    return [match for match in QUOTATION.finditer(message) if match["source"] == (host or "") and match["end"]]
+    return [match for match in QUOTATION.finditer(message) if match["source"] == host and match["end"]]
 
 
 def _redact_status(status: NodeStatus, redact: Callable[[str], str]) -> NodeStatus:

@@ -78,6 +78,14 @@ async def test_host_reads_its_own_diff_but_no_other(world: World, kind: str) -> 
     assert ["disk is full" in seen, WEAK in seen, STRONG in seen] == [True, False, False]
 
 
+async def test_quotation_without_a_source_is_hidden_from_a_viewer(world: World) -> None:
+    await node(world)
+    state = OperationState("configure-9", "configure", "", "failed", (), error=f"«: cp-1 rejects {WEAK}»")
+    world.coordinator.records.put_operation(OperationRecord(state, {}))
+    assert WEAK.encode() in await overview(world, "admin")
+    assert WEAK.encode() not in await overview(world, "viewer")
+
+
 async def test_hidden_wait_completes_the_words_waiting_for(world: World) -> None:
     host = await node(world)
     phase = PhaseState("a", "A", "running", waiting_for=f"cp-1 to accept {WEAK}")
