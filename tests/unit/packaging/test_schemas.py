@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 import pytest
+from kubefort_agent.core.reconcile.ledger import LedgerEntry
 
 import schemas
 from schema_compat import incompatibilities
@@ -55,7 +56,9 @@ def test_every_document_has_a_schema() -> None:
     covered = {base for kind in listed for base in kind.__mro__}
     documents = {kind for kind in product_structs() if kind.__module__ not in NOT_DOCUMENTS}
     assert documents - covered == set(), "add these to DOCUMENTS in packaging/schemas.py"
-    assert listed <= documents
+    # The ledger's file has a subclass of LedgerEntry that is built at run time, so no module defines it.
+    declared = {LedgerEntry if issubclass(kind, LedgerEntry) else kind for kind in listed}
+    assert declared <= documents
 
 
 def struct(*fields: Any, name: str = "Thing", **options: Any) -> Any:
