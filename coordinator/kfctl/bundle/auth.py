@@ -26,7 +26,7 @@ class _Transport(requests.adapters.BaseAdapter):
         if self._needs_tls and not request.url.startswith("https:"):
             raise Refused(f"the registry asks for credentials at {request.url}, which is not encrypted; expected https")
         response = requests.Response()
-        form = request.body and request.body.encode()
+        form = request.body.encode() if request.body else None
         response.status_code = 200
         response.raw = io.BytesIO(fetch(request.url, request.headers, form=form))
         return response
@@ -47,19 +47,10 @@ class _RefreshTokenAuth(oras.auth.TokenAuth):  # type: ignore[misc]
 
 def answer(challenge: HttpError, login: RegistryCredentials | None) -> str:
     """Return the Authorization header for a 401 response. Raises `challenge` if there is none."""
-    scheme = challenge.headers.get("www-authenticate", "").partition(" ")[0].lower()
-    if scheme != "bearer" and not (scheme == "basic" and login):
+    backend = _backend_for(challenge, login)
+    if backend is None:
         raise challenge
-    session = requests.Session()
-    session.trust_env = False  # ~/.netrc would replace the credentials
-    session.headers.clear()
-    for prefix in ("http://", "https://"):
-        session.mount(prefix, _Transport(needs_tls=login is not None and challenge.origin.startswith("https:")))
-    backend = oras.auth.get_auth_backend("token" if scheme == "bearer" else "basic", session)
-    if login and login.identity_token and scheme == "bearer":
-        backend = _RefreshTokenAuth(session, login.identity_token)
-    elif login:
-        backend.set_basic_auth(login.username, login.password)
+    # The SDK expects the challenge as a response of the requests library.
     response = requests.Response()
     response.headers.update(challenge.headers)
     try:
@@ -72,3 +63,32 @@ def answer(challenge: HttpError, login: RegistryCredentials | None) -> str:
     if not is_answered:
         raise challenge
     return str(headers["Authorization"])
+
+
+def _backend_for(challenge: HttpError, login: RegistryCredentials | None) -> Any:
+    """Return an ORAS backend for the challenge's scheme, or None if the scheme is unknown or needs a missing login."""
+    scheme = challenge.headers.get("www-authenticate", "").partition(" ")[0].lower()
+    if scheme == "bearer":
+        backend_name = "token"
+    elif scheme == "basic" and login:
+        backend_name = "basic"
+    else:
+        return None
+    # The credentials for a registry that uses https must not go to a token server that does not.
+    session = _new_session(needs_tls=login is not None and challenge.origin.startswith("https:"))
+    backend = oras.auth.get_auth_backend(backend_name, session)
+    if login is None:
+        return backend
+    if login.identity_token and scheme == "bearer":
+        return _RefreshTokenAuth(session, login.identity_token)
+    backend.set_basic_auth(login.username, login.password)
+    return backend
+
+
+def _new_session(*, needs_tls: bool) -> requests.Session:
+    session = requests.Session()
+    session.trust_env = False  # ~/.netrc would replace the credentials
+    session.headers.clear()
+    for prefix in ("http://", "https://"):
+        session.mount(prefix, _Transport(needs_tls=needs_tls))
+    return session

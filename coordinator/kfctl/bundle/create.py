@@ -7,11 +7,12 @@ import hashlib
 import os
 import re
 import shutil
+import stat
 import tarfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 from kubefort.errors import InvalidInput, Refused
@@ -39,8 +40,14 @@ from kfctl.bundle.verify import verify
 from kfctl.cli.source_options import Sources
 
 KUBERNETES = (
-    *("kubeadm", "kubelet", "kubectl"),
-    *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"),  # for hosts that run them as units
+    "kubeadm",
+    "kubelet",
+    "kubectl",
+    # The rest are for hosts that run them as systemd units.
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kube-proxy",
 )
 REGISTRY = "registry.k8s.io"
 """The registry that kubeadm names for the Kubernetes images."""
@@ -53,7 +60,7 @@ _DIRECTORIES: dict[Kind, str] = {"binary": "bin", "image": "images", "runtime": 
 
 @dataclass(frozen=True)
 class BundleContents:
-    """What goes into a bundle. An empty version is the default for the Kubernetes version, and "none" omits it.
+    """What goes into a bundle. A version of None is the default for the Kubernetes version; "none" omits it.
 
     Attributes:
         base: A bundle to copy files from: all of them if it has the same version, and otherwise those of its add-ons.
@@ -64,37 +71,47 @@ class BundleContents:
     version: str
     architecture: Architecture
     images: tuple[str, ...] = ()
-    containerd: str = ""
-    runc: str = ""
-    cni_plugins: str = ""
-    helm: str = ""
+    containerd: str | None = None
+    runc: str | None = None
+    cni_plugins: str | None = None
+    helm: str | None = None
     base: Path | None = None
     config: addons.ClusterConfigFile | None = None
-    etcd: str = ""
+    etcd: str | None = None
 
     def releases(self) -> dict[str, str]:
         """Return the versions of containerd, runc, cni-plugins and helm that are included. Raises InvalidInput."""
-        table = rules(parse(self.version))
-        chosen = {
-            "containerd": self.containerd or table.containerd,
-            "runc": self.runc or ("none" if self.containerd == "none" else table.runc),
-            "cni-plugins": self.cni_plugins or table.cni_plugins,
-            HELM: self.helm or table.helm,
+        defaults = rules(parse(self.version))
+        default_runc = "none" if self.containerd == "none" else defaults.runc
+        versions = {
+            "containerd": self.containerd or defaults.containerd,
+            "runc": self.runc or default_runc,
+            "cni-plugins": self.cni_plugins or defaults.cni_plugins,
+            HELM: self.helm or defaults.helm,
         }
-        for name, version in chosen.items():
+        for name, version in versions.items():
             if not re.fullmatch(r"none|v?\d+\.\d+\.\d+(-[0-9A-Za-z.]+)?", version):
                 raise InvalidInput(f"{version!r} is not a version of {name}", "use a version such as 1.2.3, or none")
-        if not re.fullmatch(r"(v?3\.\d+\.\d+(-\d+)?)?", self.etcd):
+        if self.etcd and not re.fullmatch(r"v?3\.\d+\.\d+(-\d+)?", self.etcd):
             raise InvalidInput(f"{self.etcd!r} is not a version of etcd", "use a version such as 3.6.11")
-        if not re.match(r"none|v?[34]\.", chosen[HELM]):
-            raise InvalidInput(f"cannot include Helm {chosen[HELM]}: expected Helm 3 or 4", "omit --helm")
-        if chosen[HELM] == "none" and self.config and self.config.has_charts:
+        if not re.match(r"none|v?[34]\.", versions[HELM]):
+            raise InvalidInput(f"cannot include Helm {versions[HELM]}: expected Helm 3 or 4", "omit --helm")
+        if versions[HELM] == "none" and self.config and self.config.has_charts:
             raise InvalidInput("cannot leave out Helm: cluster.yaml has charts", "omit --helm")
-        if (chosen["containerd"] == "none") != (chosen["runc"] == "none"):
+        has_containerd = versions["containerd"] != "none"
+        has_runc = versions["runc"] != "none"
+        if has_containerd != has_runc:
             raise InvalidInput(
                 "a bundle must have both containerd and runc, or neither", "pass --containerd=none alone"
             )
-        return {name: version.removeprefix("v") for name, version in chosen.items() if version != "none"}
+        return {name: version.removeprefix("v") for name, version in versions.items() if version != "none"}
+
+
+class _BaseBundle(NamedTuple):
+    """A verified bundle to copy files from."""
+
+    directory: Path
+    manifest: Manifest
 
 
 def own_architecture() -> Architecture:
@@ -109,124 +126,197 @@ def create(contents: BundleContents, directory: Path, sources: Sources, note: Ca
     """Create a bundle in `directory`, or continue one. The manifest is written last. `note` reports each download."""
     version = parse(contents.version)
     releases = contents.releases()
-    extra = [Reference.parse(image) for image in contents.images]
+    requested_images = [Reference.parse(image) for image in contents.images]
     _refuse_foreign_manifest(directory)
     bundle = _Bundle(directory.absolute(), sources, contents.architecture, note)
     base = _read_base(contents, directory)
-    if contents.base and base and base.kubernetes_version == str(version):
-        etcd = base.etcd_version
-        artifacts = [bundle.copy(contents.base, artifact, artifact) for artifact in base.artifacts]
+
+    if base and base.manifest.kubernetes_version == str(version):
+        etcd_version = base.manifest.etcd_version
+        artifacts = [bundle.copy(base.directory, artifact, artifact) for artifact in base.manifest.artifacts]
     else:
-        etcd, artifacts = _download(bundle, version, releases, contents.etcd.removeprefix("v"))
-    if HELM in releases and not any((artifact.kind, artifact.name) == ("binary", HELM) for artifact in artifacts):
+        etcd_version, artifacts = _download_core(bundle, version, releases, contents.etcd)
+    if HELM in releases and _find_helm(artifacts) is None:
         artifacts += bundle.helm(releases[HELM])
-    named = {*(each.name for each in extra), *(artifact.name for artifact in artifacts if artifact.kind == "image")}
-    balancers = map(Reference.parse, balancer_images(contents.config.cluster) if contents.config else ())
-    names = image_names([*extra, *(balancer for balancer in balancers if balancer.name not in named)], artifacts)
-    artifacts += [bundle.image(reference, name) for reference, name in names.items()]
-    if contents.base and base and base.kubernetes_version != str(version):
-        artifacts = _with_addons_of(bundle, contents.base, base, artifacts)
+
+    extra_images = list(requested_images)
     if contents.config is not None:
-        artifacts = _with_addons(bundle, contents.config, version, releases.get(HELM, ""), artifacts)
-    manifest = Manifest(str(version), etcd, tuple(artifacts), contents.architecture)
-    (bundle.directory / SIGNATURE).unlink(missing_ok=True)
+        extra_images += _missing_balancer_images(contents.config.cluster, requested_images, artifacts)
+    for reference, name in image_names(extra_images, artifacts).items():
+        artifacts.append(bundle.image(reference, name))
+
+    if base and base.manifest.kubernetes_version != str(version):
+        artifacts = _copy_addons_of_base(bundle, base, artifacts)
+    if contents.config is not None:
+        artifacts = _download_addons(bundle, contents.config, version, releases, artifacts)
+
+    manifest = Manifest(str(version), etcd_version, tuple(artifacts), contents.architecture)
+    (bundle.directory / SIGNATURE).unlink(missing_ok=True)  # it belongs to an earlier manifest
     files.write(bundle.directory / MANIFEST, document.encode(manifest))
     shutil.rmtree(bundle.directory / WORK, ignore_errors=True)
     return manifest
 
 
-def _download(
-    bundle: _Bundle, version: Version, releases: dict[str, str], etcd: str
+def _download_core(
+    bundle: _Bundle, version: Version, releases: dict[str, str], wanted_etcd: str | None
 ) -> tuple[str, list[BundleArtifact]]:
-    """Download Kubernetes, etcd and the container runtime. Return etcd's version and the files."""
-    own = [Reference.parse(line) for line in images(bundle.native_kubeadm(version), version)]
-    if etcd:
-        tag = etcd if "-" in etcd else f"{etcd}-0"
-        own = [Reference(each.host, each.repository, tag) if each.name == "etcd" else each for each in own]
-    etcd = next((each.version.partition("-")[0] for each in own if each.name == "etcd"), "")
-    if not etcd:
+    """Download Kubernetes, etcd and the container runtime. Return etcd's version and the files.
+
+    If `wanted_etcd` is None, the version of etcd is the one that kubeadm names.
+    """
+    kubeadm_images = [Reference.parse(line) for line in images(bundle.native_kubeadm(version), version)]
+    if wanted_etcd:
+        kubeadm_images = _with_etcd_version(kubeadm_images, wanted_etcd)
+    etcd_tags = [image.version for image in kubeadm_images if image.name == "etcd"]
+    if not etcd_tags:
         raise InvalidInput(f"kubeadm {version} does not list an etcd image")
-    binaries = [*bundle.kubernetes(version), *bundle.crictl(version), *bundle.etcd(etcd)]
-    return etcd, [
-        *sorted(binaries, key=lambda each: each.name),
-        *(bundle.containerd(releases["containerd"], releases["runc"]) if "containerd" in releases else ()),
-        *(bundle.cni_plugins(releases["cni-plugins"]) if "cni-plugins" in releases else ()),
-        *(bundle.image(each, each.name) for each in own),
-    ]
+    etcd_version = _etcd_release(etcd_tags[0])
+
+    binaries = [*bundle.kubernetes(version), *bundle.crictl(version), *bundle.etcd(etcd_version)]
+    artifacts = sorted(binaries, key=lambda binary: binary.name)
+    if "containerd" in releases:
+        artifacts += bundle.containerd(releases["containerd"], releases["runc"])
+    if "cni-plugins" in releases:
+        artifacts += bundle.cni_plugins(releases["cni-plugins"])
+    artifacts += [bundle.image(image, image.name) for image in kubeadm_images]
+    return etcd_version, artifacts
 
 
-def _read_base(contents: BundleContents, directory: Path) -> Manifest | None:
+def _with_etcd_version(references: list[Reference], etcd: str) -> list[Reference]:
+    """Give the etcd image the tag for `etcd`, which is a release such as 3.6.11 or a tag such as 3.6.11-0."""
+    tag = etcd.removeprefix("v")
+    if "-" not in tag:
+        tag += "-0"
+    return [Reference(image.host, image.repository, tag) if image.name == "etcd" else image for image in references]
+
+
+def _etcd_release(tag: str) -> str:
+    """Return an image's tag, such as 3.6.11-0, without the image's revision."""
+    return tag.partition("-")[0]
+
+
+def _find_helm(artifacts: Sequence[BundleArtifact]) -> BundleArtifact | None:
+    for artifact in artifacts:
+        if artifact.kind == "binary" and artifact.name == HELM:
+            return artifact
+    return None
+
+
+def _missing_balancer_images(
+    cluster: Cluster, requested: list[Reference], artifacts: list[BundleArtifact]
+) -> list[Reference]:
+    """Return the default image of the cluster's load balancer, unless an image of that name is requested or present."""
+    names = {image.name for image in requested}
+    names.update(artifact.name for artifact in artifacts if artifact.kind == "image")
+    defaults = [Reference.parse(image) for image in balancer_images(cluster)]
+    return [image for image in defaults if image.name not in names]
+
+
+def _read_base(contents: BundleContents, directory: Path) -> _BaseBundle | None:
+    """Verify and return the base bundle, or None if there is none. Raises InvalidInput if it does not fit."""
     if contents.base is None:
         return None
     if contents.base.resolve() == directory.resolve():
         raise InvalidInput(f"cannot write to the base bundle {directory}", "pass another directory with --output-dir")
-    base = verify(contents.base)
-    if base.architecture != contents.architecture:
+    manifest = verify(contents.base)
+    if manifest.architecture != contents.architecture:
         raise InvalidInput(
-            f"{contents.base} is for {base.architecture}, expected {contents.architecture}",
-            f"pass --architecture {base.architecture}",
+            f"{contents.base} is for {manifest.architecture}, expected {contents.architecture}",
+            f"pass --architecture {manifest.architecture}",
         )
-    is_same = base.kubernetes_version == str(parse(contents.version))
-    if is_same and (contents.containerd or contents.runc or contents.cni_plugins):
+    if manifest.kubernetes_version == str(parse(contents.version)):
+        _refuse_changed_releases(contents, manifest)
+    return _BaseBundle(contents.base, manifest)
+
+
+def _refuse_changed_releases(contents: BundleContents, base: Manifest) -> None:
+    """Raise InvalidInput if `contents` asks for other releases than a base bundle that is copied in full."""
+    if contents.containerd or contents.runc or contents.cni_plugins:
         raise InvalidInput(
             f"cannot change the container runtime of {contents.base}", "omit --containerd, --runc and --cni-plugins"
         )
-    if is_same and contents.etcd.removeprefix("v").partition("-")[0] not in ("", base.etcd_version):
+    if contents.etcd and _etcd_release(contents.etcd.removeprefix("v")) != base.etcd_version:
         raise InvalidInput(f"cannot change etcd {base.etcd_version} of {contents.base}", "omit --etcd or --base")
-    helm = next(
-        (artifact.version for artifact in base.artifacts if (artifact.kind, artifact.name) == ("binary", HELM)), ""
-    )
-    if is_same and helm and contents.helm.removeprefix("v") not in ("", helm):
-        raise InvalidInput(f"cannot change Helm {helm} of {contents.base}", "omit --helm")
-    return base
+    base_helm = _find_helm(base.artifacts)
+    if base_helm is None or not base_helm.version:
+        return
+    if contents.helm and contents.helm.removeprefix("v") != base_helm.version:
+        raise InvalidInput(f"cannot change Helm {base_helm.version} of {contents.base}", "omit --helm")
 
 
-def _with_addons_of(
-    bundle: _Bundle, directory: Path, base: Manifest, artifacts: list[BundleArtifact]
+def _copy_addons_of_base(bundle: _Bundle, base: _BaseBundle, artifacts: list[BundleArtifact]) -> list[BundleArtifact]:
+    """Copy the add-ons' files from a bundle of another Kubernetes version. Return them after `artifacts`."""
+    by_key = {_artifact_key(artifact): artifact for artifact in artifacts}
+    for original in base.manifest.artifacts:
+        if not original.addons:
+            continue
+        key = _artifact_key(original)
+        if key not in by_key:
+            by_key[key] = bundle.copy(base.directory, original, _with_unique_name(original))
+        by_key[key] = msgspec.structs.replace(by_key[key], addons=original.addons)
+    return list(by_key.values())
+
+
+def _artifact_key(artifact: BundleArtifact) -> tuple[str, str]:
+    """Return what identifies an artifact across bundles: an image's reference, or another file's name."""
+    return artifact.kind, artifact.ref or artifact.name
+
+
+def _with_unique_name(artifact: BundleArtifact) -> BundleArtifact:
+    """Rename an image of another bundle, because a short name such as "pause" belongs to the new version's image."""
+    if artifact.kind != "image":
+        return artifact
+    name = _unique_name(Reference.parse(artifact.ref))
+    return msgspec.structs.replace(artifact, name=name, file=f"images/{name}.tar")
+
+
+def _download_addons(
+    bundle: _Bundle,
+    config: addons.ClusterConfigFile,
+    version: Version,
+    releases: dict[str, str],
+    artifacts: list[BundleArtifact],
 ) -> list[BundleArtifact]:
-    """Return `artifacts` and the add-ons' files from the bundle of another version."""
-    found = {(artifact.kind, artifact.ref or artifact.name): artifact for artifact in artifacts}
-    for old in (artifact for artifact in base.artifacts if artifact.addons):
-        key = (old.kind, old.ref or old.name)
-        new = old
-        if old.kind == "image":  # a short name, such as "pause", now belongs to the new version's image
-            name = _unique_name(Reference.parse(old.ref))
-            new = msgspec.structs.replace(old, name=name, file=f"images/{name}.tar")
-        found[key] = msgspec.structs.replace(found.get(key) or bundle.copy(directory, old, new), addons=old.addons)
-    return list(found.values())
-
-
-def _with_addons(
-    bundle: _Bundle, config: addons.ClusterConfigFile, version: Version, helm: str, artifacts: list[BundleArtifact]
-) -> list[BundleArtifact]:
-    """Return `artifacts` and the charts and images that they lack, each with the names of the add-ons that need it.
+    """Download the add-ons' missing charts and images. Return all artifacts, each with the add-ons that need it.
 
     Files of a base bundle stay, because the cluster uses them until the new cluster.yaml is applied.
     """
-    charts = {artifact.name: bundle.directory / artifact.file for artifact in artifacts if artifact.kind == "chart"}
-    binary = bundle.native_helm(helm, artifacts) if config.has_charts else Path(HELM)
-    collector = addons.Collector(config, version, binary, bundle.directory, dict(bundle.sources.mirrors), bundle.note)
-    needs = collector.collect(charts)
-    present = {artifact.ref for artifact in artifacts}
-    artifacts = [
-        *artifacts,
-        *(bundle.chart(name, path) for name, path in needs.charts.items() if name not in charts),
-        *(bundle.image(image, _unique_name(image)) for image in needs.images if str(image) not in present),
-    ]
-    users = (
-        needs.users.get(artifact.ref or (artifact.name if artifact.kind == "chart" else ""), ())
-        for artifact in artifacts
+    present_charts = {
+        artifact.name: bundle.directory / artifact.file for artifact in artifacts if artifact.kind == "chart"
+    }
+    present_images = {artifact.ref for artifact in artifacts}
+    # Without charts, helm is never run, and the bundle may lack it.
+    helm = bundle.native_helm(releases[HELM], artifacts) if config.has_charts else Path(HELM)
+    collector = addons.Collector(
+        config, version, helm, bundle=bundle.directory, mirrors=dict(bundle.sources.mirrors), note=bundle.note
     )
-    return [msgspec.structs.replace(each, addons=names) for each, names in zip(artifacts, users, strict=True)]
+    needed = collector.collect(present_charts)
+
+    all_artifacts = list(artifacts)
+    for name, path in needed.charts.items():
+        if name not in present_charts:
+            all_artifacts.append(bundle.chart(name, path))
+    for image in needed.images:
+        if str(image) not in present_images:
+            all_artifacts.append(bundle.image(image, _unique_name(image)))
+    return [msgspec.structs.replace(artifact, addons=_addons_using(artifact, needed)) for artifact in all_artifacts]
+
+
+def _addons_using(artifact: BundleArtifact, needed: addons.AddonArtifacts) -> tuple[str, ...]:
+    if artifact.ref:
+        return needed.users.get(artifact.ref, ())
+    if artifact.kind == "chart":
+        return needed.users.get(artifact.name, ())
+    return ()
 
 
 def balancer_images(cluster: Cluster) -> tuple[str, ...]:
     """Return the image of the cluster's load balancer, if it needs one."""
-    return tuple(
-        image
-        for name, image in BALANCER_IMAGES.items()
-        if name == cluster.load_balancer.replace("local", "haproxy") and cluster.component(name).run_mode != "systemd"
-    )
+    # The "local" load balancer is an HAProxy on each host.
+    name = "haproxy" if cluster.load_balancer == "local" else cluster.load_balancer
+    if name not in BALANCER_IMAGES or cluster.component(name).run_mode == "systemd":
+        return ()
+    return (BALANCER_IMAGES[name],)
 
 
 def _refuse_foreign_manifest(directory: Path) -> None:
@@ -249,26 +339,44 @@ def images(kubeadm: Path, version: Version) -> list[str]:
 
 
 def image_names(wanted: Sequence[Reference], present: Sequence[BundleArtifact]) -> dict[Reference, str]:
-    """Name each image that is not present. Components find theirs by a short name, so the others get a unique suffix.
+    """Choose an artifact name for each of the `wanted` images that is not `present`.
 
-    A load balancer uses the first image from its official repository, or else the first that has its name.
+    A load balancer finds its image by a short name, such as "haproxy". That name goes to the first image from the
+    official repository, or else to the first that is called so. Every other image gets a name with a unique suffix.
     """
-    existing = {each.ref: each.name for each in present if each.kind == "image"}
-    new = [each for each in wanted if str(each) not in existing]
+    present_names = {artifact.ref: artifact.name for artifact in present if artifact.kind == "image"}
+    new_images = [image for image in wanted if str(image) not in present_names]
     names: dict[Reference, str] = {}
-    for name, official in BALANCER_IMAGES.items():
-        found = [each for each in new if each.name == name and name not in existing.values()]
-        preferred = [each for each in found if each.repository == Reference.parse(official).repository]
-        names |= dict.fromkeys((preferred or found)[:1], name)
-    return names | {each: _unique_name(each) for each in new if each not in names}
+    for balancer, official_image in BALANCER_IMAGES.items():
+        if balancer in present_names.values():
+            continue
+        namesakes = [image for image in new_images if image.name == balancer]
+        official_repository = Reference.parse(official_image).repository
+        official = [image for image in namesakes if image.repository == official_repository]
+        if official:
+            names[official[0]] = balancer
+        elif namesakes:
+            names[namesakes[0]] = balancer
+    for image in new_images:
+        names.setdefault(image, _unique_name(image))
+    return names
 
 
 def _unique_name(image: Reference) -> str:
     return f"{image.name[:40]}-{hashlib.sha256(str(image).encode()).hexdigest()[:12]}"
 
 
+def _find_checksum(checksums: str, name: str) -> str | None:
+    """Return a file's SHA-256 from a line that has only a checksum, or one like "CHECKSUM  [*][DIRECTORY/]NAME"."""
+    file_column = rf"[ \t]+\*?(\S*/)?{re.escape(name)}"
+    match = re.search(rf"^(?P<sha256>[0-9a-f]{{64}})({file_column})?\s*$", checksums, re.MULTILINE)
+    return match["sha256"] if match else None
+
+
 @dataclass(frozen=True)
 class _Bundle:
+    """A bundle that is being created. Its methods put files into `directory`, and return their manifest entries."""
+
     directory: Path
     sources: Sources
     architecture: Architecture
@@ -276,29 +384,28 @@ class _Bundle:
 
     def native_kubeadm(self, version: Version) -> Path:
         """Download a kubeadm that runs on this machine. It lists the same images on every architecture."""
-        own = own_architecture()
-        path = self.directory / ("bin" if own == self.architecture else WORK) / "kubeadm"
-        url = f"{self.sources.binaries}/release/{version}/bin/linux/{own}/kubeadm"
-        return self._file(url, f"{url}.sha256", path)
+        architecture = own_architecture()
+        subdirectory = "bin" if architecture == self.architecture else WORK
+        url = f"{self.sources.binaries}/release/{version}/bin/linux/{architecture}/kubeadm"
+        return self._download_file(url, f"{url}.sha256", self.directory / subdirectory / "kubeadm")
 
     def native_helm(self, version: str, artifacts: Sequence[BundleArtifact]) -> Path:
         """Return a helm that runs on this machine: the bundle's, or else a download."""
-        if self.architecture == own_architecture():
-            return self.directory / next(
-                artifact.file for artifact in artifacts if (artifact.kind, artifact.name) == ("binary", HELM)
-            )
-        native = _Bundle(self.directory / WORK, self.sources, own_architecture(), self.note)
-        (found,) = native.helm(version)
-        return native.directory / found.file
+        bundled_helm = _find_helm(artifacts)
+        if bundled_helm is not None and self.architecture == own_architecture():
+            return self.directory / bundled_helm.file
+        native_bundle = _Bundle(self.directory / WORK, self.sources, own_architecture(), self.note)
+        (helm,) = native_bundle.helm(version)
+        return native_bundle.directory / helm.file
 
-    def copy(self, base: Path, artifact: BundleArtifact, copy: BundleArtifact) -> BundleArtifact:
-        """Copy a file of another bundle to where `copy` says."""
+    def copy(self, base: Path, original: BundleArtifact, copy: BundleArtifact) -> BundleArtifact:
+        """Verify the file `original` of the bundle in `base` and copy it to `copy.file`. Return `copy`."""
         path = self.directory / copy.file
-        (self.directory / MANIFEST).unlink(missing_ok=True)
+        (self.directory / MANIFEST).unlink(missing_ok=True)  # from here on, it may not describe the files
         path.parent.mkdir(parents=True, exist_ok=True)
         path.unlink(missing_ok=True)  # it may be a hard link to the source
-        untrusted_files.verify(base, artifact.file, artifact.sha256, artifact.size, path)
-        path.chmod(0o644 if artifact.kind in ("image", "chart") else 0o755)
+        untrusted_files.verify(base, original.file, original.sha256, original.size, path)
+        path.chmod(0o644 if original.kind in ("image", "chart") else 0o755)
         return copy
 
     def chart(self, name: str, path: Path) -> BundleArtifact:
@@ -307,88 +414,99 @@ class _Bundle:
     def kubernetes(self, version: Version) -> Iterator[BundleArtifact]:
         for name in KUBERNETES:
             path = self.directory / "bin" / name
-            if name != "kubeadm" or self.architecture != own_architecture():
+            # `native_kubeadm` has already put kubeadm there if the bundle is for this machine's architecture.
+            is_downloaded = name == "kubeadm" and self.architecture == own_architecture()
+            if not is_downloaded:
                 url = f"{self.sources.binaries}/release/{version}/bin/linux/{self.architecture}/{name}"
-                self._file(url, f"{url}.sha256", path)
+                self._download_file(url, f"{url}.sha256", path)
             yield self._artifact("binary", name, path)
 
     def crictl(self, version: Version) -> Iterator[BundleArtifact]:
         release = f"1.{version.minor}.0"
-        url = (
-            f"{self._release('kubernetes-sigs/cri-tools', release)}/crictl-v{release}-linux-{self.architecture}.tar.gz"
-        )
+        release_url = self._release_url("kubernetes-sigs/cri-tools", release)
+        url = f"{release_url}/crictl-v{release}-linux-{self.architecture}.tar.gz"
         return self._unpack(url, f"{url}.sha256", "binary", ("crictl",))
 
     def etcd(self, version: str) -> Iterator[BundleArtifact]:
-        base = self._release("etcd-io/etcd", version)
-        etcdutl = ("etcdutl",) if tuple(map(int, version.split(".")[:2])) >= (3, 5) else ()
-        url = f"{base}/etcd-v{version}-linux-{self.architecture}.tar.gz"
-        return self._unpack(url, f"{base}/SHA256SUMS", "binary", ("etcd", "etcdctl", *etcdutl))
+        release_url = self._release_url("etcd-io/etcd", version)
+        names = ["etcd", "etcdctl"]
+        major, minor = version.split(".")[:2]
+        if (int(major), int(minor)) >= (3, 5):
+            names.append("etcdutl")
+        url = f"{release_url}/etcd-v{version}-linux-{self.architecture}.tar.gz"
+        return self._unpack(url, f"{release_url}/SHA256SUMS", "binary", names)
 
     def helm(self, version: str) -> Iterator[BundleArtifact]:
         url = f"{self.sources.helm}/helm-v{version}-linux-{self.architecture}.tar.gz"
         return self._unpack(url, f"{url}.sha256sum", "binary", (HELM,), version)
 
     def containerd(self, version: str, runc: str) -> Iterator[BundleArtifact]:
-        base = self._release("containerd/containerd", version)
-        url = f"{base}/containerd-static-{version}-linux-{self.architecture}.tar.gz"
+        containerd_release = self._release_url("containerd/containerd", version)
+        url = f"{containerd_release}/containerd-static-{version}-linux-{self.architecture}.tar.gz"
         names = ("containerd", "containerd-shim-runc-v2", "ctr")
         yield from self._unpack(url, f"{url}.sha256sum", "runtime", names, version)
-        base = self._release("opencontainers/runc", runc)
-        path = self._file(f"{base}/runc.{self.architecture}", f"{base}/runc.sha256sum", self.directory / "runtime/runc")
+        runc_release = self._release_url("opencontainers/runc", runc)
+        runc_url = f"{runc_release}/runc.{self.architecture}"
+        path = self._download_file(runc_url, f"{runc_release}/runc.sha256sum", self.directory / "runtime/runc")
         yield self._artifact("runtime", "runc", path, version=runc)
 
     def cni_plugins(self, version: str) -> Iterator[BundleArtifact]:
-        base = self._release("containernetworking/plugins", version)
+        base = self._release_url("containernetworking/plugins", version)
         url = f"{base}/cni-plugins-linux-{self.architecture}-v{version}.tgz"
-        return self._unpack(url, f"{url}.sha256", "cni", (), version)
+        return self._unpack(url, f"{url}.sha256", "cni", names=None, version=version)
 
     def image(self, reference: Reference, name: str) -> BundleArtifact:
         path = self.directory / "images" / f"{name}.tar"
         path.parent.mkdir(exist_ok=True)
-        known = {"docker.io": HUB, REGISTRY: self.sources.registry, **dict(self.sources.mirrors)}
+        registry_urls = {"docker.io": HUB, REGISTRY: self.sources.registry, **dict(self.sources.mirrors)}
+        registry_url = registry_urls.get(reference.host, f"https://{reference.host}")
         self.note(f"pulling {reference}")
-        RegistryClient(known.get(reference.host, f"https://{reference.host}")).pull(reference, path, self.architecture)
+        RegistryClient(registry_url).pull(reference, path, self.architecture)
         return self._artifact("image", name, path, ref=str(reference))
 
-    def _release(self, project: str, version: str) -> str:
+    def _release_url(self, project: str, version: str) -> str:
         return f"{self.sources.github}/{project}/releases/download/v{version}"
 
-    def _file(self, url: str, checksums: str, path: Path) -> Path:
+    def _download_file(self, url: str, checksums: str, path: Path) -> Path:
         """Download a file. `checksums` is the URL of its bare checksum, or of a list in the format of sha256sum."""
         self.note(f"downloading {url}")
         name = url.rpartition("/")[2]
-        found = re.search(rf"^([0-9a-f]{{64}})([ \t]+\*?(\S*/)?{re.escape(name)})?\s*$", text(checksums), re.MULTILINE)
-        if found is None:
+        sha256 = _find_checksum(text(checksums), name)
+        if sha256 is None:
             raise InvalidInput(f"{checksums} does not list {name}", "check the version and the URL")
         (self.directory / MANIFEST).unlink(missing_ok=True)  # from here on, it may not describe the files
-        download(url, path, found[1])
+        download(url, path, sha256)
         path.chmod(0o755)
         return path
 
     def _unpack(
-        self, url: str, checksums: str, kind: Kind, names: tuple[str, ...], version: str = ""
+        self, url: str, checksums: str, kind: Kind, names: Sequence[str] | None, version: str = ""
     ) -> Iterator[BundleArtifact]:
-        """Download an archive and extract the files `names` from it, or all executables if `names` is empty."""
-        archive = self._file(url, checksums, self.directory / WORK / url.rpartition("/")[2])
-        found = set()
+        """Download an archive and extract the files `names` from it, or all executables if `names` is None."""
+        archive_name = url.rpartition("/")[2]
+        archive = self._download_file(url, checksums, self.directory / WORK / archive_name)
+        extracted = set()
         try:
             with tarfile.open(archive) as tar:
                 for member in tar:
                     name = Path(member.name).name
-                    is_wanted = (
-                        member.isfile() and name not in found and (name in names if names else member.mode & 0o100)
-                    )
-                    if is_wanted and (content := tar.extractfile(member)):
+                    is_wanted = bool(member.mode & stat.S_IXUSR) if names is None else name in names
+                    if not is_wanted or not member.isfile() or name in extracted:
+                        continue
+                    if content := tar.extractfile(member):
                         path = self.directory / _DIRECTORIES[kind] / name
                         files.write(path, content.read(), 0o755)
-                        found.add(name)
+                        extracted.add(name)
                         yield self._artifact(kind, name, path, version=version)
         except tarfile.TarError as error:
             raise InvalidInput(f"{url} is not a tar archive", "check the URL") from error
-        if not found or set(names) - found:
-            raise InvalidInput(f"{url} does not contain {', '.join(sorted(set(names) - found)) or 'any executable'}")
+        if missing := set(names or ()) - extracted:
+            raise InvalidInput(f"{url} does not contain {', '.join(sorted(missing))}")
+        if not extracted:
+            raise InvalidInput(f"{url} does not contain any executable")
 
     def _artifact(self, kind: Kind, name: str, path: Path, ref: str = "", version: str = "") -> BundleArtifact:
         relative = str(path.relative_to(self.directory))
-        return BundleArtifact(kind, name, relative, files.sha256(path), path.stat().st_size, ref, version)
+        return BundleArtifact(
+            kind, name, file=relative, sha256=files.sha256(path), size=path.stat().st_size, ref=ref, version=version
+        )

@@ -27,15 +27,15 @@ class RegistryCredentials:
 
 def auth_files() -> list[Path]:
     """Return the files to search, in order."""
-    variable = os.environ.get
-    if explicit := variable("REGISTRY_AUTH_FILE"):
-        return [Path(explicit)]
-    runtime = variable("XDG_RUNTIME_DIR")
-    return [
-        Path(f"{runtime}/containers/auth.json" if runtime else f"/run/containers/{os.getuid()}/auth.json"),
-        Path(variable("XDG_CONFIG_HOME") or Path.home() / ".config", "containers/auth.json"),
-        Path(variable("DOCKER_CONFIG") or Path.home() / ".docker", "config.json"),
-    ]
+    if explicit_file := os.environ.get("REGISTRY_AUTH_FILE"):
+        return [Path(explicit_file)]
+    if runtime_directory := os.environ.get("XDG_RUNTIME_DIR"):
+        runtime_file = Path(f"{runtime_directory}/containers/auth.json")
+    else:
+        runtime_file = Path(f"/run/containers/{os.getuid()}/auth.json")
+    config_directory = os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
+    docker_directory = os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker"
+    return [runtime_file, Path(config_directory, "containers/auth.json"), Path(docker_directory, "config.json")]
 
 
 def find(host: str, repository: str) -> RegistryCredentials | None:
@@ -49,19 +49,31 @@ def find(host: str, repository: str) -> RegistryCredentials | None:
             ) from error
         except (ValueError, LookupError, TypeError, AttributeError) as error:  # the message may quote a secret
             raise InvalidInput(f"{path} is not a valid credentials file", f"run `docker login {host}`") from error
-        values = {key.lower(): value or "" for key, value in (entry or {}).items()}
-        if values.get("password") or values.get("identitytoken"):
-            return RegistryCredentials(*(values.get(key, "") for key in ("username", "password", "identitytoken")))
+        if not entry:
+            continue
+        # The SDK spells the keys "username" for a file's entry, and "Username" for a helper's.
+        values = {key.lower(): value for key, value in entry.items() if value}
+        login = RegistryCredentials(
+            username=values.get("username", ""),
+            password=values.get("password", ""),
+            identity_token=values.get("identitytoken", ""),
+        )
+        if login.password or login.identity_token:
+            return login
     return None
 
 
 def _entry(config: dict[str, Any], host: str, repository: str) -> Any:
-    """Return the entry for a repository. Docker does not know skopeo's keys for a namespace, such as quay.io/team."""
-    auths = {key: each for key, each in (config.get("auths") or {}).items() if any(each.values())}
-    scopes = [key for key in auths if f"{host}/{repository}/".startswith(f"{key}/")]
-    chosen = {key: each for key, each in auths.items() if "://" in key or "/" not in key}
-    if scopes:
-        chosen[host] = auths[max(scopes, key=len)]
+    """Return the entry for a repository from the content of a credentials file or from its helpers, or None."""
+    all_auths = config.get("auths") or {}
+    auths = {key: entry for key, entry in all_auths.items() if any(entry.values())}
+    # Docker's SDK understands keys that are a host or a URL, but not skopeo's keys for a namespace, such as
+    # quay.io/team. So the most specific key that covers the repository is given to it as the host's entry.
+    docker_auths = {key: entry for key, entry in auths.items() if "://" in key or "/" not in key}
+    covering_keys = [key for key in auths if f"{host}/{repository}/".startswith(f"{key}/")]
+    if covering_keys:
+        docker_auths[host] = auths[max(covering_keys, key=len)]
     helpers = {key: config[key] for key in ("credsStore", "credHelpers") if config.get(key)}
-    sdk: Any = docker.auth.AuthConfig
-    return sdk({"auths": sdk.parse_auth(chosen, raise_on_error=True), **helpers}).resolve_authconfig(host)
+    auth_config_class: Any = docker.auth.AuthConfig
+    decoded_auths = auth_config_class.parse_auth(docker_auths, raise_on_error=True)
+    return auth_config_class({"auths": decoded_auths, **helpers}).resolve_authconfig(host)

@@ -12,6 +12,7 @@ import sys
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -82,26 +83,38 @@ def opened(
         with response:
             yield response
     except urllib.error.HTTPError as error:
-        received = {k.lower(): v for k, v in error.headers.items()}
-        raise HttpError(redirects.describe(url), error.code, received, redirects.origins[-1]) from error
+        response_headers = {name.lower(): value for name, value in error.headers.items()}
+        raise HttpError(redirects.describe(url), error.code, response_headers, redirects.origins[-1]) from error
     except (OSError, http.client.HTTPException) as error:
-        if isinstance(error, OSError) and (error.filename or error.errno in (errno.ENOSPC, errno.EDQUOT)):
-            raise  # the caller cannot write its file
-        why = getattr(error, "reason", None) or error
-        if isinstance(why, ssl.SSLCertVerificationError):  # a retry cannot help
-            raise Refused(
-                f"cannot verify the certificate of {redirects.describe(url)}: {why.verify_message}",
-                "check the clock, install ca-certificates, or name the CA of your proxy or mirror in SSL_CERT_FILE",
-            ) from error
-        raise Unavailable(
-            f"cannot fetch {redirects.describe(url)}: {why}", "check the network and proxy (https_proxy)"
-        ) from error
+        if _is_disk_error(error):
+            raise  # the caller cannot write its file, which is not the server's fault
+        raise _connection_error(error, redirects.describe(url)) from error
 
 
-def retrying(request: Callable[[], T], progress: Callable[[], int] = int) -> T:
-    """Run `request`, and repeat it as RETRY says. The count starts again each time `progress()` sets a record."""
+def _is_disk_error(error: Exception) -> bool:
+    if not isinstance(error, OSError):
+        return False
+    return bool(error.filename) or error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+def _connection_error(error: Exception, url: str) -> KubefortError:
+    """Return Refused for an untrusted certificate, which a retry cannot fix, and otherwise Unavailable."""
+    cause = getattr(error, "reason", None) or error  # urllib wraps the socket's error in a URLError
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        return Refused(
+            f"cannot verify the certificate of {url}: {cause.verify_message}",
+            "check the clock, install ca-certificates, or name the CA of your proxy or mirror in SSL_CERT_FILE",
+        )
+    return Unavailable(f"cannot fetch {url}: {cause}", "check the network and proxy (https_proxy)")
+
+
+def retrying(request: Callable[[], T], bytes_received: Callable[[], int] = lambda: 0) -> T:
+    """Run `request`, and repeat it after temporary failures as often as RETRY allows.
+
+    A failed attempt that got further than all before it, according to `bytes_received()`, starts the count again.
+    """
     retry = RETRY
-    record = progress()
+    most_bytes = bytes_received()
     while True:
         try:
             return request()
@@ -110,17 +123,18 @@ def retrying(request: Callable[[], T], progress: Callable[[], int] = int) -> T:
             if isinstance(error, HttpError):
                 if not retry.is_retry("GET", error.code):
                     raise
+                # urllib3 reads the Retry-After header from a response of its own type.
                 response = urllib3.HTTPResponse(status=error.code, headers=error.headers)
-            if progress() > record:
+            if bytes_received() > most_bytes:
                 retry = RETRY
-                record = progress()
+                most_bytes = bytes_received()
             try:
                 retry = retry.increment("GET", response=response)
             except urllib3.exceptions.MaxRetryError:
                 raise error from error.__cause__
         try:
             retry.sleep(response)
-        except urllib3.exceptions.InvalidHeader:
+        except urllib3.exceptions.InvalidHeader:  # Retry-After is malformed
             retry.sleep()
 
 
@@ -168,16 +182,18 @@ def download(
     if target.is_file() and files.sha256(target) == sha256:
         return
     target.parent.mkdir(parents=True, exist_ok=True)
-    part = target.with_name(f".{target.name}.part")
-    for _ in range(2 if part.exists() else 1):  # what an earlier run left may be damaged, or of another version
-        retrying(lambda: _append(url, part, authorizations, limit), lambda: _size(part))
-        found = files.sha256(part)
-        if found == sha256:
-            os.replace(part, target)
+    partial = target.with_name(f".{target.name}.part")
+    # What an earlier run left may be damaged, or of another version. Then a second attempt starts from the beginning.
+    attempts = 2 if partial.exists() else 1
+    for _ in range(attempts):
+        retrying(lambda: _download_rest(url, partial, authorizations, limit), bytes_received=lambda: _size(partial))
+        actual_sha256 = files.sha256(partial)
+        if actual_sha256 == sha256:
+            os.replace(partial, target)
             return
-        part.unlink()
+        partial.unlink()
     raise InvalidInput(
-        f"{url}: checksum is {found}, expected {sha256}",
+        f"{url}: checksum is {actual_sha256}, expected {sha256}",
         "re-run the command; if the mismatch persists, do not use this source",
     )
 
@@ -186,23 +202,24 @@ def _size(path: Path) -> int:
     return path.stat().st_size if path.exists() else 0
 
 
-def _append(url: str, part: Path, authorizations: Mapping[str, str] | None, limit: int) -> None:
-    """Download the rest of `part`, or all of it if the server ignores ranges. Stop after `limit` bytes."""
-    headers = {"Range": f"bytes={_size(part)}-"} if _size(part) else {}
+def _download_rest(url: str, partial: Path, authorizations: Mapping[str, str] | None, limit: int) -> None:
+    """Download the rest of the file `partial`, or all of it if the server ignores ranges. Stop after `limit` bytes."""
+    offset = _size(partial)
+    headers = {"Range": f"bytes={offset}-"} if offset else {}
     try:
-        with (
-            opened(url, headers, authorizations, allow_downgrade=True) as response,
-            part.open("ab" if response.status == 206 else "wb") as file,
-            _progress_bar(file.tell(), response.length) as advance,
-        ):
-            while chunk := response.read1(CHUNK):
-                advance(file.write(chunk))
-                if file.tell() > limit:
-                    return
-            if response.length:
-                raise http.client.IncompleteRead(b"", response.length)
+        with opened(url, headers, authorizations, allow_downgrade=True) as response:
+            mode = "ab" if response.status == HTTPStatus.PARTIAL_CONTENT else "wb"
+            with partial.open(mode) as file, _progress_bar(file.tell(), response.length) as advance:
+                while chunk := response.read1(CHUNK):
+                    written = file.write(chunk)
+                    advance(written)
+                    if file.tell() > limit:
+                        return  # the caller's checksum rejects the file
+                if response.length:  # read1() does not raise if the connection closes early
+                    raise http.client.IncompleteRead(b"", response.length)
     except HttpError as error:
-        if error.code != 416 or not headers:  # 416: there are no more bytes
+        has_all_bytes = offset > 0 and error.code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE
+        if not has_all_bytes:
             raise
 
 
@@ -214,7 +231,8 @@ def _progress_bar(done: int, remaining: int | None) -> Iterator[Callable[[int], 
         return
     from rich import console, progress
 
+    total = None if remaining is None else done + remaining  # None: the server did not send a length
     columns = (progress.BarColumn(), progress.DownloadColumn(binary_units=True), progress.TransferSpeedColumn())
     with progress.Progress(*columns, console=console.Console(stderr=True), transient=True) as bar:
-        task = bar.add_task("", total=remaining and done + remaining, completed=done)
+        task = bar.add_task("", total=total, completed=done)
         yield lambda count: bar.advance(task, count)

@@ -18,6 +18,9 @@ TIMEOUT_S = 5.0
 """The time for a whole lookup, including DNS and redirects."""
 
 
+_MAX_RESPONSE_BYTES = 64
+
+
 @dataclass
 class Patches:
     """Looks up patch releases on the download site of `sources`. If `sources` is None, it never uses the network.
@@ -27,7 +30,7 @@ class Patches:
 
     sources: Sources | None
     note: Callable[[str], None]
-    _unreachable: str = ""
+    _unreachable_reason: str | None = None
 
     def resolve(self, wanted: str, at_hand: Iterable[str] = ()) -> str:
         """Return the full version for `wanted`, such as v1.36.7 for 1.36.7, 1.36 or v1.36. Raises InvalidInput.
@@ -38,38 +41,44 @@ class Patches:
         minor = minor_only(wanted)
         if minor is None:
             return str(parse(wanted))
-        own = newest_patch(wanted, at_hand)
-        why = ""
+        newest_at_hand = newest_patch(wanted, at_hand)
+        failure_prefix = ""
         try:
             if published := self.published(minor):
-                version = newest_patch(wanted, filter(None, (published, own))) or published
+                candidates = [published, newest_at_hand] if newest_at_hand else [published]
+                version = newest_patch(wanted, candidates) or published
                 self.note(f"the newest patch release of v1.{minor} is {version}")
                 return version
         except KubefortError as error:
-            why = f"cannot look up the newest patch release of v1.{minor} ({error.message}); "
-        if not own and minor not in PATCHES:
+            failure_prefix = f"cannot look up the newest patch release of v1.{minor} ({error.message}); "
+
+        if newest_at_hand:
+            self.note(f"{failure_prefix}using {newest_at_hand}, the newest of v1.{minor} that is at hand")
+            return newest_at_hand
+        if minor not in PATCHES:
             raise InvalidInput(
-                f"{why}no release of Kubernetes v1.{minor} is known", f"use a full version, such as v1.{minor}.0"
+                f"{failure_prefix}no release of Kubernetes v1.{minor} is known",
+                f"use a full version, such as v1.{minor}.0",
             )
-        version = own or f"v1.{minor}.{PATCHES[minor]}"
-        self.note(f"{why}using {version}, the newest of v1.{minor} that {'is at hand' if own else 'kfctl knows'}")
+        version = f"v1.{minor}.{PATCHES[minor]}"
+        self.note(f"{failure_prefix}using {version}, the newest of v1.{minor} that kfctl knows")
         return version
 
-    def published(self, minor: int) -> str:
-        """Return the newest patch on the download site, or "" without `sources`. Raises KubefortError."""
+    def published(self, minor: int) -> str | None:
+        """Return the newest patch on the download site, or None without `sources`. Raises KubefortError."""
         if self.sources is None:
-            return ""
-        if self._unreachable:
-            raise Unavailable(self._unreachable)
+            return None
+        if self._unreachable_reason:
+            raise Unavailable(self._unreachable_reason)
         url = f"{self.sources.binaries}/release/stable-1.{minor}.txt"
         try:
-            found = _read(url)
+            content = _read(url)
         except Unavailable as error:
-            self._unreachable = error.message
+            self._unreachable_reason = error.message
             raise
-        if not re.fullmatch(rb"v1\.%d\.(0|[1-9][0-9]{0,3})\s*" % minor, found):
+        if not re.fullmatch(rb"v1\.%d\.(0|[1-9][0-9]{0,3})\s*" % minor, content):
             raise InvalidInput(f"{url} does not contain a release of v1.{minor}")
-        return found.decode().strip()
+        return content.decode().strip()
 
 
 def _read(url: str) -> bytes:
@@ -81,9 +90,13 @@ def _read(url: str) -> bytes:
     def read() -> None:
         try:
             with opened(url, timeout=TIMEOUT_S) as response:
-                body = response.read(64)
-                is_cut = len(body) < 64 and response.length  # v1.36.1 is also the start of v1.36.12
-            results.put(Unavailable(f"cannot fetch {url}: the response is incomplete") if is_cut else body)
+                body = response.read(_MAX_RESPONSE_BYTES)
+                # `length` counts the bytes still to come. A cut "v1.36.12" would pass for v1.36.1.
+                is_cut_short = len(body) < _MAX_RESPONSE_BYTES and response.length
+            if is_cut_short:
+                results.put(Unavailable(f"cannot fetch {url}: the response is incomplete"))
+            else:
+                results.put(body)
         except KubefortError as error:
             results.put(error)
 

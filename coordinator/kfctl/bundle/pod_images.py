@@ -24,13 +24,16 @@ class Use:
     is_always_pulled: bool
 
 
-def use_of(image: str, policy: str = "") -> Use:
+def use_of(image: str, policy: str | None = None) -> Use:
     """Apply the defaults of Kubernetes for the tag and the pull policy. Raises InvalidInput for an invalid name."""
     name, _, digest = image.partition("@")
-    tag = name.rpartition("/")[2].partition(":")[2]
-    is_latest = tag == "latest" or not (tag or digest)
-    reference = Reference.parse(image if tag or digest else f"{image}:latest")
-    return Use(reference, policy == "Always" if policy else is_latest)
+    last_path_part = name.rpartition("/")[2]  # a colon before it belongs to the registry's port
+    tag = last_path_part.partition(":")[2]
+    if not tag and not digest:
+        tag = "latest"
+        image = f"{image}:latest"
+    is_always_pulled = policy == "Always" if policy else tag == "latest"
+    return Use(Reference.parse(image), is_always_pulled)
 
 
 def find(text: str) -> list[Use]:
@@ -39,19 +42,27 @@ def find(text: str) -> list[Use]:
         documents = list(kubectl_yaml.documents(text))
     except ValueError as error:
         raise InvalidInput(f"invalid YAML: {error}") from error
-    named = (each for node in _maps(documents) for each in _named(node))
-    return list(dict.fromkeys(use_of(image, policy) for image, policy in named if image != _INJECTED))
+    uses = []
+    # Any map may be a pod spec, because a custom resource can embed one anywhere.
+    for spec in _all_maps(documents):
+        for image, policy in _images_and_policies(spec):
+            if image and image != _INJECTED:
+                uses.append(use_of(image, policy))
+    return list(dict.fromkeys(uses))
 
 
-def _maps(root: object) -> Iterator[dict[str, Any]]:
-    """Yield each map once, however many aliases it has. The examples in a CRD's schema start no pod."""
+def _all_maps(root: object) -> Iterator[dict[str, Any]]:
+    """Yield each map below `root` in document order, and only once however many YAML aliases it has.
+
+    CRDs are skipped, because the examples in their schemas start no pod.
+    """
     pending = [root]
-    seen = set()
+    seen_ids = set()
     while pending:
         node = pending.pop()
-        if id(node) in seen:
+        if id(node) in seen_ids:
             continue
-        seen.add(id(node))
+        seen_ids.add(id(node))
         if isinstance(node, list):
             pending += reversed(node)
         elif isinstance(node, dict) and node.get("kind") != "CustomResourceDefinition":
@@ -59,20 +70,24 @@ def _maps(root: object) -> Iterator[dict[str, Any]]:
             pending += reversed(node.values())
 
 
-def _named(spec: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the image and the pull policy of each container and each image volume."""
-    found = [(each.get("image"), each.get("imagePullPolicy")) for key in _CONTAINERS for each in _items(spec, key)]
-    volumes = (each["image"] for each in _items(spec, "volumes") if isinstance(each.get("image"), dict))
-    found += [(volume.get("reference"), volume.get("pullPolicy")) for volume in volumes]
-    for image, policy in found:
-        if _text(image):
-            yield _text(image), _text(policy)
+def _images_and_policies(spec: dict[str, Any]) -> Iterator[tuple[str | None, str | None]]:
+    """Yield the image and the pull policy of each container and each image volume. None means not set."""
+    for key in _CONTAINERS:
+        for container in _maps_in_list(spec, key):
+            yield _string_at(container, "image"), _string_at(container, "imagePullPolicy")
+    for volume in _maps_in_list(spec, "volumes"):
+        source = volume.get("image")
+        if isinstance(source, dict):
+            yield _string_at(source, "reference"), _string_at(source, "pullPolicy")
 
 
-def _items(spec: dict[str, Any], key: str) -> list[dict[str, Any]]:
+def _maps_in_list(spec: dict[str, Any], key: str) -> list[dict[str, Any]]:
     items = spec.get(key)
-    return [each for each in items if isinstance(each, dict)] if isinstance(items, list) else []
+    if not isinstance(items, list):
+        return []
+    return [item for item in items if isinstance(item, dict)]
 
 
-def _text(value: object) -> str:
-    return value if isinstance(value, str) else ""
+def _string_at(mapping: dict[str, Any], key: str) -> str | None:
+    value = mapping.get(key)
+    return value if isinstance(value, str) else None

@@ -50,7 +50,8 @@ class Redirects(HTTPRedirectHandler):
         Raises Refused for a downgrade from https to http that is not allowed.
         """
         target = origin(request.full_url)
-        downgraded = target.startswith("http:") and any(origin.startswith("https:") for origin in self.origins)
+        has_used_https = any(earlier.startswith("https:") for earlier in self.origins)
+        downgraded = has_used_https and target.startswith("http:")
         if downgraded and not self._allow_downgrade:
             raise Refused(
                 f"{self.origins[-1]} redirects to {target}, which is not encrypted; expected an https URL",
@@ -63,7 +64,7 @@ class Redirects(HTTPRedirectHandler):
 
     https_request = http_request
 
-    def redirect_request(
+    def redirect_request(  # noqa: PLR0917 - urllib dictates the signature
         self, req: Request, fp: IO[bytes], code: int, msg: str, headers: HTTPMessage, newurl: str
     ) -> Request:
         """Return the request for `newurl`. Raises HTTPError unless it is an http or https URL."""

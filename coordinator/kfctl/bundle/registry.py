@@ -14,6 +14,7 @@ import shutil
 import urllib.parse
 from collections.abc import Callable
 from dataclasses import dataclass
+from http import HTTPStatus
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -61,11 +62,13 @@ class Reference:
     @classmethod
     def parse(cls, text: str) -> Reference:
         """Parse a reference, with Docker's default registry. Raises InvalidInput if it has no tag and no digest."""
-        found = _REFERENCE.fullmatch(text)
-        if found and (version := found["digest"] or found["tag"]):
+        match = _REFERENCE.fullmatch(text)
+        if match and (match["digest"] or match["tag"]):
             with contextlib.suppress(docker.errors.InvalidRepository):
-                host, path = docker.auth.resolve_repository_name(found["name"])
-                return cls(host, f"library/{path}" if host == "docker.io" and "/" not in path else path, version)
+                host, repository = docker.auth.resolve_repository_name(match["name"])
+                if host == "docker.io" and "/" not in repository:
+                    repository = f"library/{repository}"
+                return cls(host, repository, version=match["digest"] or match["tag"])
         raise InvalidInput(
             f'"{text}" is not an image reference with a tag or a SHA-256 digest',
             "use a reference such as nginx:1.28 or quay.io/cilium/cilium:v1.18.2",
@@ -104,6 +107,23 @@ class _Manifest(msgspec.Struct, rename="camel"):
     layers: list[_Descriptor] = []
 
 
+@dataclass(frozen=True)
+class _FetchedManifest:
+    """A manifest or an index, with the registry's exact bytes, on which its digest depends."""
+
+    body: bytes
+    parsed: _Manifest
+
+    def descriptor(self) -> dict[str, object]:
+        """Return the OCI descriptor that points to this document."""
+        default_type = _OCI_INDEX if self.parsed.manifests else _OCI_MANIFEST
+        return {
+            "mediaType": self.parsed.media_type or default_type,
+            "digest": _digest(self.body),
+            "size": len(self.body),
+        }
+
+
 class RegistryClient:
     """A client for the registry at a base URL, which may end in a path that precedes every repository.
 
@@ -122,47 +142,55 @@ class RegistryClient:
 
         Blobs stay next to `target` until it is complete, so that an interrupted pull continues.
         """
-        wanted = _Platform("linux", architecture)
-        chain = [self._manifest(reference, reference.version)]
-        if entries := chain[0][1].manifests:
-            entry = next((each for each in entries if each.platform == wanted), None)
-            if entry is None:
-                raise InvalidInput(f"{reference} has no image for linux/{architecture}")
-            chain.append(self._manifest(reference, entry.digest))
-        image = chain[-1][1]
+        named_manifest = self._manifest(reference, reference.version)
+        is_index = bool(named_manifest.parsed.manifests)
+        image_manifest = named_manifest
+        if is_index:
+            image_manifest = self._manifest_for_architecture(reference, named_manifest.parsed, architecture)
+        image = image_manifest.parsed
         if image.config is None:
             raise InvalidInput(f"{reference}: unsupported manifest format (possibly schemaVersion 1)")
         config = self._get(reference, "blobs", image.config.digest)
-        found = _decode(config, _Platform, f"the configuration of {reference}").architecture
-        if found != architecture:
-            raise InvalidInput(f"{reference} has no image for linux/{architecture}, only for {found or 'no platform'}")
-        if not reference.is_pinned:  # only a digest needs the index, which lists platforms that the archive lacks
-            chain = chain[-1:]
-        body, top = chain[0]
-        media_type = top.media_type or (_OCI_INDEX if top.manifests else _OCI_MANIFEST)
-        descriptor = {"mediaType": media_type, "digest": _digest(body), "size": len(body)}
-        layers = [layer.digest for layer in image.layers]
-        small = archive.metadata(str(reference), descriptor, image.config.digest, layers)
-        small |= {archive.blob_name(_digest(each)): each for each in (config, *(body for body, _ in chain))}
-        directory = target.with_name(f".{target.name}.blobs")
-        if not archive.holds(target, small, layers):
-            blobs = {archive.blob_name(layer.digest): self._blob(reference, layer, directory) for layer in image.layers}
-            archive.write(target, {**small, **blobs})
-        shutil.rmtree(directory, ignore_errors=True)
+        _require_architecture(reference, config, architecture)
+
+        # An index lists platforms that the archive lacks, so it is kept only if the reference names it by digest.
+        manifests = [image_manifest]
+        if is_index and reference.is_pinned:
+            manifests = [named_manifest, image_manifest]
+        layer_digests = [layer.digest for layer in image.layers]
+        small_files = archive.metadata(str(reference), manifests[0].descriptor(), image.config.digest, layer_digests)
+        small_files[archive.blob_name(_digest(config))] = config
+        for manifest in manifests:
+            small_files[archive.blob_name(_digest(manifest.body))] = manifest.body
+
+        blob_directory = target.with_name(f".{target.name}.blobs")
+        if not archive.is_complete(target, small_files, layer_digests):
+            layer_files = {
+                archive.blob_name(layer.digest): self._download_blob(reference, layer, blob_directory)
+                for layer in image.layers
+            }
+            archive.write(target, {**small_files, **layer_files})
+        shutil.rmtree(blob_directory, ignore_errors=True)
 
     def _url(self, reference: Reference, kind: str, name: str) -> str:
         return f"{self._base}/v2{self._prefix}/{reference.repository}/{kind}/{name}"
 
-    def _blob(self, reference: Reference, blob: _Descriptor, directory: Path) -> Path:
+    def _download_blob(self, reference: Reference, blob: _Descriptor, directory: Path) -> Path:
         url = self._url(reference, "blobs", blob.digest)
         sha256 = blob.digest.partition(":")[2]
         request = functools.partial(download, url, directory / sha256, sha256, self._authorizations, blob.size)
         self._authorized(reference, request)
         return directory / sha256
 
-    def _manifest(self, reference: Reference, name: str) -> tuple[bytes, _Manifest]:
-        body = self._get(reference, "manifests", name)
-        return body, _decode(body, _Manifest, f"the manifest of {reference}")
+    def _manifest(self, reference: Reference, tag_or_digest: str) -> _FetchedManifest:
+        body = self._get(reference, "manifests", tag_or_digest)
+        return _FetchedManifest(body, _decode(body, _Manifest, f"the manifest of {reference}"))
+
+    def _manifest_for_architecture(self, reference: Reference, index: _Manifest, architecture: str) -> _FetchedManifest:
+        for entry in index.manifests:
+            if entry.platform == _Platform("linux", architecture):
+                return self._manifest(reference, entry.digest)
+        raise InvalidInput(f"{reference} has no image for linux/{architecture}")
 
     def _get(self, reference: Reference, kind: str, name: str) -> bytes:
         """Return a manifest or a small blob. If `name` is a digest, the content is verified."""
@@ -176,33 +204,46 @@ class RegistryClient:
         return body
 
     def _authorized(self, reference: Reference, request: Callable[[], T]) -> T:
-        """Run `request`, and repeat it once for each origin that sends a challenge.
+        """Run `request`. After a 401 response, answer its challenge and try again, once for each origin.
 
-        The challenge may come from a redirect target, which gets no credentials, or when a token expires in a pull.
+        A challenge also comes when a token expires during a pull, and may come from the target of a redirect.
         """
-        challenged: set[str] = set()
+        answered_origins: set[str] = set()
         while True:
             try:
                 return request()
             except HttpError as error:
-                if error.code in (401, 403):
+                if error.code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
                     error.hint = (
                         f"check the image's name; if it is private, run `docker login {self._host}` or "
                         f"`skopeo login {self._host}` as the user who runs kfctl"
                     )
-                if error.code != 401 or error.origin in challenged or len(challenged) == _MAX_CHALLENGES:
+                if error.code != HTTPStatus.UNAUTHORIZED:
                     raise
-                challenged.add(error.origin)
-                repository = f"{self._prefix}/{reference.repository}".lstrip("/")
-                login = credentials.find(self._host, repository) if error.origin == origin(self._base) else None
-                self._authorizations[error.origin] = auth.answer(error, login)
+                if error.origin in answered_origins or len(answered_origins) == _MAX_CHALLENGES:
+                    raise
+                answered_origins.add(error.origin)
+                self._authorizations[error.origin] = auth.answer(error, self._login_for(reference, error.origin))
+
+    def _login_for(self, reference: Reference, challenger: str) -> credentials.RegistryCredentials | None:
+        """Return the stored credentials if the origin `challenger` is the registry itself, not a redirect target."""
+        if challenger != origin(self._base):
+            return None
+        repository = f"{self._prefix}/{reference.repository}".lstrip("/")
+        return credentials.find(self._host, repository)
 
 
-def _decode(body: bytes, kind: type[T], what: str) -> T:
+def _require_architecture(reference: Reference, config: bytes, architecture: str) -> None:
+    actual = _decode(config, _Platform, f"the configuration of {reference}").architecture
+    if actual != architecture:
+        raise InvalidInput(f"{reference} has no image for linux/{architecture}, only for {actual or 'no platform'}")
+
+
+def _decode(body: bytes, kind: type[T], description: str) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise InvalidInput(f"{what} is not valid: {error}", "check the registry's URL") from error
+        raise InvalidInput(f"{description} is not valid: {error}", "check the registry's URL") from error
 
 
 def _digest(content: bytes) -> str:

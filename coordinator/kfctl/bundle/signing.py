@@ -13,17 +13,18 @@ def public_keys(paths: Iterable[Path]) -> list[str]:
     """Return the keys in these files. Raises InvalidInput if one is not a supported public key."""
     keys = []
     for path in paths:
-        keys.append(_read(path).decode(errors="replace"))
+        key = _read(path).decode(errors="replace")
         try:
-            signatures.public_key(keys[-1])
+            signatures.public_key(key)  # parsed only to validate it
         except InvalidInput as error:
             hint = "to get the public key from a private key, run `openssl pkey -in FILE -pubout`"
             raise InvalidInput(f"{path}: {error.message}", hint) from error
+        keys.append(key)
     return keys
 
 
 def describe(signer: str) -> str:
-    """Say what was learned about the signature."""
+    """Say which key made the signature. `signer` is empty if no signature was checked."""
     return f"signed with the key {signer}" if signer else "no signature was checked (pass --key)"
 
 

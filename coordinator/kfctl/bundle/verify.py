@@ -22,17 +22,17 @@ def verify_files(bundle: Bundle) -> Manifest:
     """Verify every file of a bundle and return the manifest. Raises InvalidInput that lists the damaged files."""
     manifest = bundle.manifest
     directory = bundle.file.path.parent
-    wrong = []
+    problems = []
     for artifact in manifest.artifacts:
         try:
             untrusted_files.verify(directory, artifact.file, artifact.sha256, artifact.size)
         except OSError as error:
-            wrong.append(f"{artifact.file}: {error.strerror}")
+            problems.append(f"{artifact.file}: {error.strerror}")
         except InvalidInput as error:
-            wrong.append(error.message)
-    if wrong:
+            problems.append(error.message)
+    if problems:
         raise InvalidInput(
-            f"{directory}: {len(wrong)} of {len(manifest.artifacts)} files are damaged:\n" + "\n".join(wrong),
+            f"{directory}: {len(problems)} of {len(manifest.artifacts)} files are damaged:\n" + "\n".join(problems),
             "copy the bundle again, or recreate it with `kfctl bundle create`",
         )
     return manifest
@@ -40,7 +40,7 @@ def verify_files(bundle: Bundle) -> Manifest:
 
 @dataclass(frozen=True)
 class Verified:
-    """A directory whose files match their checksums."""
+    """A directory whose files match their checksums. `signer` is empty if no signature was checked."""
 
     kind: Literal["bundle", "release"]
     version: str
