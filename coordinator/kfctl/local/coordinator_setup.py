@@ -23,6 +23,8 @@ from kfctl.local import this_host
 
 BINARY = "kubefort-coordinator"
 UNIT = "kubefort-coordinator.service"
+_START_TIMEOUT_S = 60
+_COMMAND_NOT_FOUND = 127
 
 
 async def coordinator(address: str, config: Path, *, moved: bool = False) -> Operator:
@@ -33,21 +35,29 @@ async def coordinator(address: str, config: Path, *, moved: bool = False) -> Ope
     With `moved`, credentials that name only other hosts are replaced too.
     """
     if is_replica():
-        return await _of_replica(config)
-    ca_cert_hash = (await _setup(address)).strip().rpartition("\n")[2]
+        return await _operator_of_replica(config)
+    setup_output = await _setup(address)
+    ca_cert_hash = setup_output.strip().rpartition("\n")[2]  # the last line
     await this_host.start_service(UNIT)
-    await this_host.wait_for_port(address, paths.FLEET_PORT, 60, "the coordinator", UNIT)
-    operator = _known(config)
-    if (
-        operator is None
-        or identity.certificate_hash(operator.identity.ca) != ca_cert_hash
-        or len(fleet_ca.certificates(operator.identity.ca)) > 1  # a restored coordinator may not know the newer CA
-        or (moved and host_port(address, paths.FLEET_PORT) not in operator.address.split(","))
-        or not await _is_accepted(operator)
-    ):
-        operator = await _admit(address)
-        credentials.save(config, operator)
+    await this_host.wait_for_port(address, paths.FLEET_PORT, _START_TIMEOUT_S, "the coordinator", UNIT)
+    saved = _saved_operator(config)
+    if saved is not None and _fits(saved, address, ca_cert_hash, moved=moved) and await _is_accepted(saved):
+        return saved
+    operator = await _create_operator(address)
+    credentials.save(config, operator)
     return operator
+
+
+def _fits(operator: Operator, address: str, ca_cert_hash: str, *, moved: bool) -> bool:
+    """Return whether saved credentials are for the coordinator at `address`, whose CA has this hash."""
+    if identity.certificate_hash(operator.identity.ca) != ca_cert_hash:
+        return False
+    # Credentials from a rotation of the fleet CA have two CAs. A restored coordinator may not know the newer one.
+    if len(fleet_ca.certificates(operator.identity.ca)) > 1:
+        return False
+    if moved:
+        return host_port(address, paths.FLEET_PORT) in operator.address.split(",")
+    return True
 
 
 def is_replica() -> bool:
@@ -55,12 +65,12 @@ def is_replica() -> bool:
     return os.path.exists(paths.REPLICA) and not os.path.exists(paths.DATABASE)
 
 
-async def _of_replica(config: Path) -> Operator:
+async def _operator_of_replica(config: Path) -> Operator:
     """Return the credentials in `config` or, if they no longer work, those that root has on each of these hosts."""
     await this_host.start_service(UNIT)
-    operator = _known(config)
+    operator = _saved_operator(config)
     if operator is None or not await _is_accepted(operator):
-        files.remove(config)
+        files.remove(config)  # without kfctl.json, `load` falls back to root's credentials
         operator = credentials.load(config)
     return operator
 
@@ -72,13 +82,14 @@ async def open_ports(address: str) -> None:
 
 async def close_ports() -> None:
     """Undo `open_ports`, unless the coordinator still runs on this host."""
-    if (await run("systemctl", "is-active", "--quiet", UNIT, check=False)).code:
+    is_active = await run("systemctl", "is-active", "--quiet", UNIT, check=False)
+    if is_active.code != 0:
         await firewalls.remove(rules.COORDINATOR)
 
 
-async def _setup(address: str, *more: str) -> str:
+async def _setup(address: str, *flags: str) -> str:
     """Run `kubefort-coordinator setup` and return its output, which ends with the CA certificate hash."""
-    return await call("cannot set up the coordinator", "setup", "--address", address, *more)
+    return await call("cannot set up the coordinator", "setup", "--address", address, *flags)
 
 
 async def call(failure: str, *arguments: str, stdin: str = "", timeout: float = 120.0) -> str:
@@ -86,20 +97,20 @@ async def call(failure: str, *arguments: str, stdin: str = "", timeout: float = 
     try:
         return (await run(BINARY, *arguments, timeout=timeout, stdin=stdin.encode())).stdout
     except CommandFailed as error:
-        if error.code == 127:
+        if error.code == _COMMAND_NOT_FOUND:
             raise InvalidInput(f"{BINARY} is not installed on this host", "install the package kubefort") from error
         raise KubefortError(f"{failure}: {_error_message(error.stderr) or error}") from error
 
 
-async def _admit(address: str) -> Operator:
+async def _create_operator(address: str) -> Operator:
     """Create operator credentials. The private key leaves this process only when kfctl.json is written."""
     with tempfile.TemporaryDirectory(prefix="kfctl-") as directory:
-        request = Path(directory) / "operator.csr"
-        answer = Path(directory) / "operator.pem"
+        csr_file = Path(directory) / "operator.csr"
+        certificate_file = Path(directory) / "operator.pem"
         key = identity.new_key()
-        files.write(request, identity.new_csr(key, _name()), 0o600)
-        await _setup(address, "--operator-csr", str(request), "--operator-cert-out", str(answer))
-        return _operator(host_port(address, paths.FLEET_PORT), key, answer)
+        files.write(csr_file, identity.new_csr(key, _operator_name()), 0o600)
+        await _setup(address, "--operator-csr", str(csr_file), "--operator-cert-out", str(certificate_file))
+        return _read_operator(host_port(address, paths.FLEET_PORT), key, certificate_file)
 
 
 async def _is_accepted(operator: Operator) -> bool:
@@ -109,19 +120,20 @@ async def _is_accepted(operator: Operator) -> bool:
     try:
         async with Client(operator) as client:
             await client.wait_for_leader(coordinators.ELECTION_S)
-            return not (await client.overview(NO_HOSTS)).redacted
+            overview = await client.overview(NO_HOSTS)
+            return not overview.redacted  # only an admin gets the whole overview
     except Refused:
         return False
 
 
-def _known(config: Path) -> Operator | None:
+def _saved_operator(config: Path) -> Operator | None:
     try:
         return credentials.load(config)
     except Unavailable:
         return None
 
 
-def _name() -> str:
+def _operator_name() -> str:
     return f"{os.environ.get('SUDO_USER') or 'root'}@{this_host.hostname()}"
 
 
@@ -130,12 +142,13 @@ def _error_message(stderr: str) -> str:
     return stderr.strip().removeprefix(f"{BINARY}: ")
 
 
-def _operator(address: str, key: str, answer: Path) -> Operator:
+def _read_operator(address: str, key: str, certificate_file: Path) -> Operator:
     """Build the credentials from the file that `setup` wrote: the operator certificate, then the CA bundle."""
-    parts = fleet_ca.certificates(answer.read_text())
-    if len(parts) < 2:
+    certificates = fleet_ca.certificates(certificate_file.read_text())
+    if len(certificates) < 2:
         raise KubefortError(
-            f"`{BINARY} setup` wrote {len(parts)} certificates, expected at least 2",
+            f"`{BINARY} setup` wrote {len(certificates)} certificates, expected at least 2",
             f"check that kfctl and {BINARY} have the same version",
         )
-    return credentials.admitted(address, Identity(key, parts[0], "".join(parts[1:])))
+    operator_certificate, *ca_certificates = certificates
+    return credentials.admitted(address, Identity(key, operator_certificate, "".join(ca_certificates)))

@@ -12,13 +12,17 @@ from kubefort.model.hosts.disks import MissingData
 def missing_data() -> tuple[str, dict[str, MissingData]]:
     """Return this host's name and its directories whose disks are missing (see kubefort.disks). Only root can tell."""
     disks = Disks()
-    name = next((each.host for each in disks.records.values()), "")
-    return name, disks.missing() if os.geteuid() == 0 else {}
+    host = next((record.host for record in disks.records.values()), "")
+    missing = disks.missing() if os.geteuid() == 0 else {}
+    return host, missing
 
 
 def require_data(*names: str) -> None:
-    """Raise Refused if one of the named directories, or else any, is missing: this host only looks like a new one."""
+    """Raise Refused if the disk of a directory is missing, because this host then only looks like a new one.
+
+    Without `names`, check all directories.
+    """
     host, missing = missing_data()
-    for name, each in missing.items():
+    for name, directory in missing.items():
         if name in names or not names:
-            raise Refused(each.summary, f"mount the disk; if its data is lost, run `kfctl accept-data {host}`")
+            raise Refused(directory.summary, f"mount the disk; if its data is lost, run `kfctl accept-data {host}`")

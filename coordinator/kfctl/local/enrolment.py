@@ -45,16 +45,20 @@ BUSY_S = 120.0
 """Seconds for which enrolment is retried while the coordinator listens but is too busy to answer."""
 CLEANUP_TIMEOUT_S = 600.0
 _REQUEST_KEY = "request.key"
+_MAX_CLUSTER_INFO_BYTES = 1 << 20
+_MAX_PUBLISHED_ADDRESSES = 16
 
 
 def parse_address(address: str, hint: str) -> tuple[str, int]:
     """Return the host and the enrolment port in a coordinator's HOST or HOST:PORT. Raises InvalidInput with `hint`."""
-    match = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(?::(\d{1,5}))?", address)
-    bare = re.fullmatch(r"[0-9A-Fa-f]*:[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*", address)
-    if match is None and bare is None:
+    is_bare_ipv6 = re.fullmatch(r"[0-9A-Fa-f]*:[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*", address)
+    if is_bare_ipv6:
+        return address, paths.ENROLMENT_PORT
+    match = re.fullmatch(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(?::(?P<port>\d{1,5}))?", address)
+    if match is None:
         raise InvalidInput(f'invalid coordinator address "{address}" (expected HOST or HOST:PORT)', hint)
-    host = (match[1] if match else address).strip("[]")
-    return host, int(match[2]) if match and match[2] else paths.ENROLMENT_PORT
+    port = int(match["port"]) if match["port"] else paths.ENROLMENT_PORT
+    return match["host"].strip("[]"), port
 
 
 @dataclass(frozen=True)
@@ -102,9 +106,9 @@ class EnrolledHost:
 def enrolled() -> EnrolledHost | None:
     """Return the enrolment that is stored on this host, or None."""
     try:
-        who = Identity.load(paths.IDENTITY)
-        known = yaml.safe_load(paths.AGENT_CONFIG.read_bytes())["coordinator"]
-        return EnrolledHost(who, str(known[0]), True)
+        host_identity = Identity.load(paths.IDENTITY)
+        coordinator_addresses = yaml.safe_load(paths.AGENT_CONFIG.read_bytes())["coordinator"]
+        return EnrolledHost(host_identity, str(coordinator_addresses[0]), earlier=True)
     except (Unavailable, FileNotFoundError, KeyError, IndexError, TypeError, yaml.YAMLError):
         return None
 
@@ -114,20 +118,23 @@ async def control_planes(hosts: Sequence[str]) -> list[str]:
 
     They are only hints, so the servers are not verified. A coordinator gets the token only if it has the right CA.
     """
+    answers = await asyncio.gather(*(asyncio.to_thread(_published_control_planes, host) for host in hosts))
+    return [address for answer in answers for address in answer]
 
-    def ask(host: str) -> list[str]:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-        try:
-            with contextlib.closing(HTTPSConnection(host, API_PORT, timeout=LOOKUP_S, context=context)) as connection:
-                connection.request("GET", "/api/v1/namespaces/kube-public/configmaps/cluster-info")
-                listed = json.loads(connection.getresponse().read(1 << 20))["metadata"]["annotations"][COORDINATORS_KEY]
-            return [str(ipaddress.ip_address(each)) for each in listed.split(",")[:16]]
-        except (OSError, HTTPException, ValueError, LookupError, TypeError, AttributeError, RecursionError):
-            return []
 
-    return [each for found in await asyncio.gather(*(asyncio.to_thread(ask, host) for host in hosts)) for each in found]
+def _published_control_planes(host: str) -> list[str]:
+    """Return the addresses in the public ConfigMap cluster-info of the API server on `host`, or [] after any error."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    try:
+        with contextlib.closing(HTTPSConnection(host, API_PORT, timeout=LOOKUP_S, context=context)) as connection:
+            connection.request("GET", "/api/v1/namespaces/kube-public/configmaps/cluster-info")
+            config_map = json.loads(connection.getresponse().read(_MAX_CLUSTER_INFO_BYTES))
+        addresses = config_map["metadata"]["annotations"][COORDINATORS_KEY].split(",")
+        return [str(ipaddress.ip_address(address)) for address in addresses[:_MAX_PUBLISHED_ADDRESSES]]
+    except (OSError, HTTPException, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return []
 
 
 async def can_verify(member: EnrolledHost, target: JoinTarget) -> bool:
@@ -135,9 +142,11 @@ async def can_verify(member: EnrolledHost, target: JoinTarget) -> bool:
 
     Raises Refused if the host belongs to another cluster.
     """
-    if target.ca_cert_hash in map(identity.certificate_hash, fleet_ca.certificates(member.identity.ca)):
+    trusted_hashes = map(identity.certificate_hash, fleet_ca.certificates(member.identity.ca))
+    if target.ca_cert_hash in trusted_hashes:
         return True
-    same_cluster(member, await asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash))
+    target_ca = await asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash)
+    same_cluster(member, target_ca)
     return False
 
 
@@ -152,21 +161,22 @@ def same_cluster(member: EnrolledHost, ca: str) -> None:
 
 async def follow(member: EnrolledHost, target: JoinTarget) -> EnrolledHost:
     """Point the agent at the coordinator in `target` if it was restored on another host. Verifies its CA first."""
-    known, port = split_endpoint(member.fleet_address)
-    if known == target.host:
+    current_host, port = split_endpoint(member.fleet_address)
+    if current_host == target.host:
         return member
+    # This raises an error unless the server has the CA of the join command.
     await asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash)
-    fleet = host_port(target.host, port)
-    set_coordinator_address(fleet)
-    return replace(member, fleet_address=fleet)
+    fleet_address = host_port(target.host, port)
+    set_coordinator_address(fleet_address)
+    return replace(member, fleet_address=fleet_address)
 
 
-def check_valid(who: Identity) -> None:
+def check_valid(host_identity: Identity) -> None:
     """Raise Refused if this host's client certificate has expired."""
-    if who.lifetime_remaining <= 0:
+    if host_identity.lifetime_remaining <= 0:
         raise Refused(
-            f"this host's client certificate expired at {who.expires:%Y-%m-%d %H:%M} UTC",
-            unless_clock_is_wrong(readmission_hint(who.common_name)),
+            f"this host's client certificate expired at {host_identity.expires:%Y-%m-%d %H:%M} UTC",
+            unless_clock_is_wrong(readmission_hint(host_identity.common_name)),
         )
 
 
@@ -178,9 +188,9 @@ async def wait_for_cleanup(note: Callable[[str], None], timeout: float = CLEANUP
     if not await _is_cleaning():
         return
     note("waiting for the agent to finish the reset of this host")
-    end = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     while await _is_cleaning():
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise KubefortError(
                 f"the agent has not finished the reset of this host after {timeout:.0f} s",
                 "check `journalctl -u kubefort-agent`, or run `kfctl reset`",
@@ -196,11 +206,15 @@ def stored_spec() -> NodeSpec | None:
         return None
 
 
-async def lost_address() -> str:
-    """Return this host's address in the cluster if the host now has only other addresses, otherwise ""."""
+async def lost_address() -> str | None:
+    """Return this host's address in the cluster if the host now has only other addresses, otherwise None."""
     spec = stored_spec()
-    assigned = await this_host.addresses() if spec is not None else ()
-    return spec.node.address if spec is not None and assigned and spec.node.address not in assigned else ""
+    if spec is None:
+        return None
+    assigned = await this_host.addresses()
+    if assigned and spec.node.address not in assigned:
+        return spec.node.address
+    return None
 
 
 async def _is_cleaning() -> bool:
@@ -208,7 +222,7 @@ async def _is_cleaning() -> bool:
     return spec is not None and spec.stage == "absent" and await this_host.is_active(AGENT)
 
 
-def _key(directory: Path) -> str:
+def _load_or_create_key(directory: Path) -> str:
     """Return the key for this enrolment. It stays on disk so that the coordinator recognizes a retry after a crash."""
     if (directory / _REQUEST_KEY).is_file():
         return (directory / _REQUEST_KEY).read_text()
@@ -225,26 +239,27 @@ async def enrol(target: JoinTarget, address: str, ignored: tuple[str, ...]) -> E
     """
     facts = await this_host.facts(address)
     await this_host.stop_service(AGENT)  # an agent that is clearing an old enrolment must not delete the new one
-    ca = await _while_busy(lambda: asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash))
-    key = _key(paths.IDENTITY)
+    ca = await _retry_while_busy(lambda: asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash))
+    key = _load_or_create_key(paths.IDENTITY)
+    has_kubernetes_data = (paths.ETCD_DATA / "member").exists() or (paths.KUBERNETES / "kubelet.conf").exists()
     request = wire.EnrolRequest(
         token=target.token,
         csr=identity.new_csr(key, facts.hostname),
         facts=document.encode(facts),
         version=__version__,
         ignored_checks=ignored,
-        bare=not any(path.exists() for path in (paths.ETCD_DATA / "member", paths.KUBERNETES / "kubelet.conf")),
+        bare=not has_kubernetes_data,
     )
-    answer = await _while_busy(lambda: _send(request, target.address, ca))
-    fleet = answer.fleet_address or host_port(target.host, paths.FLEET_PORT)
-    who = Identity(key, answer.certificate, answer.ca or ca)
+    answer = await _retry_while_busy(lambda: _send(request, target.address, ca))
+    fleet_address = answer.fleet_address or host_port(target.host, paths.FLEET_PORT)
+    host_identity = Identity(key, answer.certificate, answer.ca or ca)
     if not answer.member and enrolled() is None:
         # An interrupted reset can leave another cluster's spec behind. Its term would fence this coordinator.
         files.remove(paths.SPEC)
-    set_coordinator_address(fleet)
-    who.save(paths.IDENTITY)
+    set_coordinator_address(fleet_address)
+    host_identity.save(paths.IDENTITY)
     files.remove(paths.IDENTITY / _REQUEST_KEY)
-    return EnrolledHost(who, fleet, False, answer.member)
+    return EnrolledHost(host_identity, fleet_address, earlier=False, node=answer.member)
 
 
 async def _send(request: wire.EnrolRequest, address: str, ca: str) -> wire.EnrolResponse:
@@ -257,7 +272,7 @@ async def _send(request: wire.EnrolRequest, address: str, ca: str) -> wire.Enrol
     return answer
 
 
-async def _while_busy(attempt: Callable[[], Awaitable[T]]) -> T:
+async def _retry_while_busy(attempt: Callable[[], Awaitable[T]]) -> T:
     """Retry an attempt that a busy coordinator kept waiting or dropped. A wrong address fails at once."""
     deadline = time.monotonic() + BUSY_S
     pauses = backoff(0.5, 10.0)
@@ -273,18 +288,22 @@ async def _while_busy(attempt: Callable[[], Awaitable[T]]) -> T:
 def _is_busy(error: Unavailable) -> bool:
     cause = error.__cause__
     if isinstance(cause, grpc.aio.AioRpcError):
-        # The CA certificate has just come from this address. The coordinator's own errors have a line for the hint.
-        return "\n" not in (cause.details() or "")
+        # The address is right, because the CA certificate has just come from it. So an error of gRPC itself means that
+        # the coordinator is busy. An error that the coordinator has raised has a second line, for the hint.
+        is_from_coordinator = "\n" in (cause.details() or "")
+        return not is_from_coordinator
     return isinstance(error, identity.NoHandshake)
 
 
-def set_coordinator_address(*fleet: str) -> None:
+def set_coordinator_address(*fleet_addresses: str) -> None:
     """Write the addresses (host:port) that the agent tries in order to agent.yaml, preserving the other settings."""
     try:
-        known = yaml.safe_load(paths.AGENT_CONFIG.read_bytes())
+        settings = yaml.safe_load(paths.AGENT_CONFIG.read_bytes())
     except (FileNotFoundError, yaml.YAMLError):
-        known = None
-    settings = {**(known if isinstance(known, dict) else {}), "coordinator": list(fleet)}
+        settings = {}
+    if not isinstance(settings, dict):
+        settings = {}
+    settings["coordinator"] = list(fleet_addresses)
     files.write(paths.AGENT_CONFIG, yaml.safe_dump(settings), 0o644)
 
 
@@ -294,14 +313,15 @@ async def start_agent(member: EnrolledHost) -> None:
 
 
 async def own_states(
-    member: EnrolledHost, resume: bool = False, ignored: tuple[str, ...] = ()
+    member: EnrolledHost, *, resume: bool = False, ignored: tuple[str, ...] = ()
 ) -> AsyncGenerator[OperationState, None]:
     """Yield the states of this host's operation until it finishes. With `resume`, first resume a failed join."""
     check_valid(member.identity)
     request = wire.WatchOwnOperationRequest(resume=resume, ignored_checks=ignored)
     spec = stored_spec()
     addresses = [member.fleet_address]
-    if spec is not None and spec.store_epoch:  # the leader can change
+    if spec is not None and spec.store_epoch:
+        # Every control-plane host runs a coordinator, and any of them may lead.
         addresses = [host_port(plane.address, paths.FLEET_PORT) for plane in spec.control_planes()]
     async with identity.channel(",".join(addresses), member.identity) as channel:
         try:
@@ -317,7 +337,7 @@ async def own_state(member: EnrolledHost) -> OperationState | None:
     Raises Refused if the coordinator does not know this host, or if its client certificate has expired.
     """
 
-    async def first() -> OperationState | None:
+    async def first_state() -> OperationState | None:
         states = own_states(member)
         try:
             return await states.__anext__()
@@ -327,6 +347,6 @@ async def own_state(member: EnrolledHost) -> OperationState | None:
             await states.aclose()
 
     try:
-        return await within(REQUEST_TIMEOUT_S, first())
+        return await within(REQUEST_TIMEOUT_S, first_state())
     except TimeoutError:
         return None

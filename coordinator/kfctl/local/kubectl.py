@@ -17,7 +17,11 @@ async def set_up(report: Reporter) -> None:
     """
     if not os.path.exists(kubectl.DIRECTORY / kubectl.SOURCE):
         return
-    for user in dict.fromkeys(("root", os.path.basename(os.environ.get("SUDO_USER", "")) or "root")):
+    users = ["root"]
+    sudo_user = os.path.basename(os.environ.get("SUDO_USER", ""))
+    if sudo_user and sudo_user != "root":
+        users.append(sudo_user)
+    for user in users:
         try:
             context, is_current = await kubectl.add(kubectl.DIRECTORY, user)
         except KubefortError as error:

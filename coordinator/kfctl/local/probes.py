@@ -1,7 +1,8 @@
-"""Read this host's files and ask other hosts, without a leader. This is all the I/O of
-kfctl.actions.recovery.cluster_view.
+"""Read this host's files and ask other hosts, without a leader.
 
-Every answer has a time limit. None stands for a fact that could not be read.
+This is all the I/O of kfctl.actions.recovery.cluster_view. Every answer has a time limit. None stands for a fact
+that
+could not be read.
 """
 
 from __future__ import annotations
@@ -63,9 +64,10 @@ class AddressResponse:
     """What came back from one address.
 
     Attributes:
-        reachable: A machine answers. Only if it is `verified` has it shown a certificate of this cluster.
+        reachable: Some machine answers, which may belong to another network or cluster.
+        verified: The machine has shown a certificate of this cluster.
         serving: A coordinator of this cluster serves there.
-        replica: What its coordinator says, or None if that is unknown.
+        replica: The status of its coordinator, or None if that is unknown.
         rejects: Its coordinator does not know this host as a control-plane host.
     """
 
@@ -78,31 +80,37 @@ class AddressResponse:
 
 async def own_state() -> Own:
     """Read this host's files. Only root finds anything."""
-    state: Literal["none", "single", "replica"] = "single" if os.path.exists(paths.DATABASE) else "none"
-    state = "replica" if coordinator_setup.is_replica() else state
+    state = _kind_of_state()
     stored = None
+    if state != "none":
+        with contextlib.suppress(KubefortError):
+            stored = await stored_state()
     member = None
-    with contextlib.suppress(KubefortError):
-        stored = await stored_state() if state != "none" else None
     with contextlib.suppress(PermissionError):
         member = enrolled()
     spec = stored_spec()
     host = spec.node.name if spec else this_host.hostname()
-    return Own(host, state, spec, stored, member.identity.ca if member else "")
+    return Own(host, state=state, spec=spec, stored=stored, ca=member.identity.ca if member else "")
+
+
+def _kind_of_state() -> Literal["none", "single", "replica"]:
+    if coordinator_setup.is_replica():
+        return "replica"
+    return "single" if os.path.exists(paths.DATABASE) else "none"
 
 
 async def stored_state() -> StoredState:
     """Describe the coordinator state on this host. Raises KubefortError."""
     failure = "cannot read the coordinator state on this host (run `kfctl doctor`)"
-    found = await coordinator_setup.call(failure, "describe", timeout=DESCRIBE_S)
-    return document.decode(found, StoredState, "the output of `kubefort-coordinator describe`")
+    output = await coordinator_setup.call(failure, "describe", timeout=DESCRIBE_S)
+    return document.decode(output, StoredState, "the output of `kubefort-coordinator describe`")
 
 
 async def etcd_members() -> tuple[EtcdMember, ...] | None:
     """Ask the etcd members, with the keys in this host's copy of the state."""
     try:
-        found = await coordinator_setup.call("cannot ask the etcd members for their status", "etcd-status")
-        return document.decode(found, EtcdStatus, "the status of etcd").members or None
+        output = await coordinator_setup.call("cannot ask the etcd members for their status", "etcd-status")
+        return document.decode(output, EtcdStatus, "the status of etcd").members or None
     except KubefortError:
         return None
 
@@ -110,40 +118,58 @@ async def etcd_members() -> tuple[EtcdMember, ...] | None:
 async def ask(address: str, cas: str) -> AddressResponse:
     """Ask the host at an IP address. `cas` has the CA certificates (PEM) of the cluster, if any are known."""
     targets = [(address, port) for port in PORTS]
-    reachable, trusted, said = await asyncio.gather(
+    is_machine_up, trusted_endpoints, status = await asyncio.gather(
         is_up(address), listening(targets, trusting(cas)), _replica_status(address)
     )
-    verified = bool(trusted) or said.verified
-    serving = host_port(address, paths.ENROLMENT_PORT) in trusted
-    return AddressResponse(reachable or verified, verified, serving, said.replica, said.rejects)
+    verified = bool(trusted_endpoints) or status.verified
+    return AddressResponse(
+        reachable=is_machine_up or verified,
+        verified=verified,
+        serving=host_port(address, paths.ENROLMENT_PORT) in trusted_endpoints,
+        replica=status.replica,
+        rejects=status.rejects,
+    )
 
 
 async def is_up(address: str) -> bool:
     """Return whether a machine answers. A firewall may hide any one port."""
-    return any(await asyncio.gather(is_reachable(address, PROBE_S), listening((address, port) for port in PORTS)))
+    targets = [(address, port) for port in PORTS]
+    reachable, open_endpoints = await asyncio.gather(is_reachable(address, PROBE_S), listening(targets))
+    return reachable or bool(open_endpoints)
 
 
 async def _replica_status(address: str) -> AddressResponse:
-    """Ask a coordinator on its metrics port, which followers serve too, with the certificate of this host's agent."""
+    """Ask the coordinator at `address` for its status. Only `verified`, `replica` and `rejects` are filled in."""
     try:
-        context = tls.client_context(paths.IDENTITY / "ca.crt")
-        context.load_cert_chain(paths.IDENTITY / "tls.crt", paths.IDENTITY / "tls.key")
-        async with asyncio.timeout(STATUS_S):
-            reader, writer = await asyncio.open_connection(
-                address, paths.METRICS_PORT, ssl=context, server_hostname=SERVER_NAME, limit=STATUS_BYTES
-            )
-            try:
-                writer.write(b"GET %s HTTP/1.0\r\n\r\n" % coordinators.STATUS_PATH)
-                head, body = await reader.readuntil(b"\r\n\r\n"), await reader.readline()
-            finally:
-                writer.transport.abort()
-        if (code := head.split()[1:2]) != [b"200"]:
-            return AddressResponse(verified=True, rejects=code == [b"403"])
-        return AddressResponse(
-            verified=True, replica=bounds.decode(body, ReplicaStatus, STATUS_BYTES, "a coordinator's status")
-        )
+        http_status, body = await _request_status(address)
+        if http_status != b"200":
+            return AddressResponse(verified=True, rejects=http_status == b"403")
+        replica = bounds.decode(body, ReplicaStatus, STATUS_BYTES, "a coordinator's status")
     except (OSError, EOFError, ValueError, asyncio.LimitOverrunError, InvalidInput):
         return AddressResponse()
+    return AddressResponse(verified=True, replica=replica)
+
+
+async def _request_status(address: str) -> tuple[bytes | None, bytes]:
+    """Return the HTTP status code (None if it is missing) and the body of a coordinator's status.
+
+    The request goes to the metrics port, which followers serve too, with the certificate of this host's agent.
+    """
+    context = tls.client_context(paths.IDENTITY / "ca.crt")
+    context.load_cert_chain(paths.IDENTITY / "tls.crt", paths.IDENTITY / "tls.key")
+    async with asyncio.timeout(STATUS_S):
+        reader, writer = await asyncio.open_connection(
+            address, paths.METRICS_PORT, ssl=context, server_hostname=SERVER_NAME, limit=STATUS_BYTES
+        )
+        try:
+            writer.write(b"GET %s HTTP/1.0\r\n\r\n" % coordinators.STATUS_PATH)
+            head = await reader.readuntil(b"\r\n\r\n")
+            body = await reader.readline()
+        finally:
+            writer.transport.abort()
+    words = head.split()  # such as HTTP/1.0 200 OK
+    http_status = words[1] if len(words) > 1 else None
+    return http_status, body
 
 
 def trusting(cas: str) -> ssl.SSLContext:
@@ -151,9 +177,9 @@ def trusting(cas: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN
-    for each in re.findall(r"-----BEGIN CERTIFICATE-----[\w\s+/=]*-----END CERTIFICATE-----", cas, re.ASCII):
+    for certificate in re.findall(r"-----BEGIN CERTIFICATE-----[\w\s+/=]*-----END CERTIFICATE-----", cas, re.ASCII):
         with contextlib.suppress(ssl.SSLError):  # `doctor` must work on a host with a damaged file
-            context.load_verify_locations(cadata=each)
+            context.load_verify_locations(cadata=certificate)
     context.set_alpn_protocols(["h2"])
     return context
 
@@ -161,17 +187,19 @@ def trusting(cas: str) -> ssl.SSLContext:
 async def listening(targets: Iterable[tuple[str, int]], context: ssl.SSLContext | None = None) -> list[str]:
     """Return host:port for each target that accepts a TCP connection and, with `context`, is trusted."""
 
-    async def probe(host: str, port: int) -> str:
+    async def is_listening(host: str, port: int) -> bool:
         try:
             _, writer = await within(PROBE_S, asyncio.open_connection(host, port, ssl=context))
         except ssl.SSLCertVerificationError as error:
-            return host_port(host, port) if error.verify_code == EXPIRED else ""
+            return error.verify_code == EXPIRED  # an expired certificate still shows that it is this cluster
         except (OSError, TimeoutError):
-            return ""
+            return False
         writer.transport.abort()
-        return host_port(host, port)
+        return True
 
-    return list(filter(None, await asyncio.gather(*(probe(*target) for target in targets))))
+    targets = list(targets)
+    results = await asyncio.gather(*(is_listening(host, port) for host, port in targets))
+    return [host_port(*target) for target, accepted in zip(targets, results, strict=True) if accepted]
 
 
 async def restart_alone(address: str, check: Callable[[], Awaitable[None]]) -> None:

@@ -21,17 +21,25 @@ from kfctl.local import this_host
 CHUNK = 2 << 20
 
 
-def _allows(path: Path, wanted: int) -> bool:
-    """Return whether the mode gives user and group 0 the permission `wanted`, which is S_IROTH or S_IXOTH."""
-    found = path.stat()
-    return bool(found.st_mode >> (6 if found.st_uid == 0 else 3 if found.st_gid == 0 else 0) & wanted)
+def _allows_root_by_mode(path: Path, permission: int) -> bool:
+    """Return whether the mode bits alone give user and group 0 a permission, which is S_IROTH or S_IXOTH."""
+    status = path.stat()
+    if status.st_uid == 0:
+        mode_bits = status.st_mode >> 6  # the owner's
+    elif status.st_gid == 0:
+        mode_bits = status.st_mode >> 3  # the group's
+    else:
+        mode_bits = status.st_mode
+    return bool(mode_bits & permission)
 
 
 def is_hidden(file: Path) -> bool:
     """Return whether `file` exists, but the coordinator has no permission to read it."""
     try:
         parents = {*file.parents, *file.resolve().parents}
-        return not _allows(file, stat.S_IROTH) or not all(_allows(parent, stat.S_IXOTH) for parent in parents)
+        if not _allows_root_by_mode(file, stat.S_IROTH):
+            return True
+        return not all(_allows_root_by_mode(parent, stat.S_IXOTH) for parent in parents)
     except OSError:
         return False
 
@@ -46,40 +54,55 @@ async def readable(
     """
     directory = directory.absolute()
     names = [name for name in names if os.path.isfile(directory / name)]
-    if not names or (not any(is_hidden(directory / name) for name in names) and await _leads_here(client)):
+    if not names or await _leader_can_read(client, directory, names):
         yield directory
         return
     # A repeated command uses the same path, and so continues the same operation.
-    upload = hashlib.sha256(os.fsencode(f"{this_host.hostname()}{directory}")).hexdigest()[:16]
-    is_needed = False
+    upload_id = hashlib.sha256(os.fsencode(f"{this_host.hostname()}{directory}")).hexdigest()[:16]
+    keep_upload = False
     try:
-        await client.upload(upload)
-        copies = [await _upload(client, upload, directory, name) for name in names]
-        is_needed = keep_on_error
-        yield Path(copies[0])
-        is_needed = False
+        await _delete_upload(client, upload_id)  # what an earlier command left
+        for name in names:
+            upload_directory = await _upload_file(client, upload_id, directory, name)
+        keep_upload = keep_on_error  # applies only if the caller's block raises
+        yield Path(upload_directory)
+        keep_upload = False
     finally:
-        with contextlib.suppress(KubefortError):  # the coordinator deletes it after a day
-            if not is_needed:
-                await client.upload(upload)
+        if not keep_upload:
+            with contextlib.suppress(KubefortError):  # the coordinator deletes it after a day
+                await _delete_upload(client, upload_id)
+
+
+async def _leader_can_read(client: Client, directory: Path, names: list[str]) -> bool:
+    if any(is_hidden(directory / name) for name in names):
+        return False
+    return await _leads_here(client)
 
 
 async def _leads_here(client: Client) -> bool:
-    address = (await client.overview(NO_HOSTS)).address
-    return not address or ipaddress.ip_address(address).is_loopback or address in await this_host.addresses()
+    overview = await client.overview(NO_HOSTS)
+    leader = overview.address
+    if not leader or ipaddress.ip_address(leader).is_loopback:
+        return True
+    return leader in await this_host.addresses()
 
 
-async def _upload(client: Client, upload: str, directory: Path, name: str) -> str:
+async def _delete_upload(client: Client, upload_id: str) -> None:
+    await client.upload(upload_id)  # without a file name, the call deletes
+
+
+async def _upload_file(client: Client, upload_id: str, directory: Path, name: str) -> str:
+    """Send a file in chunks, and return the upload's directory on the leader."""
     try:
         with untrusted_files.open_regular(directory, name) as file:
-            target = await client.upload(upload, name)
+            upload_directory = await client.upload(upload_id, name)
             while data := file.read(CHUNK):
-                await client.upload(upload, name, file.tell() - len(data), data)
+                await client.upload(upload_id, name, offset=file.tell() - len(data), data=data)
     except OSError as error:
         raise KubefortError(
             f"cannot read {directory / name}: {describe(error)}", "use regular files, not links"
         ) from error
-    return target
+    return upload_directory
 
 
 def discard(directory: Path) -> None:

@@ -24,12 +24,15 @@ from kubefort.system.retry import backoff, within
 
 NO_SUCH_UNIT = 5  # systemctl's exit code
 LOCK_TIMEOUT_S = 60.0
+_DISCARD_PORT = 9
+_DOCUMENTATION_ADDRESSES = ("192.0.2.1", "2001:db8::1")
+"""Addresses that no network uses, so that only a default route leads to them."""
 
 
-def require_root(what: str) -> None:
+def require_root(command: str) -> None:
     """Raise Refused unless kfctl runs as root."""
     if os.geteuid() != 0:
-        raise Refused(f"`kfctl {what}` changes this host and must run as root", f"run `sudo kfctl {what}`")
+        raise Refused(f"`kfctl {command}` changes this host and must run as root", f"run `sudo kfctl {command}`")
 
 
 @contextlib.contextmanager
@@ -48,14 +51,14 @@ def exclusive_lock(command: str, hint: str) -> Iterator[None]:
 async def wait_for_lock(command: str, hint: str) -> AsyncIterator[None]:
     """Acquire the lock like `exclusive_lock`, but wait up to LOCK_TIMEOUT_S for it. Use it for short steps."""
     pauses = backoff(0.1, 1.0)
-    end = time.monotonic() + LOCK_TIMEOUT_S
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
     with contextlib.ExitStack() as stack:
         while True:
             try:
                 stack.enter_context(exclusive_lock(command, hint))
                 break
             except Refused:
-                if time.monotonic() > end:
+                if time.monotonic() > deadline:
                     raise
             await asyncio.sleep(next(pauses))
         yield
@@ -76,88 +79,120 @@ def hostname() -> str:
     return check_host_name(name.strip().lower())
 
 
-def _adopted_name() -> str:
-    """Return the name under which this host was adopted, or "". It applies also while the kubelet is down."""
+def _adopted_name() -> str | None:
+    """Return the name under which this host was adopted, or None. It applies also while the kubelet is down."""
     with contextlib.suppress(ValueError, LookupError, TypeError):
         spec = json.loads(_read(str(paths.SPEC)))
-        return str(spec["node"]["name"]) if spec["adopted"] and spec["stage"] != "absent" else ""
-    return ""
+        if spec["adopted"] and spec["stage"] != "absent":
+            return str(spec["node"]["name"])
+    return None
 
 
-def _hostname_override(proc: Path = Path("/proc")) -> str:
-    """Return the --hostname-override of the running kubelet, or "". One in a container is not this host's."""
+def _hostname_override(proc: Path = Path("/proc")) -> str | None:
+    """Return the --hostname-override of this host's running kubelet, or None."""
     for process in proc.glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            if _read(f"{process}/comm") == "kubelet" and (process / "ns/net").samefile(proc / "self/ns/net"):
-                from kubefort.kubeadm.adopted import flags_in  # most commands need neither import
-                from kubefort.model.settings.cluster import flag_values
+            if _read(f"{process}/comm") != "kubelet":
+                continue
+            # A kubelet in a container has another network namespace, and is not this host's.
+            if not (process / "ns/net").samefile(proc / "self/ns/net"):
+                continue
+            from kubefort.kubeadm.adopted import flags_in  # most commands need neither import
+            from kubefort.model.settings.cluster import flag_values
 
-                flags = flags_in(_read(f"{process}/cmdline").split("\0"))
-                return ("", *flag_values(flags.get("hostname-override")))[-1]
-    return ""
+            flags = flags_in(_read(f"{process}/cmdline").split("\0"))
+            values = flag_values(flags.get("hostname-override"))
+            return values[-1] if values else None
+    return None
 
 
-def source_address(towards: str = "") -> str:
-    """Return the source address of the route to `towards` (default: the default route), or "" without a usable one."""
-    targets = [towards] if towards else ["192.0.2.1", "2001:db8::1"]
+def source_address(towards: str | None = None) -> str | None:
+    """Return the source address of the route to `towards` (default: the default route), or None if none is usable."""
+    targets = (towards,) if towards else _DOCUMENTATION_ADDRESSES
     for target in targets:
-        try:
-            for *_, remote in socket.getaddrinfo(target, 9, type=socket.SOCK_DGRAM):
-                if not (found := own_addresses.source_towards(str(remote[0]))):
-                    continue
-                source = ipaddress.ip_address(found)
-                # The kernel falls back to these while the host's IPv6 address is tentative.
-                if not source.is_link_local and (not source.is_loopback or ipaddress.ip_address(remote[0]).is_loopback):
-                    return str(source)
-        except OSError:
-            continue
-    return ""
+        with contextlib.suppress(OSError):
+            for *_, socket_address in socket.getaddrinfo(target, _DISCARD_PORT, type=socket.SOCK_DGRAM):
+                if source := _usable_source(str(socket_address[0])):
+                    return source
+    return None
 
 
-async def addresses(preferred: str = "") -> tuple[str, ...]:
+def _usable_source(destination: str) -> str | None:
+    """Return the kernel's source address towards an IP address, or None if the destination could not reach it."""
+    chosen = own_addresses.source_towards(destination)
+    if not chosen:
+        return None
+    source = ipaddress.ip_address(chosen)
+    # The kernel falls back to link-local and loopback addresses while the host's IPv6 address is tentative.
+    if source.is_link_local:
+        return None
+    if source.is_loopback and not ipaddress.ip_address(destination).is_loopback:
+        return None
+    return str(source)
+
+
+async def addresses(preferred: str | None = None) -> tuple[str, ...]:
     """Return this host's usable global addresses: first those of the interface with `preferred`, the best first."""
-    own = [each for each in await own_addresses.assigned() if each.state.is_usable]
-    devices = {each.device for each in own if each.address == preferred}
-    return tuple(each.address for each in sorted(own, key=lambda each: (each.device not in devices, each.state)))
+    usable = [entry for entry in await own_addresses.assigned() if entry.state.is_usable]
+    preferred_devices = {entry.device for entry in usable if entry.address == preferred}
+    usable.sort(key=lambda entry: (entry.device not in preferred_devices, entry.state))
+    return tuple(entry.address for entry in usable)
 
 
-async def is_behind_gateway(address: str, own: str) -> bool:
-    """Return whether the kernel's route from `own` to an address has a gateway, or there is no route."""
-    found = await run("ip", "-json", "route", "get", address, "from", own, timeout=10, check=False)
-    return all({"gateway", "via"} & set(load) for load in json.loads(found.stdout or "[]"))
+async def is_behind_gateway(address: str, source: str) -> bool:
+    """Return whether the kernel's route from `source` to an address has a gateway, or there is no route."""
+    result = await run("ip", "-json", "route", "get", address, "from", source, timeout=10, check=False)
+    routes = json.loads(result.stdout or "[]")
+    return all("gateway" in route or "via" in route for route in routes)
 
 
 async def networks() -> tuple[str, ...]:
     """Return the CIDRs that this host reaches without a gateway."""
-    found = []
-    for family, everything in (("-4", "0.0.0.0/0"), ("-6", "::/0")):
-        routes = json.loads((await run("ip", family, "-json", "route", timeout=10, check=False)).stdout or "[]")
-        direct = (route["dst"] for route in routes if not {"gateway", "via", "nexthops", "type"} & set(route))
-        found += [everything if each == "default" else each for each in direct]
-    return tuple(found)
+    cidrs = []
+    for family_flag, default_cidr in (("-4", "0.0.0.0/0"), ("-6", "::/0")):
+        result = await run("ip", family_flag, "-json", "route", timeout=10, check=False)
+        for route in json.loads(result.stdout or "[]"):
+            has_gateway = "gateway" in route or "via" in route or "nexthops" in route
+            is_unicast = "type" not in route  # `ip` names only other types, such as blackhole
+            if is_unicast and not has_gateway:
+                cidrs.append(default_cidr if route["dst"] == "default" else route["dst"])
+    return tuple(cidrs)
 
 
-async def advertise_address(towards: str = "", near: Iterable[str] = ()) -> str:
+async def advertise_address(towards: str | None = None, near: Iterable[str] = ()) -> str:
     """Detect a lasting address on the route to `towards`, else on the default route, else the host's only one.
 
     `near` are addresses of the cluster, such as its virtual IP. The first that needs no gateway replaces `towards`,
     because a default route may lead through NAT. Raises InvalidInput.
     """
-    own = await own_addresses.assigned()
-    direct = await networks()
-    known = (each.partition("/")[0] for each in near)
-    towards = next((each for each in known if parse_address(each) and network_of(each, direct)), towards)
-    if found := own_addresses.instead_of((towards and source_address(towards)) or source_address(), own):
-        return found
-    best = min((each.state for each in own), default=None)
-    available = [each.address for each in own if each.state == best and each.state.is_usable]
-    if len(available) == 1:
-        return available[0]
+    assigned = await own_addresses.assigned()
+    destination = _first_on_networks(near, await networks()) or towards
+    source = source_address(destination) if destination else None
+    if not source:
+        source = source_address()
+    if source:
+        lasting_address = own_addresses.instead_of(source, assigned)
+        if lasting_address:
+            return lasting_address
+
+    best_state = min((entry.state for entry in assigned), default=None)
+    candidates = [entry.address for entry in assigned if entry.state == best_state and entry.state.is_usable]
+    if len(candidates) == 1:
+        return candidates[0]
+    problem = f"several addresses: {', '.join(candidates)}" if candidates else "no address"
     raise InvalidInput(
-        "this host has no default route with a lasting address, and "
-        + (f"several addresses: {', '.join(available)}" if available else "no address"),
+        f"this host has no default route with a lasting address, and {problem}",
         "pass --advertise-address with the address at which other hosts reach this one",
     )
+
+
+def _first_on_networks(candidates: Iterable[str], cidrs: tuple[str, ...]) -> str | None:
+    """Return the first candidate that is an IP address in one of `cidrs`, without its prefix length, or None."""
+    for candidate in candidates:
+        address = candidate.partition("/")[0]
+        if parse_address(address) and network_of(address, cidrs):
+            return address
+    return None
 
 
 async def check_address(text: str) -> str:
@@ -167,11 +202,13 @@ async def check_address(text: str) -> str:
         raise InvalidInput(
             f'"{text}" is not an IP address', "use one of this host's addresses: " + ", ".join(available)
         )
-    if available and text not in available:
-        state = next((each.state for each in await own_addresses.assigned() if each.address == text), None)
-        what = "not an address" if state is None else f"a {state.name.lower()} address"
-        raise InvalidInput(f"{text} is {what} of this host", f"use one of {', '.join(available)}")
-    return text
+    if not available or text in available:
+        return text
+    hint = f"use one of {', '.join(available)}"
+    for entry in await own_addresses.assigned():
+        if entry.address == text:  # assigned, but not usable
+            raise InvalidInput(f"{text} is a {entry.state.name.lower()} address of this host", hint)
+    raise InvalidInput(f"{text} is not an address of this host", hint)
 
 
 async def facts(address: str) -> Facts:
@@ -196,7 +233,7 @@ async def facts(address: str) -> Facts:
     )
 
 
-async def start_service(unit: str, restart: bool = False) -> None:
+async def start_service(unit: str, *, restart: bool = False) -> None:
     """Enable and start a systemd service. With `restart`, restart it if it is already running."""
     try:
         await run("systemctl", "enable", unit, timeout=60)
@@ -224,7 +261,7 @@ async def is_active(unit: str) -> bool:
     return True
 
 
-async def wait_for_port(host: str, port: int, timeout: float, what: str, unit: str) -> None:
+async def wait_for_port(host: str, port: int, timeout: float, description: str, unit: str) -> None:
     """Wait until host:port accepts a TCP connection. Raises Unavailable after `timeout` seconds."""
 
     async def poll() -> None:
@@ -241,6 +278,6 @@ async def wait_for_port(host: str, port: int, timeout: float, what: str, unit: s
         await within(timeout, poll())
     except TimeoutError as error:
         raise Unavailable(
-            f"timed out after {timeout:.0f}s waiting for {what} to listen on {host}:{port}",
+            f"timed out after {timeout:.0f}s waiting for {description} to listen on {host}:{port}",
             f"run `journalctl -u {unit} -n 50`",
         ) from error
