@@ -43,9 +43,11 @@ def refusal(method: str, path: str, headers: Mapping[str, str]) -> HTTPStatus | 
         return HTTPStatus.MISDIRECTED_REQUEST
     if method != "GET":
         return HTTPStatus.METHOD_NOT_ALLOWED
-    if headers.get("origin", f"http://{host}") != f"http://{host}":
+    if "origin" in headers and headers["origin"] != f"http://{host}":
         return HTTPStatus.FORBIDDEN
-    if path != "/" and headers.get("sec-fetch-site", "none") not in ("same-origin", "none"):
+    # Sec-Fetch-Site is "none" for a URL that the user has typed. Another site may link only to the page itself.
+    is_from_another_site = headers.get("sec-fetch-site", "none") not in ("same-origin", "none")
+    if is_from_another_site and path != "/":
         return HTTPStatus.FORBIDDEN
     return None
 
@@ -55,28 +57,29 @@ class Sessions:
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
-        self._ticket = b""
-        self._expires = 0.0
-        self._secrets: set[bytes] = set()
+        self._ticket_digest: bytes | None = None  # None while there is no unused ticket
+        self._ticket_expires = 0.0
+        self._secret_digests: set[bytes] = set()
 
     def new_ticket(self) -> str:
         """Return a ticket that is valid for TICKET_S seconds. It replaces an unused one."""
         ticket = secrets.token_urlsafe(24)
-        self._ticket, self._expires = _digest(f"Bearer {ticket}"), self._clock() + TICKET_S
+        self._ticket_digest = _digest(f"Bearer {ticket}")
+        self._ticket_expires = self._clock() + TICKET_S
         return ticket
 
     def exchange(self, authorization: str) -> str | None:
         """Use up the ticket in an Authorization header and return a session secret, or None if it is not valid."""
-        if _digest(authorization) != self._ticket or self._clock() > self._expires:
+        if _digest(authorization) != self._ticket_digest or self._clock() > self._ticket_expires:
             return None
         secret = secrets.token_urlsafe(32)
-        self._ticket = b""
-        self._secrets.add(_digest(f"Bearer {secret}"))
+        self._ticket_digest = None
+        self._secret_digests.add(_digest(f"Bearer {secret}"))
         return secret
 
     def admits(self, authorization: str) -> bool:
         """Return whether an Authorization header has a session secret."""
-        return _digest(authorization) in self._secrets
+        return _digest(authorization) in self._secret_digests
 
 
 def _digest(text: str) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
@@ -23,13 +24,20 @@ def number(params: Params, default: int = 1) -> int:
 
 def describe(wanted: int, matched: int) -> Data:
     """Describe the page `wanted` of `matched` items, or the last page if there are fewer."""
-    return {"number": max(1, min(wanted, -(-matched // SIZE))), "size": SIZE, "matched": matched}
+    last_page = max(1, math.ceil(matched / SIZE))
+    return {"number": max(1, min(wanted, last_page)), "size": SIZE, "matched": matched}
+
+
+def offset(page_number: int) -> int:
+    """Return the position of a page's first item in the whole list."""
+    return (page_number - 1) * SIZE
 
 
 def cut(items: Sequence[T], wanted: int) -> tuple[Sequence[T], Data]:
     """Return the items of a page, and its description."""
     page = describe(wanted, len(items))
-    return items[(page["number"] - 1) * SIZE : page["number"] * SIZE], page
+    start = offset(page["number"])
+    return items[start : start + SIZE], page
 
 
 def matches(params: Params, *texts: str) -> bool:

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable
 from http import HTTPStatus
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import uvicorn
@@ -37,24 +38,37 @@ def listen(port: int) -> socket.socket:
         ) from error
 
 
+class _StaticFile(NamedTuple):
+    content: bytes
+    media_type: str
+
+
+def _read_static_files() -> dict[str, _StaticFile]:
+    """Return the page's files by the path of their URL."""
+    files = {}
+    for path in STATIC.rglob("*"):
+        if path.suffix in _TYPES:
+            url_path = f"/{path.relative_to(STATIC)}".removesuffix("index.html")
+            files[url_path] = _StaticFile(path.read_bytes(), _TYPES[path.suffix])
+    return files
+
+
 def application(source: DashboardSource, sessions: guard.Sessions, opened: Callable[[], None]) -> ASGIApp:
     """Return the ASGI application. It calls `opened` whenever a ticket is used."""
     # Read the files once, so that a package upgrade cannot give this server the page of another version.
-    files = {
-        f"/{path.relative_to(STATIC)}".removesuffix("index.html"): (path.read_bytes(), _TYPES[path.suffix])
-        for path in STATIC.rglob("*")
-        if path.suffix in _TYPES
-    }
+    files = _read_static_files()
 
     async def respond(request: Request, path: str) -> Response:
         authorization = request.headers.get("authorization", "")
-        if path == "/api/session" and (secret := sessions.exchange(authorization)):
-            opened()
-            return _json({"secret": secret})
+        if path == "/api/session":
+            secret = sessions.exchange(authorization)
+            if secret is not None:
+                opened()
+                return _json({"secret": secret})
         if path == "/api/state" and sessions.admits(authorization):
             return _json(await views.state(source, request.query_params))
         if path in files:
-            return Response(files[path][0], media_type=files[path][1])
+            return Response(files[path].content, media_type=files[path].media_type)
         return _error(HTTPStatus.UNAUTHORIZED if path.startswith("/api/") else HTTPStatus.NOT_FOUND)
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
@@ -93,7 +107,7 @@ def _json(value: object) -> Response:
 def _printable(value: object) -> object:
     """Write out invisible characters, with which a host could reverse or hide text. The page escapes markup."""
     if isinstance(value, dict):
-        return {key: _printable(each) for key, each in value.items()}
+        return {key: _printable(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_printable(each) for each in value]
+        return [_printable(item) for item in value]
     return printable_lines(value, MAX_TEXT) if isinstance(value, str) else value

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from kubefort import findings
 from kubefort.errors import KubefortError, Refused, Unavailable
@@ -45,9 +45,25 @@ MAX_QUERIES = 16
 MAX_EVENTS = 5000
 
 
+class LeaderChange(NamedTuple):
+    """The addresses of the previous and the current coordinator, and the Unix time at which the change was seen."""
+
+    old: str
+    new: str
+    seen_at: float
+
+
 @dataclass
 class CachedAnswer(Generic[T]):
-    """The last result of a call, and the error of a later call. Times are Unix times, which count a suspend."""
+    """The last result of a call, and the error of a later call.
+
+    Times are Unix times, because the monotonic clock stops while the machine is suspended. 0 means never.
+
+    Attributes:
+        received: When `value` arrived.
+        started: When the last call began.
+        ended: When the last call ended, with or without success.
+    """
 
     value: T | None = None
     error: KubefortError | None = None
@@ -66,8 +82,10 @@ class CachedAnswer(Generic[T]):
 
     def refresh(self, call: Callable[[], Awaitable[T]], interval: float) -> None:
         """Start `call` unless it is running or ended less than `interval` seconds ago."""
-        if not self.running and abs(time.time() - self.ended) >= interval:
-            self.started, self.task = time.time(), asyncio.create_task(self._store(call))
+        is_due = abs(time.time() - self.ended) >= interval  # abs: the clock may have been set back
+        if is_due and not self.running:
+            self.started = time.time()
+            self.task = asyncio.create_task(self._store(call))
 
     async def settled(self) -> CachedAnswer[T]:
         """Wait until the running call has ended or is PAGE_WAIT_S old."""
@@ -77,7 +95,9 @@ class CachedAnswer(Generic[T]):
 
     async def _store(self, call: Callable[[], Awaitable[T]]) -> None:
         try:
-            self.value, self.error, self.received = await call(), None, time.time()
+            self.value = await call()
+            self.error = None
+            self.received = time.time()
         except KubefortError as error:
             self.error = error
         finally:
@@ -88,16 +108,20 @@ class DashboardSource:
     """The shared answers of the coordinator. All calls that it makes need only the role viewer, and are not audited.
 
     Attributes:
+        live: The overview, as the agents report it.
+        check: The overview with a health check, which takes longer and is fetched less often.
+        event_stream: The state of the call that receives `events`.
         events: The newest events in order of arrival, each with a number that identifies it.
-        failover: The addresses of the previous and the current coordinator, and the Unix time at which that was seen.
+        failover: The last change of the leader within RECONNECT_S, or None.
     """
 
     def __init__(self, config: Path) -> None:
         self._config = config
         self._client: Client | None = None
         self._connection = contextlib.AsyncExitStack()
-        self._connected = self._asked = 0.0
-        self._checked_for: object = None
+        self._connected_at = 0.0
+        self._last_page_request = 0.0
+        self._states_at_last_check: object = None
         self._queries: dict[Hashable, CachedAnswer[Any]] = {}
         self._event_count = 0
         self._etcd = CachedAnswer[EtcdStatus]()
@@ -105,7 +129,7 @@ class DashboardSource:
         self.check = CachedAnswer[Overview]()
         self.event_stream = CachedAnswer[None]()
         self.events: dict[Event, int] = {}
-        self.failover: tuple[str, str, float] | None = None
+        self.failover: LeaderChange | None = None
 
     async def close(self) -> None:
         await self._disconnect()
@@ -115,79 +139,96 @@ class DashboardSource:
 
     async def refresh(self) -> None:
         """Bring `live`, `check` and `events` up to date, as far as they are due."""
-        self._asked = time.time()
-        self.live.refresh(self._live, REFUSED_S if isinstance(self.live.error, Refused) else REFRESH_S)
-        overview = (await self.live.settled()).value
-        if overview is None or self._client is None:
-            return
+        self._last_page_request = time.time()
+        was_refused = isinstance(self.live.error, Refused)
+        self.live.refresh(self._fetch_live, REFUSED_S if was_refused else REFRESH_S)
+        await self.live.settled()
+        overview = self.live.value
         client = self._client
-        first = not self.check.started
+        if overview is None or client is None:
+            return
+        is_first_check = not self.check.started
         self.event_stream.refresh(lambda: self._follow_events(client), REFRESH_S)
-        self.check.refresh(lambda: self._check(client, overview), self._check_interval(overview))
-        if first:
+        self.check.refresh(lambda: self._fetch_check(client, overview), self._check_interval(overview))
+        if is_first_check:  # later, the page shows the previous check instead of waiting
             await self.check.settled()
 
     async def etcd(self) -> CachedAnswer[EtcdStatus]:
         return await self._ask(self._etcd, lambda client: client.etcd_status(), ETCD_S)
 
     async def hosts(self, query: HostQuery) -> CachedAnswer[Overview]:
-        return await self._ask(self._query(query), lambda client: client.overview(query), REFRESH_S)
+        return await self._ask(self._cached_query(query), lambda client: client.overview(query), REFRESH_S)
 
     async def operation(self, listed: OperationState) -> CachedAnswer[OperationState]:
         """Return an operation of the overview with all its phases."""
         if listed.status == "queued":
             return CachedAnswer(listed)
-        answer = self._query((listed.id, listed.ended))
-        interval = REFRESH_S
-        if (known := answer.value) is not None and answer.error is None:
-            interval = max(REFRESH_S, len(known.phases) / PHASES_PER_S) if known.status == "running" else RECONNECT_S
+        # With `ended` in the key, an operation that finishes or is resumed is fetched again at once.
+        answer = self._cached_query((listed.id, listed.ended))
+        if answer.value is None or answer.error is not None:
+            interval = REFRESH_S
+        elif answer.value.status == "running":
+            interval = max(REFRESH_S, len(answer.value.phases) / PHASES_PER_S)
+        else:
+            interval = RECONNECT_S  # a finished operation does not change
         return await self._ask(answer, lambda client: client.operation(listed.id), interval)
 
-    def _query(self, key: Hashable) -> CachedAnswer[Any]:
-        answer = self._queries[key] = self._queries.pop(key, CachedAnswer())
-        if len(self._queries) > MAX_QUERIES and (task := self._queries.pop(next(iter(self._queries))).task):
-            task.cancel()
+    def _cached_query(self, key: Hashable) -> CachedAnswer[Any]:
+        """Return the cache entry for `key`, which may be new. Beyond MAX_QUERIES, drop the least recently used one."""
+        answer = self._queries.pop(key, CachedAnswer())
+        self._queries[key] = answer  # the most recently used entry is the last
+        if len(self._queries) > MAX_QUERIES:
+            oldest_key = next(iter(self._queries))
+            dropped = self._queries.pop(oldest_key)
+            if dropped.task is not None:
+                dropped.task.cancel()
         return answer
 
     async def _ask(
         self, answer: CachedAnswer[T], call: Callable[[Client], Awaitable[T]], interval: float
     ) -> CachedAnswer[T]:
+        """Refresh `answer` with `call` if it is due and there is a connection, and wait briefly for the result."""
         if (client := self._client) is not None:
-            answer.refresh(lambda: _limited(TIMEOUT_S, client, call(client)), interval)
+            answer.refresh(lambda: _with_timeout(TIMEOUT_S, client, call(client)), interval)
         return await answer.settled()
 
-    async def _live(self) -> Overview:
-        if abs(time.time() - self._connected) > RECONNECT_S:
+    async def _fetch_live(self) -> Overview:
+        """Fetch the overview, after connecting if needed, and note an outage or a change of the leader."""
+        if abs(time.time() - self._connected_at) > RECONNECT_S:
             await self._disconnect()
         try:
             if self._client is None:
                 self._client = await self._connection.enter_async_context(connect(self._config, wait_s=0.0))
-                self._connected = time.time()
-            overview = await _limited(TIMEOUT_S, self._client, self._client.overview(HostQuery(limit=SAMPLE)))
+                self._connected_at = time.time()
+            overview = await _with_timeout(TIMEOUT_S, self._client, self._client.overview(HostQuery(limit=SAMPLE)))
         except KubefortError:
             await self._disconnect()  # the next call reads the credentials and the coordinators' addresses again
             raise
         if self.live.error is not None:
             self.check = CachedAnswer()  # a check from before an outage says nothing about the time after it
         if self.live.value is not None and self.live.value.address != overview.address:
-            self.failover = (self.live.value.address, overview.address, time.time())
-        if self.failover and time.time() - self.failover[2] > RECONNECT_S:
+            self.failover = LeaderChange(old=self.live.value.address, new=overview.address, seen_at=time.time())
+        if self.failover and time.time() - self.failover.seen_at > RECONNECT_S:
             self.failover = None
         return overview
 
     async def _disconnect(self) -> None:
         self._client = None
         answers: tuple[CachedAnswer[Any], ...] = (self.check, self._etcd, self.event_stream, *self._queries.values())
-        for task in (answer.task for answer in answers if answer.task):
-            task.cancel()
+        for answer in answers:
+            if answer.task is not None:
+                answer.task.cancel()
         await self._connection.aclose()
 
     def _check_interval(self, overview: Overview) -> float:
-        problems = self.check.value.health.problems if self.check.value and self.check.value.health else ()
-        doubtful = self.check.error or any(
-            problem.severity == "error" or problem.reason == findings.CHECK_PENDING.id for problem in problems
-        )
-        return RECHECK_S if doubtful or self._checked_for != overview.summary.states else CHECK_S
+        """Return the seconds between health checks: fewer if the last one left doubts, or hosts have changed state."""
+        if self.check.error or self._states_at_last_check != overview.summary.states:
+            return RECHECK_S
+        if self.check.value and self.check.value.health:
+            for problem in self.check.value.health.problems:
+                if problem.severity == "error" or problem.reason == findings.CHECK_PENDING.id:
+                    return RECHECK_S
+        return CHECK_S
 
     @property
     def current_check(self) -> Overview | None:
@@ -195,9 +236,9 @@ class DashboardSource:
         expired = self.check.age > CHECK_S + CHECK_TIMEOUT_S
         return None if expired or self.check.error else self.check.value
 
-    async def _check(self, client: Client, overview: Overview) -> Overview:
-        self._checked_for = overview.summary.states
-        return await _limited(
+    async def _fetch_check(self, client: Client, overview: Overview) -> Overview:
+        self._states_at_last_check = overview.summary.states
+        return await _with_timeout(
             CHECK_TIMEOUT_S, client, client.checked_overview(HostQuery(states=("NotReady", "Unknown"), limit=SAMPLE))
         )
 
@@ -205,10 +246,10 @@ class DashboardSource:
         """Receive events until no tab has asked for IDLE_S. A new stream repeats the stored events."""
         receiving = asyncio.create_task(self._receive_events(client))
         try:
-            while not receiving.done() and time.time() - self._asked < IDLE_S:
+            while not receiving.done() and time.time() - self._last_page_request < IDLE_S:
                 await asyncio.wait([receiving], timeout=IDLE_S)
             if receiving.done():
-                receiving.result()
+                receiving.result()  # raises the stream's error, if any
         finally:
             receiving.cancel()
 
@@ -218,10 +259,11 @@ class DashboardSource:
             self._event_count += 1
             self.events.setdefault(event, self._event_count)
             if len(self.events) > MAX_EVENTS:
-                del self.events[next(iter(self.events))]
+                oldest = next(iter(self.events))
+                del self.events[oldest]
 
 
-async def _limited(seconds: float, client: Client, call: Awaitable[T]) -> T:
+async def _with_timeout(seconds: float, client: Client, call: Awaitable[T]) -> T:
     try:
         return await within(seconds, call)
     except TimeoutError as error:

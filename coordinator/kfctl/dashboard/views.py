@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from kubefort import findings
@@ -31,6 +31,7 @@ STALE_S = 8.0
 """The age at which data no longer counts as live."""
 BRIEF = 4
 BRIEF_HOSTS = 8
+"""How many rows a list has in the overview: BRIEF for most lists, and BRIEF_HOSTS for hosts, versions and events."""
 MAX_FINDINGS = 200
 MAX_SNAPSHOTS = 200
 
@@ -61,11 +62,8 @@ async def state(source: DashboardSource, params: Params) -> Data:
     name = params.get("view", "")
     view = await _VIEWS[name](picture, params) if name in _VIEWS else {}
     overview = picture.overview
-    cluster = picture.overview.cluster
-    states = Counter(overview.summary.states) + Counter(each.state for each in picture.flagged.values())
-    states["Ready"] -= len(picture.flagged)
-    if picture.flagged and (checked := source.current_check) and checked.summary.matched > len(checked.hosts):
-        states = Counter(checked.summary.states)  # more hosts are flagged than were fetched
+    cluster = overview.cluster
+    host_counts = _count_hosts_by_state(picture)
     return {
         "connection": _connection(source),
         "cluster": {
@@ -76,48 +74,74 @@ async def state(source: DashboardSource, params: Params) -> Data:
             "time": picture.now + source.live.age,
         },
         "verdict": _verdict(picture),
-        "states": [(state, states[state]) for state in fleet.STATES if states[state] > 0],
-        "running": [timeline.summary(each, picture.now) for each in overview.running[:BRIEF]],
+        "states": [(state, host_counts[state]) for state in fleet.STATES if host_counts[state] > 0],
+        "running": [timeline.summary(operation, picture.now) for operation in overview.running[:BRIEF]],
         "viewName": name,
         "view": view,
     }
 
 
+def _count_hosts_by_state(picture: Picture) -> Counter[str]:
+    """Count the hosts as their agents report them, but each flagged host under the state that the check gave it."""
+    checked = picture.source.current_check
+    if picture.flagged and checked and checked.summary.matched > len(checked.hosts):
+        return Counter(checked.summary.states)  # more hosts are flagged than were fetched
+    counts = Counter(picture.overview.summary.states)
+    for host in picture.flagged.values():
+        counts["Ready"] -= 1
+        counts[host.state] += 1
+    return counts
+
+
 def _picture(source: DashboardSource, live: Overview) -> Picture:
+    """Combine the live overview with the last health check, which is older but finds more problems."""
     checked = source.current_check
-    listed = {host.name: host for host in live.known_hosts}
-    for each in checked.hosts if checked else ():
-        if host_rows.host_state(each, live.time) == "Ready":  # any other host is among the live ones, or has recovered
-            listed.setdefault(each.name, replace(each, state="Ready"))
     health = checked.health if checked else None
-    judged = host_rows.with_problems([host_rows.row_of(each, live.time) for each in listed.values()], health)
-    flagged = {
-        row.name: replace(listed[row.name], state=row.state)
-        for row in judged
-        if listed[row.name].state == "Ready" != row.state
-    }
-    overview = replace(live, hosts=tuple((listed | flagged).values()), other_hosts=(), health=health)
-    found = sorted(diagnose(overview, advice=True), key=lambda f: f.severity != "error")
-    return Picture(source, overview, flagged, found, live.time)
+    hosts = {host.name: host for host in live.known_hosts}
+    if checked:
+        # The live overview of a large fleet lists the unhealthy hosts, but can lack one that only the check flags.
+        # Add those hosts as their agents report them. Any other host is among the live ones, or has recovered.
+        for host in checked.hosts:
+            if host_rows.host_state(host, live.time) == "Ready":
+                hosts.setdefault(host.name, replace(host, state="Ready"))
+
+    reported_rows = [host_rows.row_of(host, live.time) for host in hosts.values()]
+    flagged = {}
+    for checked_row in host_rows.with_problems(reported_rows, health):
+        host = hosts[checked_row.name]
+        if host.state == "Ready" and checked_row.state != "Ready":
+            flagged[host.name] = replace(host, state=checked_row.state)
+    hosts.update(flagged)
+
+    overview = replace(live, hosts=tuple(hosts.values()), other_hosts=(), health=health)
+    errors_first = sorted(diagnose(overview, advice=True), key=lambda finding: finding.severity != "error")
+    return Picture(source, overview, flagged, findings=errors_first, now=live.time)
 
 
 def _connection(source: DashboardSource) -> Data:
-    live = source.live
     error = source.live.error
-    if error is None:
-        kind = "loading" if live.value is None else "slow" if live.age > STALE_S else "live"
-    elif isinstance(error, (Refused, UntrustedServer)):
-        kind = "refused"
-    else:
-        kind = "unreachable" if isinstance(error, Unavailable) else "failed"
-    old, new, seen = source.failover or ("", "", 0.0)
+    failover = None
+    if change := source.failover:
+        failover = {"old": change.old, "new": change.new, "age": time.time() - change.seen_at}
     return {
-        "state": kind,
+        "state": _connection_state(source.live),
         "message": _message(error),
         "hint": error.hint if error else "",
-        "age": live.age,
-        "failover": {"old": old, "new": new, "age": time.time() - seen} if seen else None,
+        "age": source.live.age,
+        "failover": failover,
     }
+
+
+def _connection_state(live: CachedAnswer[Overview]) -> str:
+    if isinstance(live.error, (Refused, UntrustedServer)):
+        return "refused"
+    if isinstance(live.error, Unavailable):
+        return "unreachable"
+    if live.error is not None:
+        return "failed"
+    if live.value is None:
+        return "loading"
+    return "slow" if live.age > STALE_S else "live"
 
 
 def _verdict(picture: Picture) -> Data:
@@ -130,8 +154,12 @@ def _verdict(picture: Picture) -> Data:
         kind = "unhealthy"
     elif any(finding.reason == findings.CHECK_PENDING.id for finding in picture.findings):
         kind = "unchecked"
+    elif checked:
+        kind = "healthy"
+    elif check.error:
+        kind = "unchecked"
     else:
-        kind = "healthy" if checked else "unchecked" if check.error else "checking"
+        kind = "checking"
     return {
         "kind": kind,
         "errors": errors,
@@ -145,38 +173,44 @@ def _message(error: KubefortError | None) -> str:
     return error.message if error else ""
 
 
-def _progress(answer: CachedAnswer[Any]) -> Data:
-    late = answer.running and time.time() - answer.started > STALE_S
-    return {
-        "loading": answer.value is None and answer.error is None,
-        "error": _message(answer.error) or ("waiting for the coordinator" if late else ""),
-    }
+def _loading_state(answer: CachedAnswer[Any]) -> Data:
+    """Tell the page whether a call has yet to answer, and its error ("" for none)."""
+    error = _message(answer.error)
+    is_late = answer.running and time.time() - answer.started > STALE_S
+    if is_late and not error:
+        error = "waiting for the coordinator"
+    return {"loading": answer.value is None and answer.error is None, "error": error}
 
 
 def _events(picture: Picture, events: Sequence[Event]) -> Data:
     source = picture.source
     shown = [rows.event(event, source.events[event]) for event in events]
-    return {"rows": shown, "error": "" if source.live.error else _message(source.event_stream.error)}
+    # The page already shows an error of the whole connection.
+    error = None if source.live.error else source.event_stream.error
+    return {"rows": shown, "error": _message(error)}
 
 
 def _newest_events(picture: Picture) -> list[Event]:
-    return sorted(picture.source.events, key=lambda each: each.time)[::-1]
+    return sorted(picture.source.events, key=lambda event: event.time)[::-1]
 
 
 def _newest_operations(picture: Picture) -> list[OperationState]:
-    return sorted(picture.overview.operations, key=lambda each: (each.status == "running", each.created))[::-1]
+    """Return the running operations and then the others, each newest first."""
+    return sorted(
+        picture.overview.operations, key=lambda operation: (operation.status == "running", operation.created)
+    )[::-1]
 
 
-async def _members(picture: Picture) -> Data:
+async def _etcd_members(picture: Picture) -> Data:
     answer = await picture.source.etcd()
-    return {"members": with_defaults(answer.value.members) if answer.value else [], **_progress(answer)}
+    return {"members": with_defaults(answer.value.members) if answer.value else [], **_loading_state(answer)}
 
 
 async def _overview(picture: Picture, params: Params) -> Data:
     overview = picture.overview
     summary = picture.overview.summary
     return {
-        "etcd": await _members(picture),
+        "etcd": await _etcd_members(picture),
         "findings": rows.findings(picture.findings[: BRIEF + 1]),
         "findingsTotal": len(picture.findings),
         "hosts": [rows.host(host) for host in host_rows.queried(overview, HostQuery(limit=BRIEF_HOSTS)).hosts],
@@ -196,24 +230,48 @@ async def _findings(picture: Picture, params: Params) -> Data:
     return {"findings": rows.findings(picture.findings[:MAX_FINDINGS]), "findingsTotal": len(picture.findings)}
 
 
-async def _select(picture: Picture, query: HostQuery) -> tuple[Sequence[HostOverview] | None, int, Data]:
-    """Return the hosts of a query (None until they arrive), how many match, and the progress of the call."""
+class _HostSelection(NamedTuple):
+    """The answer to a query for hosts.
+
+    Attributes:
+        hosts: The hosts of the requested page, or None until they arrive.
+        matched: The number of matching hosts on all pages.
+        loading_state: The state of the call to the coordinator. Empty if no call was needed.
+    """
+
+    hosts: Sequence[HostOverview] | None
+    matched: int
+    loading_state: Data
+
+
+async def _select_hosts(picture: Picture, query: HostQuery) -> _HostSelection:
+    """Answer a query from the overview if that lists the whole fleet, and otherwise ask the coordinator."""
     overview = picture.overview
-    source = picture.source
-    if source.live.value is not None and len(source.live.value.hosts) >= overview.summary.hosts:
-        found = host_rows.queried(overview, query)
-        return found.hosts, found.summary.matched, {}
-    answer = await source.hosts(query)
+    live = picture.source.live.value
+    if live is not None and len(live.hosts) >= overview.summary.hosts:
+        selected = host_rows.queried(overview, query)
+        return _HostSelection(selected.hosts, selected.summary.matched, loading_state={})
+    answer = await picture.source.hosts(query)
     if answer.value is None:
-        return None, 0, _progress(answer)
-    # The coordinator selects by what agents report. The flagged hosts go on top of the first page.
-    flagged = host_rows.queried(
-        replace(overview, hosts=tuple(picture.flagged.values())), replace(query, offset=0)
-    ).hosts
-    first = () if query.offset else flagged
-    listed = {each.name for each in flagged} if not query.states else picture.flagged
-    hosts = [*first, *(host for host in answer.value.hosts if host.name not in listed)]
-    return hosts, max(answer.value.summary.matched, len(hosts)), _progress(answer)
+        return _HostSelection(hosts=None, matched=0, loading_state=_loading_state(answer))
+    hosts = _with_flagged_hosts(picture, query, answer.value.hosts)
+    matched = max(answer.value.summary.matched, len(hosts))
+    return _HostSelection(hosts, matched, _loading_state(answer))
+
+
+def _with_flagged_hosts(picture: Picture, query: HostQuery, reported: Sequence[HostOverview]) -> list[HostOverview]:
+    """Move the flagged hosts that match `query` to the top of the first page.
+
+    The coordinator selects and sorts the `reported` page by what agents report, so it takes flagged hosts for Ready.
+    """
+    only_flagged = replace(picture.overview, hosts=tuple(picture.flagged.values()))
+    matching_flagged = host_rows.queried(only_flagged, replace(query, offset=0)).hosts
+    # If the query selects by state, the coordinator has judged every flagged host by the wrong state.
+    misplaced_names = set(picture.flagged) if query.states else {host.name for host in matching_flagged}
+    hosts = [host for host in reported if host.name not in misplaced_names]
+    if query.offset == 0:
+        return [*matching_flagged, *hosts]
+    return hosts
 
 
 async def _hosts(picture: Picture, params: Params) -> Data:
@@ -226,39 +284,44 @@ async def _hosts(picture: Picture, params: Params) -> Data:
     }
     try:
         query = msgspec.convert(wanted, HostQuery)
-        selector.parse(query.selector)
+        selector.parse(query.selector)  # only to validate it
     except (msgspec.ValidationError, InvalidInput) as error:
         return {"error": str(error)}
-    number = paging.number(params)
-    hosts, matched, progress = await _select(picture, replace(query, offset=(number - 1) * paging.SIZE))
-    page = paging.describe(number, matched)
-    if hosts is not None and page["number"] < number:
-        hosts, _, progress = await _select(picture, replace(query, offset=(page["number"] - 1) * paging.SIZE))
-    return progress if hosts is None else {"hosts": [rows.host(host) for host in hosts], "page": page, **progress}
+    wanted_page = paging.number(params)
+    selection = await _select_hosts(picture, replace(query, offset=paging.offset(wanted_page)))
+    page = paging.describe(wanted_page, selection.matched)
+    is_past_last_page = page["number"] < wanted_page
+    if selection.hosts is not None and is_past_last_page:
+        selection = await _select_hosts(picture, replace(query, offset=paging.offset(page["number"])))
+    if selection.hosts is None:
+        return selection.loading_state
+    return {"hosts": [rows.host(host) for host in selection.hosts], "page": page, **selection.loading_state}
 
 
 async def _host(picture: Picture, params: Params) -> Data:
     name = params.get("name", "")
-    hosts, _, progress = await _select(picture, HostQuery(names=(name,)))
-    if not hosts:
-        return progress
+    selection = await _select_hosts(picture, HostQuery(names=(name,)))
+    if not selection.hosts:
+        return selection.loading_state
+    host_findings = [finding for finding in picture.findings if name in finding.hosts]
+    host_events = [event for event in _newest_events(picture) if event.host == name]
     return {
-        **rows.host_details(hosts[0]),
-        **progress,
-        "findings": rows.findings([finding for finding in picture.findings if name in finding.hosts][:MAX_FINDINGS]),
-        "certificates": rows.certificates(hosts),
-        "events": _events(picture, [event for event in _newest_events(picture) if event.host == name][:BRIEF_HOSTS]),
+        **rows.host_details(selection.hosts[0]),
+        **selection.loading_state,
+        "findings": rows.findings(host_findings[:MAX_FINDINGS]),
+        "certificates": rows.certificates(selection.hosts),
+        "events": _events(picture, host_events[:BRIEF_HOSTS]),
     }
 
 
 async def _operations(picture: Picture, params: Params) -> Data:
-    found = [
+    matching = [
         operation
         for operation in _newest_operations(picture)
         if paging.matches(params, operation.title, operation.id, operation.status)
     ]
-    shown, page = paging.cut(found, paging.number(params))
-    return {"operations": [timeline.summary(each, picture.now) for each in shown], "page": page}
+    shown, page = paging.cut(matching, paging.number(params))
+    return {"operations": [timeline.summary(operation, picture.now) for operation in shown], "page": page}
 
 
 async def _operation(picture: Picture, params: Params) -> Data:
@@ -267,42 +330,48 @@ async def _operation(picture: Picture, params: Params) -> Data:
         return {}
     answer = await picture.source.operation(listed)
     if answer.value is None:
-        return _progress(answer)
+        return _loading_state(answer)
+    # The time on the coordinator's clock at which the operation was fetched.
     now = picture.now + answer.received - picture.source.live.received
     summary = timeline.summary(answer.value, now)
     shown = timeline.timeline(answer.value, now, params)
-    return {"operation": summary, "timeline": shown, **_progress(answer)}
+    return {"operation": summary, "timeline": shown, **_loading_state(answer)}
 
 
 async def _addresses(picture: Picture, params: Params) -> Data:
-    found = [
-        r for r in rows.addresses(picture.overview) if paging.matches(params, r["address"], r["service"], *r["holders"])
+    matching = [
+        row
+        for row in rows.addresses(picture.overview)
+        if paging.matches(params, row["address"], row["service"], *row["holders"])
     ]
-    shown, page = paging.cut(found, paging.number(params))
+    shown, page = paging.cut(matching, paging.number(params))
     return {"addresses": shown, "page": page}
 
 
 async def _etcd(picture: Picture, params: Params) -> Data:
-    return {"etcd": await _members(picture), **rows.snapshots(picture.overview, MAX_SNAPSHOTS)}
+    return {"etcd": await _etcd_members(picture), **rows.snapshots(picture.overview, MAX_SNAPSHOTS)}
 
 
 async def _certificates(picture: Picture, params: Params) -> Data:
     overview = picture.overview
-    found = [r for r in rows.certificates(overview.hosts, overview) if paging.matches(params, r["name"], r["host"])]
-    shown, page = paging.cut(found, paging.number(params))
+    matching = [
+        row for row in rows.certificates(overview.hosts, overview) if paging.matches(params, row["name"], row["host"])
+    ]
+    shown, page = paging.cut(matching, paging.number(params))
     counts = {"hostsListed": len(overview.hosts), "hostsTotal": overview.summary.hosts}
     return {"certificates": shown, "page": page, **counts}
 
 
 async def _event_list(picture: Picture, params: Params) -> Data:
-    found = [
-        event
-        for event in _newest_events(picture)
-        if params.get("kind", "") in ("", event.kind)
-        and params.get("reason", "") in ("", event.reason)
-        and paging.matches(params, event.host, event.reason, event.message)
-    ]
-    shown, page = paging.cut(found, paging.number(params))
+    kind = params.get("kind")
+    reason = params.get("reason")
+    events = _newest_events(picture)
+    if kind:
+        events = [event for event in events if event.kind == kind]
+    if reason:
+        events = [event for event in events if event.reason == reason]
+    events = [event for event in events if paging.matches(params, event.host, event.reason, event.message)]
+    shown, page = paging.cut(events, paging.number(params))
     return {"events": _events(picture, shown), "page": page}
 
 

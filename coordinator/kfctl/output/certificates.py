@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import NamedTuple
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.hosts.status import CertificateState
@@ -12,38 +13,41 @@ from kubefort.model.reports.overview import Overview
 from kfctl.output.formatting import clock, columns, duration
 
 
-def rows(overview: Overview, hosts: tuple[str, ...] = ()) -> list[tuple[str, CertificateState]]:
-    """Return (host, certificate) pairs of `hosts` (default: all) by expiry. Raises Refused for an unknown host."""
-    known = {host.name for host in overview.hosts}
-    if unknown := [name for name in hosts if name not in known]:
+class HostCertificate(NamedTuple):
+    """A certificate and the host that has it. `host` is "" for a fleet CA, which belongs to no host."""
+
+    host: str
+    certificate: CertificateState
+
+
+def rows(overview: Overview, hosts: tuple[str, ...] = ()) -> list[HostCertificate]:
+    """Return the certificates of `hosts` by expiry. Raises Refused for an unknown host.
+
+    Without `hosts`, return those of all hosts, and the fleet CAs.
+    """
+    existing_names = {host.name for host in overview.hosts}
+    if unknown := [name for name in hosts if name not in existing_names]:
         raise Refused(f"host {', '.join(unknown)} not found", "run `kfctl nodes` to list the hosts")
-    found = [
-        (host.name, certificate)
-        for host in overview.hosts
-        if host.status is not None and (not hosts or host.name in hosts)
-        for certificate in host.status.certificates
-    ]
-    found += [] if hosts else [("", each) for each in overview.fleet_cas]  # they belong to no host
-    return sorted(found, key=lambda row: (row[1].not_after, row[0], row[1].name))
+    certificates = []
+    for host in overview.hosts:
+        is_selected = not hosts or host.name in hosts
+        if is_selected and host.status is not None:
+            certificates += [HostCertificate(host.name, certificate) for certificate in host.status.certificates]
+    if not hosts:
+        certificates += [HostCertificate("", ca) for ca in overview.fleet_cas]
+    return sorted(certificates, key=lambda row: (row.certificate.not_after, row.host, row.certificate.name))
 
 
-def page(found: list[tuple[str, CertificateState]], now: float) -> str:
+def page(certificates: list[HostCertificate], now: float) -> str:
     """Return the table. SERVED tells whether the component presents this certificate to its clients."""
-    if not found:
+    if not certificates:
         return "No host has reported certificates yet."
     table = [("HOST", "CERTIFICATE", "EXPIRES", "REMAINING", "ISSUER", "SERVED")]
-    for host, each in found:
-        remaining = duration(each.not_after - now) if each.not_after > now else "expired"
-        table.append(
-            (
-                host or "-",
-                each.name,
-                clock(each.not_after),
-                remaining,
-                f"{each.issuer} {each.issuer_key_id}",
-                served(each),
-            )
-        )
+    for host, certificate in certificates:
+        expires = clock(certificate.not_after)
+        remaining = duration(certificate.not_after - now) if certificate.not_after > now else "expired"
+        issuer = f"{certificate.issuer} {certificate.issuer_key_id}"
+        table.append((host or "-", certificate.name, expires, remaining, issuer, served(certificate)))
     return columns(table)
 
 
@@ -60,9 +64,9 @@ def read(path: Path) -> str:
         text = path.read_text(errors="replace")
     except OSError as error:
         raise InvalidInput(f"cannot read {path}: {error.strerror}", "pass the files that the CA issued") from error
-    found = re.search(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", text, re.DOTALL)
-    if found is None:
+    match = re.search(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", text, re.DOTALL)
+    if match is None:
         raise InvalidInput(
             f"{path} contains no PEM certificate", f"convert a DER file with `openssl x509 -inform der -in {path}`"
         )
-    return found[0]
+    return match[0]

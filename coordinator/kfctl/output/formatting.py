@@ -13,21 +13,29 @@ from kubefort.model.operations.operation import PhaseState
 from kubefort.model.text import duration as duration
 from kubefort.model.text import printable
 
+_MAX_CELL_LENGTH = 1 << 16
 _fields = functools.cache(msgspec.structs.fields)  # each call evaluates the annotations of the class
 
 
 def columns(rows: Iterable[Sequence[str]], indent: str = "") -> str:
     """Format rows as left-aligned columns, two spaces apart."""
-    table = [[printable(str(cell), 1 << 16) for cell in row] for row in rows]
-    widths = [max(len(row[i]) for row in table) for i in range(len(table[0]))] if table else []
-    return "\n".join(indent + "  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in table)
+    table = []
+    for row in rows:
+        table.append([printable(str(cell), _MAX_CELL_LENGTH) for cell in row])
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    lines = []
+    for cells in table:
+        padded = [cell.ljust(width) for cell, width in zip(cells, widths, strict=True)]
+        lines.append(indent + "  ".join(padded).rstrip())
+    return "\n".join(lines)
 
 
 def elapsed(phase: PhaseState) -> str:
     """Format the run time of a phase in seconds, up to now if it is running. Return "" if it has not started."""
     if not phase.started:
         return ""
-    return f"{max(0.0, (phase.ended or time.time()) - phase.started):.0f}s"
+    end = phase.ended or time.time()
+    return f"{max(0.0, end - phase.started):.0f}s"
 
 
 def clock(seconds: float) -> str:
@@ -38,11 +46,11 @@ def clock(seconds: float) -> str:
 def size(count: int) -> str:
     """Format a number of bytes, for example as 512 MiB."""
     number = float(count)
-    units = ["B", "KiB", "MiB", "GiB", "TiB"]
-    while number >= 1024 and len(units) > 1:
-        number = number / 1024
-        units = units[1:]
-    return f"{number:.0f} {units[0]}"
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if number < 1024:
+            return f"{number:.0f} {unit}"
+        number /= 1024
+    return f"{number:.0f} TiB"
 
 
 def print_result(output: str, text: str, status: str, **values: object) -> None:
@@ -59,9 +67,9 @@ def with_defaults(value: object) -> object:
         fields = _fields(type(value))
         return {field.encode_name: with_defaults(getattr(value, field.name)) for field in fields}
     if isinstance(value, Mapping):
-        return {key: with_defaults(below) for key, below in value.items()}
+        return {key: with_defaults(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [with_defaults(below) for below in value]
+        return [with_defaults(item) for item in value]
     return msgspec.to_builtins(value)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 import rich.live
-from kubefort.model.operations.operation import OperationState
+from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.operations.phases import MANY, summarized
 from kubefort.model.text import printable_lines
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -29,30 +29,12 @@ class Live:
         self._live: rich.live.Live | None = None
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        operation = self._operation
-        if operation is None:
+        if self._operation is None:
             return
-        warnings = [phase.warnings for phase in operation.phases if phase.warnings]
-        operation = summarized(operation)
-        table = Table(title=f"{operation.title} ({operation.id})", title_justify="left", box=None, expand=False)
-        for heading in ("", "PHASE", "TIME", ""):
-            table.add_column(heading, overflow="fold")
-        done = next((n for n, phase in enumerate(operation.phases) if phase.status != "done"), 0)
-        hidden = min(done, max(0, len(operation.phases) + _RESERVED_LINES - console.height))
-        if operation.status != "running" or hidden < 2:
-            hidden = 0
-        if earlier := hidden + operation.earlier_phases:  # the terminal would cut off the running phases at the bottom
-            table.add_row(Text(*_SYMBOLS["done"]), f"{earlier} earlier phases")
-        for phase in operation.phases[hidden:]:
-            symbol, style = _SYMBOLS.get(phase.status, ("?", ""))
-            waiting = f"waiting for {phase.waiting_for}" if phase.status == "running" and phase.waiting_for else ""
-            table.add_row(
-                Text(symbol, style), Text(phase.title), elapsed(phase), Text(printable_lines(waiting), "yellow")
-            )
-        if operation.later_phases:
-            table.add_row(Text(*_SYMBOLS["pending"]), f"{operation.later_phases} later phases")
-        yield table
-        yield from (Text(printable_lines(warning), "yellow") for warning in warnings)
+        yield _table(summarized(self._operation), console.height)
+        for phase in self._operation.phases:
+            if phase.warnings:
+                yield Text(printable_lines(phase.warnings), "yellow")
 
     def state(self, operation: OperationState) -> None:
         self._operation = operation
@@ -75,3 +57,43 @@ class Live:
         if self._live is not None:
             self._live.stop()
             self._live = None
+
+
+def _table(operation: OperationState, terminal_height: int) -> Table:
+    """Return a row for each phase. Phases that are left out are counted in the first and the last row."""
+    table = Table(title=f"{operation.title} ({operation.id})", title_justify="left", box=None, expand=False)
+    for heading in ("", "PHASE", "TIME", ""):
+        table.add_column(heading, overflow="fold")
+    hidden_count = _phases_to_hide(operation, terminal_height)
+    if earlier_count := hidden_count + operation.earlier_phases:
+        table.add_row(_symbol("done"), f"{earlier_count} earlier phases")
+    for phase in operation.phases[hidden_count:]:
+        table.add_row(_symbol(phase.status), Text(phase.title), elapsed(phase), _waiting_note(phase))
+    if operation.later_phases:
+        table.add_row(_symbol("pending"), f"{operation.later_phases} later phases")
+    return table
+
+
+def _phases_to_hide(operation: OperationState, terminal_height: int) -> int:
+    """Return how many finished phases to leave out at the top, so that the terminal does not cut off running ones."""
+    if operation.status != "running":
+        return 0
+    unfinished_positions = [position for position, phase in enumerate(operation.phases) if phase.status != "done"]
+    if not unfinished_positions:
+        return 0
+    done_at_top = unfinished_positions[0]
+    excess_lines = len(operation.phases) + _RESERVED_LINES - terminal_height
+    count = min(done_at_top, excess_lines)
+    # The hidden phases are replaced by one line, so hiding a single phase gains nothing.
+    return count if count >= 2 else 0
+
+
+def _symbol(status: str) -> Text:
+    symbol, style = _SYMBOLS.get(status, ("?", ""))
+    return Text(symbol, style)
+
+
+def _waiting_note(phase: PhaseState) -> Text:
+    is_waiting = phase.status == "running" and phase.waiting_for
+    note = f"waiting for {phase.waiting_for}" if is_waiting else ""
+    return Text(printable_lines(note), "yellow")

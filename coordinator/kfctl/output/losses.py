@@ -24,15 +24,20 @@ def of(operations: Iterable[OperationState]) -> tuple[Loss, ...]:
 
 def sections(losses: Sequence[Loss]) -> list[str]:
     """Return a heading with indented lines for each kind of loss."""
-    lines = {heading: [loss.message for loss in losses if loss.kind == kind] for kind, heading in _HEADINGS.items()}
-    return ["\n  ".join([heading, *messages]) for heading, messages in lines.items() if messages]
+    texts = []
+    for kind, heading in _HEADINGS.items():
+        messages = [loss.message for loss in losses if loss.kind == kind]
+        if messages:
+            texts.append("\n  ".join([heading, *messages]))
+    return texts
 
 
-def not_covered_by_yes(losses: Sequence[Loss]) -> str:
-    """Return a warning that names the workloads whose last ready pod stays despite --yes, or "" if there is none."""
+def not_covered_by_yes(losses: Sequence[Loss]) -> str | None:
+    """Return a warning that names the workloads whose last ready pod stays despite --yes, or None if there is none."""
     workloads = sorted(degraded_workloads(losses))
     if not workloads:
-        return ""
+        return None
+    # A workload is "KIND NAMESPACE/NAME", and the flag takes NAMESPACE/NAME.
     names = ",".join(workload.rpartition(" ")[2] for workload in workloads)
     return (
         f"Warning: --yes does not cover workloads that are not fully ready: {', '.join(workloads)}. A drain stops "
@@ -43,5 +48,8 @@ def not_covered_by_yes(losses: Sequence[Loss]) -> str:
 
 def question(text: str, losses: Sequence[Loss], *, drains: bool) -> str:
     """Return the one question of a command, after the losses and what else the answer covers."""
-    covers = "Evicted pods lose their emptyDir data, including pods that start from now on."
-    return "\n".join([*sections(losses), *([covers] if drains else []), text])
+    parts = sections(losses)
+    if drains:
+        parts.append("Evicted pods lose their emptyDir data, including pods that start from now on.")
+    parts.append(text)
+    return "\n".join(parts)

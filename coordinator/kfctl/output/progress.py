@@ -7,7 +7,7 @@ import json
 import sys
 import time
 from collections.abc import AsyncIterator, Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import click
 from kubefort.errors import KubefortError, Unavailable
@@ -32,28 +32,29 @@ class Reporter(Protocol):
     def close(self) -> None: ...
 
 
+class _PhaseProgress(NamedTuple):
+    """What a line says about a phase. A new line is printed only when this changes."""
+
+    status: str
+    waiting_for: str = ""
+
+
 class Lines:
     """Prints one line for each change, for logs and pipes."""
 
     def __init__(self) -> None:
-        self._shown: dict[int, tuple[str, str]] = {}
+        self._shown: dict[int, _PhaseProgress] = {}  # by the phase's position
         self._phases: tuple[PhaseState, ...] = ()
 
     def state(self, operation: OperationState) -> None:
         changed = changed_positions(self._phases, operation.phases)
         self._phases = operation.phases
-        for number in changed:
-            phase = operation.phases[number]
-            now = (phase.status, phase.waiting_for if phase.status == "running" else "")
-            before = self._shown.get(number, ("pending", ""))
-            if now == before:
-                continue
-            self._shown[number] = now
-            if phase.status == "running":
-                word = f"waiting for {phase.waiting_for}" if phase.waiting_for else "started"
-            else:
-                word = f"{phase.status} ({elapsed(phase)})" if phase.started else phase.status
-            self.note(f"{phase.title} ... {word}" + (f", with {phase.warnings}" if phase.warnings else ""))
+        for position in changed:
+            phase = operation.phases[position]
+            progress = _PhaseProgress(phase.status, phase.waiting_for if phase.status == "running" else "")
+            if progress != self._shown.get(position, _PhaseProgress("pending")):
+                self._shown[position] = progress
+                self.note(_describe_phase(phase))
 
     def note(self, text: str) -> None:
         click.echo(f"{time.strftime('%H:%M:%S')} {printable_lines(text)}")
@@ -63,6 +64,19 @@ class Lines:
 
     def close(self) -> None:
         pass
+
+
+def _describe_phase(phase: PhaseState) -> str:
+    if phase.status == "running":
+        progress = f"waiting for {phase.waiting_for}" if phase.waiting_for else "started"
+    elif phase.started:
+        progress = f"{phase.status} ({elapsed(phase)})"
+    else:
+        progress = phase.status
+    line = f"{phase.title} ... {progress}"
+    if phase.warnings:
+        line += f", with {phase.warnings}"
+    return line
 
 
 class Json:
@@ -77,7 +91,9 @@ class Json:
     def state(self, operation: OperationState) -> None:
         before = self._phases
         self._phases = operation.phases
-        if operation.status == "running" and len(before) == len(operation.phases) > MANY:
+        has_many_phases = len(operation.phases) > MANY
+        has_printed_these_phases = len(before) == len(operation.phases)
+        if operation.status == "running" and has_many_phases and has_printed_these_phases:
             for position in changed_positions(before, operation.phases):
                 self._write("phase", id=operation.id, position=position, phase=operation.phases[position])
         else:
@@ -107,6 +123,23 @@ def reporter(output: Output) -> Reporter:
     return Lines()
 
 
+class _PausableTimeout:
+    """Pauses and resumes the clock of an asyncio.Timeout."""
+
+    def __init__(self, timeout: asyncio.Timeout, seconds: float) -> None:
+        self._timeout = timeout
+        self._seconds_left = seconds
+
+    def set_paused(self, *, paused: bool) -> None:
+        if self._timeout.expired():
+            return
+        now = asyncio.get_running_loop().time()
+        deadline = self._timeout.when()  # None while paused
+        if deadline is not None:
+            self._seconds_left = deadline - now
+        self._timeout.reschedule(None if paused else now + self._seconds_left)
+
+
 async def follow(
     states: Callable[[], AsyncIterator[OperationState]],
     report: Reporter,
@@ -118,40 +151,35 @@ async def follow(
     Reopens a stream that closes early or breaks. After `timeout` seconds, raises a KubefortError that names what the
     operation is waiting for, or `beginning` if no state has arrived. Time in the queue for downloads does not count.
     """
-    last: OperationState | None = None
-    left = timeout
-    loop = asyncio.get_running_loop()
+    last_state: OperationState | None = None
 
-    def count(limit: asyncio.Timeout, *, queued: bool) -> None:
-        nonlocal left
-        if not limit.expired():
-            left = left if (end := limit.when()) is None else end - loop.time()
-            limit.reschedule(None if queued else loop.time() + left)
-
-    async def watch(limit: asyncio.Timeout) -> OperationState:
-        nonlocal last
+    async def watch(time_limit: _PausableTimeout) -> OperationState:
+        nonlocal last_state
         pauses = backoff(0.2, 5.0)
-        reported = False
+        has_reported_outage = False
         while True:
             try:
                 async for state in states():
-                    last, reported, pauses = state, False, backoff(0.2, 5.0)
+                    last_state = state
+                    has_reported_outage = False
+                    pauses = backoff(0.2, 5.0)
                     report.state(state)
                     if state.status != "running":
                         return state
-                    count(limit, queued=any(phase.queued for phase in state.phases))
+                    time_limit.set_paused(paused=any(phase.queued for phase in state.phases))
             except Unavailable as error:
-                if not reported:
+                if not has_reported_outage:
                     report.note(f"{error.message}; retrying")
-                reported = True
-            count(limit, queued=False)
+                has_reported_outage = True
+            # Without a stream, it is unknown whether the operation is still queued, so the time counts.
+            time_limit.set_paused(paused=False)
             await asyncio.sleep(next(pauses))
 
     try:
         async with asyncio.timeout(timeout) as limit:
-            return await watch(limit)
+            return await watch(_PausableTimeout(limit, timeout))
     except TimeoutError as error:
-        raise timeout_error(last, timeout, beginning) from error
+        raise timeout_error(last_state, timeout, beginning) from error
 
 
 def timeout_error(last: OperationState | None, timeout: float, beginning: str) -> KubefortError:
@@ -160,10 +188,14 @@ def timeout_error(last: OperationState | None, timeout: float, beginning: str) -
         return KubefortError(
             f"timed out after {timeout:.0f}s waiting for {beginning}", "run `kfctl status` on a control-plane host"
         )
-    running = [phase for phase in last.phases if phase.status == "running"]
-    what = "".join(f"; {p.title}" + (f": waiting for {p.waiting_for}" if p.waiting_for else "") for p in running)
+    message = f"{last.title} did not finish within {timeout:.0f}s"
+    for phase in last.phases:
+        if phase.status == "running":
+            message += f"; {phase.title}"
+            if phase.waiting_for:
+                message += f": waiting for {phase.waiting_for}"
     return KubefortError(
-        f"{last.title} did not finish within {timeout:.0f}s{what}",
+        message,
         f"run `kfctl operation watch {last.id}` to follow the operation, which continues in the background",
     )
 
@@ -172,11 +204,16 @@ def raise_unless_succeeded(operation: OperationState) -> None:
     """Raise a KubefortError with the operation's error and hints, unless it succeeded."""
     if operation.status == "succeeded":
         return
-    where = next((phase.title for phase in operation.phases if phase.status == "failed"), "")
-    what = operation.error or f"the operation was {operation.status}"
+    message_parts = [operation.title]
+    failed_titles = [phase.title for phase in operation.phases if phase.status == "failed"]
+    if failed_titles and failed_titles[0]:
+        message_parts.append(failed_titles[0])
+    message_parts.append(operation.error or f"the operation was {operation.status}")
+
     hints = [operation.hint] if operation.hint else []
+    # A hint that names the operation already says how to go on with it.
     if operation.status == "failed" and operation.id not in operation.hint:
         hints.append(f"then run `kfctl operation resume {operation.id}` to continue")
     if operation.next:
         hints.append(f"{operation.next} does not start until {operation.id} succeeds")
-    raise KubefortError(f"{operation.title}: " + (f"{where}: " if where else "") + what, "\n".join(hints))
+    raise KubefortError(": ".join(message_parts), "\n".join(hints))

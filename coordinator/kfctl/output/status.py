@@ -12,83 +12,114 @@ from kubefort.model.operations.operation import OperationState
 from kubefort.model.reports.fleet import STATES
 from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import FleetSummary, HostOverview, Overview
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort.model.text import printable, printable_lines
 
 from kfctl.output.formatting import columns, duration
 
 SCREENFUL = 20
 MAX_OPERATIONS = 5
+_MAX_FINDING_LENGTH = 5000
 
 
-def page(overview: Overview, found: Sequence[Finding] | None = None) -> str:
-    """Return the text that `kfctl status` prints. `found` are the overview's findings, if the caller has them."""
-    parts = [_cluster(overview)]
+def page(overview: Overview, diagnosis: Sequence[Finding] | None = None) -> str:
+    """Return the text that `kfctl status` prints. `diagnosis` has the overview's findings, if the caller has them."""
+    sections = [_cluster(overview)]
     if overview.hosts:
-        parts.append(hosts(overview))
-    if (hidden := overview.summary.matched - len(overview.hosts)) > 0:
-        parts[-1] += f"\n... and {hidden} more hosts. To list them, add --limit=0, or select some with --status or -l."
-    if overview.addons:
-        rows = ((addon.name, addon.source, addon.pending or "none") for addon in overview.addons)
-        parts.append(columns([("ADD-ON", "SOURCE", "PENDING CHANGES"), *rows]))
-    parts += [_operation(operation, overview.time) for operation in overview.running[:MAX_OPERATIONS]]
-    if (hidden := len(overview.running) - MAX_OPERATIONS) > 0:
-        parts.append(f"... and {hidden} more running operations. To list them, run `kfctl operation list`.")
-    if queued := [operation for operation in overview.operations if operation.status == "queued"]:
-        parts.append("\n".join(f"Queued: {each.title} ({each.id}), after {each.after}" for each in queued))
-    found = sorted(diagnose(overview) if found is None else found, key=lambda each: each.severity != "error")
-    # Show only the first line of a long cause, such as a preflight report. `kfctl doctor` prints all of it.
-    reasons = [f.detail.partition("\n")[0].rstrip(":") for f in found]
-    sentences = [
-        f"  {f.host + ': ' if f.host else ''}{f.message}" + (f" ({why})" if why else "")
-        for f, why in zip(found, reasons, strict=True)
-    ]
-    if len(sentences) > SCREENFUL:
-        sentences[SCREENFUL:] = [f"  ... and {len(sentences) - SCREENFUL} more"]
-    if sentences:
-        heading = "Warnings" if healthy(found) else "Problems"
-        parts.append(
-            f"{heading} (run `kfctl doctor` for fixes):\n"
-            + "\n".join(printable(sentence, 5000) for sentence in sentences)
+        sections.append(hosts(overview))
+    unlisted_hosts = overview.summary.matched - len(overview.hosts)
+    if unlisted_hosts > 0:
+        sections[-1] += (
+            f"\n... and {unlisted_hosts} more hosts. To list them, add --limit=0, or select some with --status or -l."
         )
-    else:
-        parts.append("No problems found.")
-    return printable_lines("\n\n".join(parts))
+    if overview.addons:
+        rows = [(addon.name, addon.source, addon.pending or "none") for addon in overview.addons]
+        sections.append(columns([("ADD-ON", "SOURCE", "PENDING CHANGES"), *rows]))
+    sections += _operation_sections(overview)
+    if diagnosis is None:
+        diagnosis = diagnose(overview)
+    sections.append(_findings_section(diagnosis))
+    return printable_lines("\n\n".join(sections))
+
+
+def _operation_sections(overview: Overview) -> list[str]:
+    """Return a section for each of the first running operations, and one for all queued operations."""
+    sections = [_operation(operation, overview.time) for operation in overview.running[:MAX_OPERATIONS]]
+    unlisted = len(overview.running) - MAX_OPERATIONS
+    if unlisted > 0:
+        sections.append(f"... and {unlisted} more running operations. To list them, run `kfctl operation list`.")
+    queued_lines = [
+        f"Queued: {operation.title} ({operation.id}), after {operation.after}"
+        for operation in overview.operations
+        if operation.status == "queued"
+    ]
+    if queued_lines:
+        sections.append("\n".join(queued_lines))
+    return sections
+
+
+def _findings_section(diagnosis: Sequence[Finding]) -> str:
+    if not diagnosis:
+        return "No problems found."
+    errors_first = sorted(diagnosis, key=lambda finding: finding.severity != "error")
+    heading = "Warnings" if healthy(errors_first) else "Problems"
+    lines = [f"{heading} (run `kfctl doctor` for fixes):"]
+    lines += [_finding_line(finding) for finding in errors_first[:SCREENFUL]]
+    if len(errors_first) > SCREENFUL:
+        lines.append(f"  ... and {len(errors_first) - SCREENFUL} more")
+    return "\n".join(lines)
+
+
+def _finding_line(finding: Finding) -> str:
+    text = f"{finding.host}: {finding.message}" if finding.host else finding.message
+    # Show only the first line of a long cause, such as a preflight report. `kfctl doctor` prints all of it.
+    cause = finding.detail.partition("\n")[0].rstrip(":")
+    if cause:
+        text += f" ({cause})"
+    return printable(f"  {text}", _MAX_FINDING_LENGTH)
 
 
 def _cluster(overview: Overview) -> str:
     cluster = overview.cluster
     if cluster is None:
         return f"No cluster yet. Coordinator: Kubefort {overview.version}"
-    anycast = cluster.vip is not None and cluster.vip.mode == "bgp"
-    newest = newest_snapshot(overview)
-    held = (", " if anycast else " and ").join(holders(overview)) or "no host"
-    holder = f"announced over BGP by {held}" if anycast else f"held by {held}"
-    holder = "holder unknown" if holder_fault(members(overview)) == findings.HEALTH_UNKNOWN.id else holder
-    rows = [
-        ("Cluster", f"{cluster.name}, Kubernetes {cluster.kubernetes_version}"),
-        ("Endpoint", cluster.endpoint or "the first control-plane host"),
-        ("Virtual IP", f"{cluster.vip.address}, {holder}" if cluster.vip else "none"),
-        ("Pods, Services", f"{', '.join(cluster.pod_subnets)}; {', '.join(cluster.service_subnets)}"),
-        ("etcd snapshot", f"{duration(overview.time - newest.created)} ago, verified" if newest else "none yet"),
-        (
-            "Coordinator",
-            f"Kubefort {overview.version}" + (f", leader {overview.address}" if overview.store == "etcd" else ""),
-        ),
-    ]
+    snapshot = newest_snapshot(overview)
+    snapshot_text = f"{duration(overview.time - snapshot.created)} ago, verified" if snapshot else "none yet"
+    coordinator = f"Kubefort {overview.version}"
+    if overview.store == "etcd":  # there are several coordinators
+        coordinator += f", leader {overview.address}"
+
+    rows = [("Cluster", f"{cluster.name}, Kubernetes {cluster.kubernetes_version}")]
     if overview.summary.hosts:
-        rows.insert(1, ("Hosts", counts(overview.summary)))
+        rows.append(("Hosts", counts(overview.summary)))
+    rows += [
+        ("Endpoint", cluster.endpoint or "the first control-plane host"),
+        ("Virtual IP", _virtual_ip(overview, cluster.vip) if cluster.vip else "none"),
+        ("Pods, Services", f"{', '.join(cluster.pod_subnets)}; {', '.join(cluster.service_subnets)}"),
+        ("etcd snapshot", snapshot_text),
+        ("Coordinator", coordinator),
+    ]
     if overview.health and overview.health.max_age:
         rows.append(("Checked", coverage(overview.health)))
     return columns(rows)
 
 
+def _virtual_ip(overview: Overview, vip: VirtualIP) -> str:
+    """Return the virtual IP and the hosts that have it."""
+    if holder_fault(members(overview)) == findings.HEALTH_UNKNOWN.id:
+        return f"{vip.address}, holder unknown"
+    names = holders(overview) or ["no host"]
+    if vip.mode == "bgp":
+        return f"{vip.address}, announced over BGP by {', '.join(names)}"
+    return f"{vip.address}, held by {' and '.join(names)}"
+
+
 def counts(summary: FleetSummary) -> str:
     """Return the number of hosts in each state, such as "5: 1 Unreachable, 4 Ready"."""
-    return f"{summary.hosts}: " + ", ".join(
-        f"{summary.states[fromkey]} {fromkey}"
-        for fromkey in dict.fromkeys((*STATES, *summary.states))
-        if fromkey in summary.states
-    )
+    # A newer coordinator may report states that this kfctl does not know. They come last.
+    states = [state for state in STATES if state in summary.states]
+    states += [state for state in summary.states if state not in STATES]
+    return f"{summary.hosts}: " + ", ".join(f"{summary.states[state]} {state}" for state in states)
 
 
 def coverage(health: ClusterHealth) -> str:
@@ -98,25 +129,33 @@ def coverage(health: ClusterHealth) -> str:
 
 def hosts(overview: Overview, *, boots: bool = False) -> str:
     """Return the table of hosts. With `boots`, add the kernel, the uptime and whether a reboot is required."""
-    rows: list[tuple[str, ...]] = [("HOST", "ROLE", "ADDRESS", "STAGE", "STATUS", "LAST SEEN", "AGENT", "CONTAINERD")]
-    for host in overview.hosts:
-        seen = f"{duration(overview.time - host.last_seen)} ago" if host.last_seen else "never"
-        version = host.status.version if host.status else ""
-        rows.append((host.name, host.role, host.address, host.stage, host.state, seen, version, _containerd(host)))
+    heading = ["HOST", "ROLE", "ADDRESS", "STAGE", "STATUS", "LAST SEEN", "AGENT", "CONTAINERD"]
     if boots:
-        added = (("KERNEL", "UPTIME", "REBOOT"), *map(_boot, overview.hosts))
-        rows = [(*row, *more) for row, more in zip(rows, added, strict=True)]
+        heading += ["KERNEL", "UPTIME", "REBOOT"]
+    rows = [heading]
+    for host in overview.hosts:
+        last_seen = f"{duration(overview.time - host.last_seen)} ago" if host.last_seen else "never"
+        agent_version = host.status.version if host.status else ""
+        row = [host.name, host.role, host.address, host.stage, host.state, last_seen, agent_version, _containerd(host)]
+        if boots:
+            row += _boot_cells(host)
+        rows.append(row)
     return columns(rows)
 
 
-def _boot(host: HostOverview) -> tuple[str, str, str]:
+def _boot_cells(host: HostOverview) -> tuple[str, str, str]:
     """Return the kernel, the uptime and the need to reboot, as of the last report and by its clock."""
     status = host.status
     if status is None:
         return "", "", ""
-    uptime = duration(max(0.0, status.facts.time - status.booted)) if host.connected and status.booted else ""
-    required = "unknown" if status.reboot_required is None else "required" if status.reboot_required else "no"
-    return status.facts.kernel, uptime, required
+    uptime = ""
+    if host.connected and status.booted:
+        uptime = duration(max(0.0, status.facts.time - status.booted))
+    if status.reboot_required is None:
+        reboot = "unknown"
+    else:
+        reboot = "required" if status.reboot_required else "no"
+    return status.facts.kernel, uptime, reboot
 
 
 def _containerd(host: HostOverview) -> str:
@@ -133,7 +172,9 @@ def _operation(operation: OperationState, now: float) -> str:
     lines = [f"Running: {operation.title} ({operation.id}){since}"]
     for phase in operation.phases:
         if phase.status == "running":
-            lines.append(f"  {phase.title}" + (f": waiting for {phase.waiting_for}" if phase.waiting_for else ""))
+            waiting = f": waiting for {phase.waiting_for}" if phase.waiting_for else ""
+            lines.append(f"  {phase.title}{waiting}")
+    # The overview leaves out the earlier and later phases of a long operation, and only counts them.
     done = operation.earlier_phases + sum(phase.status == "done" for phase in operation.phases)
     total = operation.earlier_phases + len(operation.phases) + operation.later_phases
     return "\n".join([*lines, f"  {done} of {total} phases done"])
