@@ -213,7 +213,7 @@ def _missing_balancer_images(
 
 
 def _read_base(contents: BundleContents, directory: Path) -> _BaseBundle | None:
-    """Verify and return the base bundle, or None if there is none. Raises InvalidInput if it does not fit."""
+    """Verify and return the base bundle, or None if there is none. Raises InvalidInput if it cannot be used."""
     if contents.base is None:
         return None
     if contents.base.resolve() == directory.resolve():

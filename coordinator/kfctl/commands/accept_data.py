@@ -21,7 +21,7 @@ from kfctl.cli.options import (
 @operation_options("10m", yes=SKIP_PROMPT)
 @click.pass_obj
 def command(
-    config: Path, host: str | None, etcd: bool, timeout: float, yes: bool, dry_run: bool, output: Output
+    config: Path, *, host: str | None, etcd: bool, timeout: float, yes: bool, dry_run: bool, output: Output
 ) -> None:
     """Accept that data is lost, and go on without it.
 
@@ -45,7 +45,7 @@ def command(
       # Keep the data that etcd has now
       kfctl accept-data --etcd
     """
-    if etcd == bool(host):
+    if (host and etcd) or (not host and not etcd):
         raise click.UsageError("specify either HOST or --etcd")
     from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
 

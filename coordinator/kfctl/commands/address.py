@@ -37,6 +37,7 @@ def command() -> None:
 @click.pass_obj
 def set_address(
     config: Path,
+    *,
     host: str,
     address: str,
     rollout: RolloutOptions,
@@ -62,10 +63,14 @@ def set_address(
     run(perform(config, "set-address", arguments, timeout, output, dry_run=dry_run))
 
 
-def _pairs(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
-    if wrong := [each for each in values if "=" not in each]:
-        raise click.BadParameter(f'"{wrong[0]}" is not of the form HOST=ADDRESS')
-    return dict(each.split("=", 1) for each in values)
+def _parse_host_addresses(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+    addresses = {}
+    for value in values:
+        host, separator, address = value.partition("=")
+        if not separator:
+            raise click.BadParameter(f'"{value}" is not of the form HOST=ADDRESS')
+        addresses[host] = address
+    return addresses
 
 
 @command.command()
@@ -94,7 +99,7 @@ def _pairs(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> di
 @click.option(
     "--host-address",
     multiple=True,
-    callback=_pairs,
+    callback=_parse_host_addresses,
     metavar="HOST=ADDRESS",
     help="New IP address of another host. By default, the one from which the host connects. Can be repeated.",
 )
@@ -109,6 +114,7 @@ def _pairs(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> di
 @click.pass_obj
 def relocate(
     config: Path,
+    *,
     vip: str,
     endpoint: str,
     service_addresses: tuple[str, ...],
@@ -137,7 +143,14 @@ def relocate(
     """
     from kfctl.actions.hosts.relocate import relocate
 
-    arguments = RelocateArguments(advertise_address, vip, endpoint, service_addresses, host_address, skip)
+    arguments = RelocateArguments(
+        address=advertise_address,
+        vip=vip,
+        endpoint=endpoint,
+        service_addresses=service_addresses,
+        addresses=host_address,
+        skipped=skip,
+    )
     run(relocate(config, arguments, timeout, output, dry_run=dry_run, ask=None if yes else confirm))
 
 
@@ -151,7 +164,7 @@ def relocate(
 @mutating()
 @output_option
 @click.pass_obj
-def reconnect(config: Path, address: str, wait: float | None, dry_run: bool, output: Output) -> None:
+def reconnect(config: Path, *, address: str, wait: float | None, dry_run: bool, output: Output) -> None:
     """Connect this host to the coordinator at a new address.
 
     Run this command as root on a host of the cluster, after the coordinator was restored on another host or the cluster

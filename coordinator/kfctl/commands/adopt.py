@@ -40,6 +40,7 @@ from kfctl.cli.options import (
 @click.pass_context
 def command(
     context: click.Context,
+    *,
     bundle: tuple[Path, ...],
     config: Path | None,
     yes: bool,

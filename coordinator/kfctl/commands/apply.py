@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 
 
 def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the flags of `kfctl apply`, and pass `apply_file`: a function that applies a file with these flags.
+    """Add the flags of `kfctl apply` to a command, which receives one parameter for all of them: `apply_file`.
 
-    It returns False after a dry run.
+    `apply_file(file, output)` applies a cluster.yaml with these flags. It returns False if that was only a dry
+    run.
     """
 
     @click.option(
@@ -56,8 +57,17 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
         from kfctl.actions.settings.apply import apply, show
 
         config: Path = click.get_current_context().obj
-        upgrade = options.drain, options.bandwidth, options.ignored_checks
-        flags = ApplyArguments("", b"", {}, remove_pod_network, skip_delete_hooks, *upgrade, yes=yes)
+        # The file's name and content are filled in when it is read.
+        flags = ApplyArguments(
+            name="",
+            content=b"",
+            remove_pod_network=remove_pod_network,
+            skip_delete_hooks=skip_delete_hooks,
+            drain=options.drain,
+            bandwidth=options.bandwidth,
+            ignored_checks=options.ignored_checks,
+            yes=yes,
+        )
 
         def apply_file(file: Path, output: Output) -> bool:
             if dry_run:

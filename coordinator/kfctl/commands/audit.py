@@ -49,16 +49,17 @@ def command(config: Path, since: float | None, user: str, limit: int, output: Ou
     from kfctl.output.formatting import clock, columns, echo_json
 
     start = time.time() - since if since else 0.0
-    entries, more = call(config, lambda client: client.audit(user, start, limit))
-    if more:
+    entries, has_older_entries = call(config, lambda client: client.audit(user, start, limit))
+    if has_older_entries:
         click.echo(f"Showing the newest {limit} entries. Pass --limit 0 to show all.", err=True)
     if output == "json":
         echo_json(entries)
         return
     rows = [("TIME", "USER", "FROM", "ACTION", "OUTCOME", "DETAILS")]
-    for each in entries:
-        details = [f"{key}={value}" for key, value in sorted(each.details.items())]
-        details += [f"({each.count} times since {clock(each.first_time)})"] if each.count > 1 else []
+    for entry in entries:
+        details = [f"{key}={value}" for key, value in sorted(entry.details.items())]
+        if entry.count > 1:
+            details.append(f"({entry.count} times since {clock(entry.first_time)})")
         text = printable(" ".join(details))
-        rows.append((clock(each.time), printable(each.user), each.address or "-", each.action, each.outcome, text))
+        rows.append((clock(entry.time), printable(entry.user), entry.address or "-", entry.action, entry.outcome, text))
     click.echo(columns(rows))

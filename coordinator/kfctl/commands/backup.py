@@ -20,7 +20,7 @@ from kfctl.cli.options import Output, mutating, output_option, run
 @mutating()
 @output_option
 @click.pass_obj
-def command(config: Path, file: Path, recipient: tuple[str, ...], dry_run: bool, output: Output) -> None:
+def command(config: Path, *, file: Path, recipient: tuple[str, ...], dry_run: bool, output: Output) -> None:
     """Save an encrypted backup of the cluster.
 
     Run this command as root on a host that runs a coordinator: with three, on any control-plane host. The cluster keeps

@@ -12,7 +12,10 @@ from kfctl.cli.options import Output, mutating, output_option
 from kfctl.cli.source_options import Sources, source_options
 
 if TYPE_CHECKING:
-    from kubefort.model.releases.bundle import Architecture
+    from kubefort.model.releases.bundle import Architecture, Manifest
+
+    from kfctl.bundle.addons import ClusterConfigFile
+    from kfctl.bundle.create import BundleContents
 
 
 @click.group()
@@ -29,7 +32,7 @@ def command() -> None:
 @mutating()
 @output_option
 @click.pass_obj
-def add(config: Path, directory: Path, dry_run: bool, output: Output) -> None:
+def add(config: Path, *, directory: Path, dry_run: bool, output: Output) -> None:
     """Add a bundle to the coordinator.
 
     The command returns when every coordinator has a copy. With --dry-run, it only verifies the files in DIR.
@@ -72,16 +75,26 @@ def list_bundles(config: Path, output: Output) -> None:
 
     bundles = call(config, lambda client: client.bundles())
     if output == "json":
-        names = ("kubernetesVersion", "etcdVersion", "artifacts", "size")
-        rows = [(b.kubernetes_version, b.etcd_version, b.artifacts, b.size) for b in bundles]
-        echo_json([dict(zip(names, row, strict=True)) for row in rows])
-    else:
-        lines = [(b.kubernetes_version, b.etcd_version, str(b.artifacts), size(b.size)) for b in bundles]
-        click.echo(columns([("KUBERNETES", "ETCD", "FILES", "SIZE"), *lines]))
+        echo_json(
+            [
+                {
+                    "kubernetesVersion": bundle.kubernetes_version,
+                    "etcdVersion": bundle.etcd_version,
+                    "artifacts": bundle.artifacts,
+                    "size": bundle.size,
+                }
+                for bundle in bundles
+            ]
+        )
+        return
+    rows = [("KUBERNETES", "ETCD", "FILES", "SIZE")]
+    for bundle in bundles:
+        rows.append((bundle.kubernetes_version, bundle.etcd_version, str(bundle.artifacts), size(bundle.size)))
+    click.echo(columns(rows))
 
 
 @command.command()
-@click.argument("version", default="")
+@click.argument("version", required=False)
 @click.option(
     "--config",
     "cluster_file",
@@ -119,27 +132,28 @@ def list_bundles(config: Path, output: Output) -> None:
     metavar="IMAGE",
     help="Additional container image to include, by tag or by digest. Can be repeated.",
 )
-@click.option("--etcd", default="", metavar="VERSION", help="etcd release to include. Defaults to that of kubeadm.")
-@click.option("--containerd", default="", metavar="VERSION", help="containerd release to include, or none.")
-@click.option("--runc", default="", metavar="VERSION", help="runc release to include with containerd.")
-@click.option("--cni-plugins", default="", metavar="VERSION", help="CNI plugins release to include, or none.")
-@click.option("--helm", default="", metavar="VERSION", help="Helm 3 or 4 release to include, or none.")
+@click.option("--etcd", metavar="VERSION", help="etcd release to include. Defaults to that of kubeadm.")
+@click.option("--containerd", metavar="VERSION", help="containerd release to include, or none.")
+@click.option("--runc", metavar="VERSION", help="runc release to include with containerd.")
+@click.option("--cni-plugins", metavar="VERSION", help="CNI plugins release to include, or none.")
+@click.option("--helm", metavar="VERSION", help="Helm 3 or 4 release to include, or none.")
 @source_options
 @mutating()
 @output_option
 def create(
-    version: str,
+    *,
+    version: str | None,
     cluster_file: Path | None,
     api_versions: tuple[str, ...],
     base: Path | None,
     output_dir: Path | None,
     architecture: Architecture | None,
     images: tuple[str, ...],
-    etcd: str,
-    containerd: str,
-    runc: str,
-    cni_plugins: str,
-    helm: str,
+    etcd: str | None,
+    containerd: str | None,
+    runc: str | None,
+    cni_plugins: str | None,
+    helm: str | None,
     sources: Sources,
     dry_run: bool,
     output: Output,
@@ -168,49 +182,87 @@ def create(
       # Create a bundle for ARM hosts that have their own containerd
       kfctl bundle create v1.36.7 --architecture arm64 --containerd none
     """
-    from kubefort.kubeadm.upgrades import untested_version_warning
-    from kubefort.model.releases import outdated
     from kubefort.model.releases.bundle import read_manifest
-    from kubefort.model.versions import parse
 
     from kfctl.bundle.addons import ClusterConfigFile
     from kfctl.bundle.create import BundleContents, create, own_architecture
     from kfctl.bundle.patches import Patches
+    from kfctl.output.formatting import print_result
+
+    note = functools.partial(click.echo, err=True)
+    config = ClusterConfigFile.load(cluster_file, api_versions) if cluster_file else None
+    base_manifest = read_manifest(base) if base else None
+    versions_at_hand = [base_manifest.kubernetes_version] if base_manifest else []
+    wanted_version = version or _default_version(base_manifest, config)
+    full_version = Patches(sources, note).resolve(wanted_version, versions_at_hand)
+    if architecture is None:
+        architecture = base_manifest.architecture if base_manifest else own_architecture()
+    directory = output_dir or Path(f"bundle-{full_version}")
+    contents = BundleContents(
+        version=full_version,
+        architecture=architecture,
+        images=images,
+        containerd=containerd,
+        runc=runc,
+        cni_plugins=cni_plugins,
+        helm=helm,
+        base=base,
+        config=config,
+        etcd=etcd,
+    )
+    for warning in _version_warnings(contents, base_manifest):
+        note(f"warning: {warning}")
+    if dry_run:
+        _print_planned_downloads(contents, directory, sources, output)
+        return
+
+    manifest = create(contents, directory, sources, note)
+    file_count = len(manifest.artifacts)
+    print_result(
+        output,
+        f"created bundle {manifest.kubernetes_version} in {directory} ({file_count} files)",
+        "created",
+        directory=str(directory),
+        kubernetesVersion=manifest.kubernetes_version,
+        files=file_count,
+    )
+
+
+def _default_version(base: Manifest | None, config: ClusterConfigFile | None) -> str:
+    """Return the Kubernetes version of --base, or else of --config."""
+    if base and base.kubernetes_version:
+        return base.kubernetes_version
+    if config and config.cluster.kubernetes_version:
+        return config.cluster.kubernetes_version
+    raise click.UsageError("pass VERSION, --base, or --config with a kubernetesVersion")
+
+
+def _version_warnings(contents: BundleContents, base: Manifest | None) -> list[str]:
+    """Return warnings about outdated or untested releases that would be downloaded."""
+    from kubefort.kubeadm.upgrades import untested_version_warning
+    from kubefort.model.releases import outdated
+    from kubefort.model.versions import parse
+
+    warnings: list[str | None] = [outdated.warning("Kubernetes", contents.version)]
+    # A base bundle of the same version brings its own containerd.
+    keeps_runtime_of_base = base is not None and base.kubernetes_version == contents.version
+    if not keeps_runtime_of_base:
+        containerd_version = contents.releases().get("containerd")
+        if containerd_version:
+            warnings.append(outdated.warning("containerd", containerd_version))
+    warnings.append(untested_version_warning(parse(contents.version)))
+    return [warning for warning in warnings if warning]
+
+
+def _print_planned_downloads(contents: BundleContents, directory: Path, sources: Sources, output: Output) -> None:
     from kfctl.bundle.registry import Reference
     from kfctl.output.formatting import print_result
 
-    config = ClusterConfigFile.load(cluster_file, api_versions) if cluster_file else None
-    existing = read_manifest(base) if base else None
-    version = version or (existing.kubernetes_version if existing else "")
-    version = version or (config.cluster.kubernetes_version if config else "")
-    if not version:
-        raise click.UsageError("pass VERSION, --base, or --config with a kubernetesVersion")
-    note = functools.partial(click.echo, err=True)
-    version = Patches(sources, note).resolve(version, [existing.kubernetes_version] if existing else [])
-    architecture = architecture or (existing.architecture if existing else own_architecture())
-    directory = output_dir or Path(f"bundle-{version}")
-    contents = BundleContents(version, architecture, images, containerd, runc, cni_plugins, helm, base, config, etcd)
-    containerd = (
-        "" if existing and existing.kubernetes_version == version else contents.releases().get("containerd", "")
-    )
-    warnings = (outdated.warning("Kubernetes", version), outdated.warning("containerd", containerd))
-    for warning in filter(None, (*warnings, untested_version_warning(parse(version)))):
-        note(f"warning: {warning}")
-    if dry_run:
-        origins: tuple[str, ...] = (sources.registry, sources.binaries, sources.github, sources.helm)
-        origins += tuple(str(Reference.parse(image)) for image in images)
-        origins += config.repositories if config else ()
-        names = ", ".join(
-            (f"Kubernetes {version} for {contents.architecture}", *map(" ".join, contents.releases().items()))
-        )
-        text = f"would download {names} into {directory}, from:"
-        print_result(output, "\n  ".join((text, *origins)), "dry-run", directory=str(directory), sources=origins)
-        return
-    manifest = create(contents, directory, sources, note)
-    text = f"created bundle {manifest.kubernetes_version} in {directory} ({len(manifest.artifacts)} files)"
-    fields = {
-        "directory": str(directory),
-        "kubernetesVersion": manifest.kubernetes_version,
-        "files": len(manifest.artifacts),
-    }
-    print_result(output, text, "created", **fields)
+    origins = [sources.registry, sources.binaries, sources.github, sources.helm]
+    origins += [str(Reference.parse(image)) for image in contents.images]
+    if contents.config:
+        origins += contents.config.repositories
+    releases = [f"Kubernetes {contents.version} for {contents.architecture}"]
+    releases += [f"{name} {version}" for name, version in contents.releases().items()]
+    heading = f"would download {', '.join(releases)} into {directory}, from:"
+    print_result(output, "\n  ".join([heading, *origins]), "dry-run", directory=str(directory), sources=origins)

@@ -27,15 +27,20 @@ if TYPE_CHECKING:
 
 CA_NAMES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
 KEYS = ("ca", "sa-key", "encryption-key", "snapshot-key", "fleet-ca", "vip-key")
-_ROLLED_OUT = KEYS[:3]
-_ONLY_FOR = {
+_ROLLED_OUT_KEYS = ("ca", "sa-key", "encryption-key")
+"""The keys that rotate in three steps, each of which is a rollout."""
+_KEYS_BY_PARAMETER = {
     "cas": ("ca",),
     "restart_workloads": ("ca",),
     "grace_period": ("sa-key",),
-    "until": (*_ROLLED_OUT, "fleet-ca"),
-    **dict.fromkeys(("key", "timeout", "yes", "dry_run", "output"), KEYS),
+    "until": (*_ROLLED_OUT_KEYS, "fleet-ca"),
+    "key": KEYS,
+    "timeout": KEYS,
+    "yes": KEYS,
+    "dry_run": KEYS,
+    "output": KEYS,
 }
-"""Parameter of `kfctl certs rotate` → the keys to which it applies. The others are the flags of a rollout."""
+"""The keys to which each parameter of `kfctl certs rotate` applies. Those not listed are the flags of a rollout."""
 
 
 @click.group()
@@ -69,11 +74,11 @@ def list_(config: Path, hosts: tuple[str, ...], output: Output) -> None:
     from kfctl.output.formatting import echo_json
 
     overview = call(config, lambda client: client.overview(HostQuery(names=hosts)))
-    found = rows(overview, hosts)
+    certificates = rows(overview, hosts)
     if output == "json":
-        echo_json([{"host": host, "certificate": each} for host, each in found])
+        echo_json([{"host": host, "certificate": certificate} for host, certificate in certificates])
     else:
-        click.echo(page(found, overview.time))
+        click.echo(page(certificates, overview.time))
 
 
 @command.command()
@@ -89,6 +94,7 @@ def list_(config: Path, hosts: tuple[str, ...], output: Output) -> None:
 @click.pass_obj
 def renew(
     config: Path,
+    *,
     hosts: tuple[str, ...],
     rollout: RolloutOptions,
     timeout: float,
@@ -145,14 +151,15 @@ def csr(config: Path, output_dir: Path | None, output: Output) -> None:
     from kfctl.api.client import call
     from kfctl.output.formatting import columns, echo_json
 
-    found = call(config, lambda client: client.overview(NO_HOSTS)).csrs
+    requests = call(config, lambda client: client.overview(NO_HOSTS)).csrs
     if output_dir is not None:
-        for each in found:
-            files.write(output_dir.absolute() / each.ca / f"{each.name}.csr", each.csr)
+        for request in requests:
+            files.write(output_dir.absolute() / request.ca / f"{request.name}.csr", request.csr)
     if output == "json":
-        echo_json(found)
-    elif found:
-        click.echo(columns([("NAME", "CA"), *((each.name, each.ca) for each in found)]))
+        echo_json(requests)
+    elif requests:
+        rows = [(request.name, request.ca) for request in requests]
+        click.echo(columns([("NAME", "CA"), *rows]))
         click.echo("\nSign these CSRs, keeping the requested extensions. Then run: kfctl certs import FILE...")
     else:
         click.echo("No pending CSRs.")
@@ -163,7 +170,7 @@ def csr(config: Path, output_dir: Path | None, output: Output) -> None:
 @mutating()
 @output_option
 @click.pass_obj
-def import_(config: Path, paths: tuple[Path, ...], dry_run: bool, output: Output) -> None:
+def import_(config: Path, *, paths: tuple[Path, ...], dry_run: bool, output: Output) -> None:
     """Import certificates signed by an external CA.
 
     Each FILE is a PEM certificate for a CSR from `kfctl certs csr`. If any certificate is invalid, none is imported.
@@ -187,7 +194,7 @@ def import_(config: Path, paths: tuple[Path, ...], dry_run: bool, output: Output
 @click.argument("key", type=click.Choice(KEYS))
 @click.option(
     "--until",
-    type=click.Choice(STEPS[1:]),
+    type=click.Choice(STEPS[1:]),  # the first, "", stands for no rotation
     default="drop",
     show_default=True,
     help="Stop after this step. To finish the rotation, run the command again without this flag.",
@@ -214,6 +221,7 @@ def import_(config: Path, paths: tuple[Path, ...], dry_run: bool, output: Output
 @click.pass_context
 def rotate(
     context: click.Context,
+    *,
     key: str,
     until: Literal["accept", "use", "drop"],
     cas: tuple[Key, ...],
@@ -263,7 +271,6 @@ def rotate(
       # Start the rotation, then ask every operator to run any kfctl command
       kfctl certs rotate fleet-ca --until use
     """
-    import msgspec
     from kubefort.model.operations import operation
 
     from kfctl.actions.operation import perform
@@ -278,22 +285,26 @@ def rotate(
     elif key == "fleet-ca":
         if until == "accept":
             raise click.UsageError("the rotation of fleet-ca has only the steps use and drop")
+        # Only the drop step can lock anyone out, so only it asks.
         run(start("rotate-fleet-ca", operation.RotateFleetCAArguments(until), ask=ask if until == "drop" else None))
     else:
-        keys: dict[str, tuple[Key, ...]] = {
-            "ca": tuple(name for name in CA_NAMES if name in cas) or CA_NAMES,
-            "sa-key": ("service-account",),
-            "encryption-key": ("encryption",),
-        }
-        restarts = key == "ca" and restart_workloads
-        arguments = operation.RotateArguments(keys[key], until, "restart" if restarts else "leave")
-        if key == "sa-key":
-            arguments = msgspec.structs.replace(arguments, token_refresh_s=grace_period)
+        if key == "ca":
+            selected_cas = tuple(name for name in CA_NAMES if name in cas) if cas else CA_NAMES
+            arguments = operation.RotateArguments(selected_cas, until, pods="restart" if restart_workloads else "leave")
+        elif key == "sa-key":
+            arguments = operation.RotateArguments(
+                ("service-account",), until, pods="leave", token_refresh_s=grace_period
+            )
+        else:
+            arguments = operation.RotateArguments(("encryption",), until, pods="leave")
         run(start("rotate", rollout.applied_to(arguments)))
 
 
 def _require_applicable_flags(context: click.Context, key: str) -> None:
-    for each in context.command.params:
-        keys = _ONLY_FOR.get(each.name or "", _ROLLED_OUT)
-        if key not in keys and context.get_parameter_source(each.name or "") is ParameterSource.COMMANDLINE:
-            raise click.UsageError(f"{each.opts[0]} applies only to {', '.join(keys)}")
+    """Raise a usage error if the command line has a flag that does not apply to `key`."""
+    for parameter in context.command.params:
+        name = parameter.name or ""
+        applicable_keys = _KEYS_BY_PARAMETER.get(name, _ROLLED_OUT_KEYS)
+        is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if is_given and key not in applicable_keys:
+            raise click.UsageError(f"{parameter.opts[0]} applies only to {', '.join(applicable_keys)}")

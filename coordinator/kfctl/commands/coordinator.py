@@ -25,7 +25,7 @@ def command() -> None:
 @mutating(yes="Skip the confirmation prompt. This names no host to go on without.")
 @output_option
 @click.pass_obj
-def take_over(config: Path, without: tuple[tuple[str, ...], ...], yes: bool, dry_run: bool, output: Output) -> None:
+def take_over(config: Path, *, without: tuple[tuple[str, ...], ...], yes: bool, dry_run: bool, output: Output) -> None:
     """Run the only coordinator on this host, until etcd works again.
 
     Three coordinators need etcd to elect a leader. If etcd does not start, for example because of a setting, run this
@@ -45,4 +45,6 @@ def take_over(config: Path, without: tuple[tuple[str, ...], ...], yes: bool, dry
     """
     from kfctl.actions.recovery.leaderless import ask_and_take_over
 
-    run(ask_and_take_over(config, [name for each in without for name in each], output, yes=yes, dry_run=dry_run))
+    # The flag can be repeated, and each value is a list of names.
+    left_out_hosts = [name for names in without for name in names]
+    run(ask_and_take_over(config, left_out_hosts, output, yes=yes, dry_run=dry_run))

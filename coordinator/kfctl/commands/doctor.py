@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from kfctl.cli.host_options import host_selectors, query_of
 from kfctl.cli.options import Output, output_option, run
+
+if TYPE_CHECKING:
+    from kubefort.model.reports.health import Finding
+
+_MAX_MESSAGE_LENGTH = 5000
 
 
 @click.command()
@@ -37,7 +42,6 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
       kfctl doctor -l zone=a
     """
     from kubefort.diagnosis.cluster import healthy
-    from kubefort.model.text import printable, printable_lines
 
     from kfctl.actions.diagnostics.doctor import examine
     from kfctl.cli.exit_codes import FAILED
@@ -46,16 +50,23 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
     findings = run(examine(context.obj, query_of(**selectors, limit=0), quiet=output == "json"))
     if output == "json":
         echo_json(findings)
-    else:
+    elif findings:
         for finding in findings:
-            prefix = f"{finding.host}: " if finding.host else ""
-            click.echo(click.style(f"{finding.severity}: ", bold=True) + printable(prefix + finding.message, 5000))
-            # A cause can quote a host, so mark its further lines: they must not look like a fix.
-            for number, text in enumerate(printable_lines(finding.detail).splitlines()):
-                click.echo(f"       | {text}" if number else f"  cause  {text}")
-            for text in printable_lines(finding.command).splitlines():
-                click.echo(f"  fix    {text}")
-        if not findings:
-            click.echo("No problems found.")
+            _print_finding(finding)
+    else:
+        click.echo("No problems found.")
     if not healthy(findings):
         context.exit(FAILED)
+
+
+def _print_finding(finding: Finding) -> None:
+    from kubefort.model.text import printable, printable_lines
+
+    message = f"{finding.host}: {finding.message}" if finding.host else finding.message
+    click.echo(click.style(f"{finding.severity}: ", bold=True) + printable(message, _MAX_MESSAGE_LENGTH))
+    # A cause can quote text from a host, so mark its further lines: they must not look like a fix.
+    for position, line in enumerate(printable_lines(finding.detail).splitlines()):
+        label = "  cause  " if position == 0 else "       | "
+        click.echo(label + line)
+    for line in printable_lines(finding.command).splitlines():
+        click.echo(f"  fix    {line}")

@@ -30,7 +30,7 @@ def command() -> None:
 @click.option("--force", is_flag=True, help="Rebuild the member even if it reports that it is healthy.")
 @operation_options("20m")
 @click.pass_obj
-def rebuild(config: Path, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
+def rebuild(config: Path, *, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Rebuild an etcd member from the other members.
 
     The member on HOST is removed from the etcd cluster and joins again with an empty data directory. Its old data is
@@ -54,7 +54,7 @@ def rebuild(config: Path, host: str, force: bool, timeout: float, dry_run: bool,
 @command.command()
 @operation_options("60m")
 @click.pass_obj
-def defrag(config: Path, timeout: float, dry_run: bool, output: Output) -> None:
+def defrag(config: Path, *, timeout: float, dry_run: bool, output: Output) -> None:
     """Compact and defragment etcd to free disk space.
 
     The command discards old revisions, defragments one member at a time, and clears the NOSPACE alarm. Current data is
@@ -89,7 +89,7 @@ def snapshot() -> None:
 @click.argument("name", required=False, default="")
 @operation_options("30m")
 @click.pass_obj
-def save(config: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
+def save(config: Path, *, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Save and verify an etcd snapshot.
 
     The snapshot is verified with a test restore, encrypted, and copied to every control-plane host. It is also uploaded
@@ -116,7 +116,7 @@ def save(config: Path, name: str, timeout: float, dry_run: bool, output: Output)
 @click.option("--from-s3", is_flag=True, help="Download the snapshot from the cluster's S3 store. Omit FILE.")
 @operation_options("60m", dry_run="Print what would be done. With --from-s3, also list the snapshots in S3.")
 @click.pass_obj
-def add(config: Path, source: str, name: str, from_s3: bool, timeout: float, dry_run: bool, output: Output) -> None:
+def add(config: Path, *, source: str, name: str, from_s3: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Import an etcd snapshot from a file or from S3.
 
     FILE can be a snapshot or a backup of this cluster, or a file from
@@ -142,10 +142,12 @@ def add(config: Path, source: str, name: str, from_s3: bool, timeout: float, dry
     from kfctl.api.client import connect
     from kfctl.local import staging
 
-    if name if from_s3 else not source:
+    # With --from-s3 there is no FILE, so click puts NAME into `source`, and `name` stays empty.
+    has_file = bool(name) if from_s3 else bool(source)
+    if (has_file and from_s3) or (not has_file and not from_s3):
         raise click.UsageError("specify either FILE or --from-s3")
     file = Path(source).resolve()
-    if from_s3:  # the only argument is the name
+    if from_s3:
         run(perform(config, "etcd-snapshot-fetch", FetchSnapshotArguments(source), timeout, output, dry_run=dry_run))
         return
 
@@ -178,23 +180,24 @@ def list_snapshots(config: Path, output: Output) -> None:
     from kfctl.actions.recovery.leaderless import snapshots
     from kfctl.output.formatting import clock, columns, echo_json, size
 
-    found = run(snapshots(config))
+    records = run(snapshots(config))
     if output == "json":
-        echo_json(found)
+        echo_json(records)
         return
     rows = [("SNAPSHOT", "CREATED", "VERIFIED", "KUBERNETES", "KEYS", "REVISION", "SIZE", "IN S3", "BACKUP")]
-    for each in found:
-        checked = clock(each.verified) if each.verified else "no"
-        numbers = (str(each.keys), str(each.revision), size(each.size))
+    for record in records:
+        verified = clock(record.verified) if record.verified else "no"
         rows.append(
             (
-                each.name,
-                clock(each.created),
-                checked,
-                each.kubernetes_version or "unknown",
-                *numbers,
-                "yes" if each.uploaded else "no",
-                "yes" if each.backup else "no",
+                record.name,
+                clock(record.created),
+                verified,
+                record.kubernetes_version or "unknown",
+                str(record.keys),
+                str(record.revision),
+                size(record.size),
+                "yes" if record.uploaded else "no",
+                "yes" if record.backup else "no",
             )
         )
     click.echo(columns(rows))
@@ -204,7 +207,7 @@ def list_snapshots(config: Path, output: Output) -> None:
 @click.argument("name")
 @operation_options("30m")
 @click.pass_obj
-def verify(config: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
+def verify(config: Path, *, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Verify an etcd snapshot with a test restore.
 
     The command tests the coordinator's copy of the snapshot NAME. It does not affect the running etcd cluster.
@@ -225,7 +228,7 @@ def verify(config: Path, name: str, timeout: float, dry_run: bool, output: Outpu
 @click.argument("name")
 @operation_options("30m", yes=SKIP_PROMPT)
 @click.pass_obj
-def delete(config: Path, name: str, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
+def delete(config: Path, *, name: str, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Delete an etcd snapshot.
 
     The snapshot NAME is permanently deleted from the coordinator, from every control-plane host and from S3.

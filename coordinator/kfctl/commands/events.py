@@ -14,7 +14,7 @@ from kfctl.cli.options import Output, output_option, run
 @click.option("--host", default="", metavar="HOST", help="Show only the events of this host.")
 @output_option
 @click.pass_obj
-def command(config: Path, follow: bool, host: str, output: Output) -> None:
+def command(config: Path, *, follow: bool, host: str, output: Output) -> None:
     """Show events from the cluster's hosts.
 
     Events record what the agents and the coordinator detected and changed, oldest first. A planned change has the

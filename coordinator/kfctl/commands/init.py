@@ -90,6 +90,7 @@ from kfctl.cli.source_options import Sources, source_options
 @click.pass_context
 def command(
     context: click.Context,
+    *,
     config: Path | None,
     advertise_address: str | None,
     vip: str | None,
@@ -153,4 +154,8 @@ def command(
         yes=yes,
         basic_addons=basic_addons,
     )
-    run(dry_init(options, output, sources) if dry_run else init(with_bundle(options, sources, output), timeout, output))
+    if dry_run:
+        run(dry_init(options, output, sources))
+        return
+    options = with_bundle(options, sources, output)  # downloads Kubernetes, unless there is a bundle
+    run(init(options, timeout, output))

@@ -16,18 +16,21 @@ from kfctl.cli.options import (
 )
 
 TOKEN_VARIABLE = "KUBEFORT_TOKEN"  # noqa: S105 - a name
+_MAX_TOKEN_FILE_BYTES = 4096
 
 
 def read_token(given: str | None, file: BinaryIO | None) -> str:
     """Return the token from a flag, or else from the environment. Child processes do not inherit the variable."""
-    inherited = os.environ.pop(TOKEN_VARIABLE, "").strip()
+    from_environment = os.environ.pop(TOKEN_VARIABLE, "").strip()
     if given is not None and file is not None:
         raise click.UsageError("--token and --token-file cannot be used together")
     if file is not None:
-        return file.read(4096).decode("utf-8-sig", "replace").strip()
-    if given is None and not inherited:
+        return file.read(_MAX_TOKEN_FILE_BYTES).decode("utf-8-sig", "replace").strip()
+    if given is not None:
+        return given
+    if not from_environment:
         raise click.UsageError(f"a join token is required: pass --token or --token-file, or set {TOKEN_VARIABLE}")
-    return inherited if given is None else given
+    return from_environment
 
 
 @click.command()
@@ -59,6 +62,7 @@ def read_token(given: str | None, file: BinaryIO | None) -> str:
 @ignore_option
 @operation_options("20m")
 def command(
+    *,
     address: str,
     token: str | None,
     token_file: BinaryIO | None,
@@ -92,6 +96,9 @@ def command(
     from kfctl.local.enrolment import JoinTarget
 
     token = read_token(token, token_file)
-    target, *others = (JoinTarget.parse(each, token, ca_cert_hash) for each in address.split(","))
-    options = JoinOptions(target, advertise_address, ignored, wait or 0.0, tuple(others))
-    run(dry_join(options, output) if dry_run else join(options, timeout, output))
+    target, *other_targets = [JoinTarget.parse(coordinator, token, ca_cert_hash) for coordinator in address.split(",")]
+    options = JoinOptions(target, advertise_address, ignored, wait or 0.0, tuple(other_targets))
+    if dry_run:
+        run(dry_join(options, output))
+    else:
+        run(join(options, timeout, output))

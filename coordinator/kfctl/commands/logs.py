@@ -32,6 +32,7 @@ from kfctl.cli.options import DURATION, Output, output_option, run
 @click.pass_context
 def command(
     context: click.Context,
+    *,
     component: str,
     hosts: tuple[str, ...],
     follow: bool,
@@ -63,7 +64,8 @@ def command(
     from kfctl.actions.diagnostics.logs import show_logs
     from kfctl.cli.exit_codes import FAILED
 
-    query = LogQuery(component, follow, tail, previous=previous)
+    query = LogQuery(component, follow=follow, tail=tail, previous=previous)
     selected = tuple(dict.fromkeys(hosts))
-    if not run(show_logs(context.obj, query, selected, ago=since, timestamps=timestamps, output=output)):
+    succeeded = run(show_logs(context.obj, query, selected, ago=since, timestamps=timestamps, output=output))
+    if not succeeded:
         context.exit(FAILED)

@@ -25,7 +25,7 @@ def command() -> None:
 @mutating()
 @output_option
 @click.pass_obj
-def setup(config: Path, directory: Path, name: str, group: str, dry_run: bool, output: Output) -> None:
+def setup(config: Path, *, directory: Path, name: str, group: str, dry_run: bool, output: Output) -> None:
     """Write credentials for Prometheus, and print its scrape configuration.
 
     The first run needs the role admin. It creates a viewer, and writes its key, the fleet CA and the coordinators'
@@ -42,12 +42,16 @@ def setup(config: Path, directory: Path, name: str, group: str, dry_run: bool, o
     from kfctl.actions.access import metrics
     from kfctl.output.formatting import print_result
 
-    done = run(metrics.setup(config, directory.absolute(), name, group, dry_run=dry_run))
-    verb = ("create" if done.created else "update") if dry_run else ("created" if done.created else "updated")
+    result = run(metrics.setup(config, directory.absolute(), name, group, dry_run=dry_run))
+    if dry_run:
+        verb = "would create" if result.created else "would update"
+        status = "dry-run"
+    else:
+        verb = "created" if result.created else "updated"
+        status = verb
     if output == "text":
-        note = f"{'would ' if dry_run else ''}{verb} the credentials of the viewer {done.name} in {directory}"
-        click.echo(note, err=True)
-    status = "dry-run" if dry_run else verb
+        # Standard output is for the scrape configuration alone.
+        click.echo(f"{verb} the credentials of the viewer {result.name} in {directory}", err=True)
     print_result(
-        output, done.config.rstrip(), status, operator=done.name, targets=done.targets, scrapeConfig=done.config
+        output, result.config.rstrip(), status, operator=result.name, targets=result.targets, scrapeConfig=result.config
     )

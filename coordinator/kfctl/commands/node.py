@@ -41,7 +41,7 @@ command.add_command(reboot)
 @click.argument("host")
 @operation_options("2m")
 @click.pass_obj
-def cordon(config: Path, host: str, timeout: float, dry_run: bool, output: Output) -> None:
+def cordon(config: Path, *, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Mark a node as unschedulable.
 
     Pods that already run on HOST keep running.
@@ -51,14 +51,14 @@ def cordon(config: Path, host: str, timeout: float, dry_run: bool, output: Outpu
       # Stop scheduling new pods on w1
       kfctl node cordon w1
     """
-    _perform(config, "cordon", NodeArguments(host), timeout, dry_run, output)
+    _perform(config, "cordon", NodeArguments(host), timeout, output, dry_run=dry_run)
 
 
 @command.command()
 @click.argument("host")
 @operation_options("2m")
 @click.pass_obj
-def uncordon(config: Path, host: str, timeout: float, dry_run: bool, output: Output) -> None:
+def uncordon(config: Path, *, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Mark a node as schedulable.
 
     \b
@@ -66,7 +66,7 @@ def uncordon(config: Path, host: str, timeout: float, dry_run: bool, output: Out
       # Allow new pods on w1 after maintenance
       kfctl node uncordon w1
     """
-    _perform(config, "uncordon", NodeArguments(host), timeout, dry_run, output)
+    _perform(config, "uncordon", NodeArguments(host), timeout, output, dry_run=dry_run)
 
 
 @command.command()
@@ -76,6 +76,7 @@ def uncordon(config: Path, host: str, timeout: float, dry_run: bool, output: Out
 @click.pass_obj
 def drain(
     config: Path,
+    *,
     host: str,
     yes: bool,
     drain: DrainSettings,
@@ -99,7 +100,7 @@ def drain(
     from kfctl.actions.hosts import membership
 
     if dry_run:
-        _perform(config, "drain", NodeArguments(host, drain), timeout, dry_run, output)
+        _perform(config, "drain", NodeArguments(host, drain), timeout, output, dry_run=dry_run)
     else:
         run(membership.drain(config, NodeArguments(host, drain), timeout, output, yes=yes))
 
@@ -109,7 +110,7 @@ def drain(
 @click.argument("labels", nargs=-1, required=True, metavar="KEY=VALUE|KEY- ...")
 @operation_options("2m")
 @click.pass_obj
-def label(config: Path, host: str, labels: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
+def label(config: Path, *, host: str, labels: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
     """Add, update or remove the labels of a node.
 
     KEY=VALUE sets a label, and KEY- removes it. Unlike labels set with `kubectl label`, these labels are stored by the
@@ -122,7 +123,7 @@ def label(config: Path, host: str, labels: tuple[str, ...], timeout: float, dry_
     """
     from kfctl.actions.setup.labels import labels_of
 
-    _perform(config, "label", LabelArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
+    _perform(config, "label", LabelArguments(host, NodeChange(labels_of(labels))), timeout, output, dry_run=dry_run)
 
 
 @command.command()
@@ -130,7 +131,7 @@ def label(config: Path, host: str, labels: tuple[str, ...], timeout: float, dry_
 @click.argument("taints", nargs=-1, required=True, metavar="KEY[=VALUE]:EFFECT|KEY[:EFFECT]- ...")
 @operation_options("2m")
 @click.pass_obj
-def taint(config: Path, host: str, taints: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
+def taint(config: Path, *, host: str, taints: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
     """Add, update or remove the taints of a node.
 
     KEY[=VALUE]:EFFECT sets a taint. KEY- or KEY:EFFECT- removes it. Unlike taints set with `kubectl taint`, these
@@ -146,7 +147,14 @@ def taint(config: Path, host: str, taints: tuple[str, ...], timeout: float, dry_
     from kfctl.actions.setup.labels import taints_of
 
     added, removed = taints_of(taints)
-    _perform(config, "label", LabelArguments(host, NodeChange({}, added, removed)), timeout, dry_run, output)
+    _perform(
+        config,
+        "label",
+        LabelArguments(host, NodeChange(taints=added, untaint=removed)),
+        timeout,
+        output,
+        dry_run=dry_run,
+    )
 
 
 @command.command()
@@ -165,6 +173,7 @@ def taint(config: Path, host: str, taints: tuple[str, ...], timeout: float, dry_
 @click.pass_obj
 def remove(
     config: Path,
+    *,
     host: str,
     no_drain: bool,
     force: bool,
@@ -215,9 +224,11 @@ def remove(
 
     if successor and force:
         raise click.UsageError("--replace-with cannot be used with --force")
-    arguments = ResetArguments(host, force, None if no_drain or successor else drain, successor)
+    # A host that is being replaced has failed, so its pods cannot be evicted.
+    skips_drain = no_drain or bool(successor)
+    arguments = ResetArguments(host, force=force, drain=None if skips_drain else drain, successor=successor)
     if dry_run:
-        _perform(config, "reset", arguments, timeout, dry_run, output)
+        _perform(config, "reset", arguments, timeout, output, dry_run=dry_run)
     else:
         run(membership.remove(config, arguments, timeout, output, yes=yes))
 
@@ -227,7 +238,7 @@ def remove(
 @mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_obj
-def revoke(config: Path, host: str, yes: bool, dry_run: bool, output: Output) -> None:
+def revoke(config: Path, *, host: str, yes: bool, dry_run: bool, output: Output) -> None:
     """Revoke the client certificate of a host's agent.
 
     The agent on HOST can no longer connect to the coordinator. Its Kubernetes components keep running, but kfctl cannot
@@ -242,21 +253,17 @@ def revoke(config: Path, host: str, yes: bool, dry_run: bool, output: Output) ->
       # Revoke the agent certificate of w1
       kfctl node revoke w1
     """
-    from kubefort.errors import Refused
-    from kubefort.model.reports.fleet import HostQuery
-
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    if not dry_run:
-        if not yes:
-            confirm(f"Revoke the agent certificate of {host}? kfctl cannot manage the host until you readmit it.")
-        call(config, lambda client: client.revoke_host(host))
-        print_result(output, f"revoked the agent certificate of {host}", "revoked", host=host)
-    elif call(config, lambda client: client.overview(HostQuery(names=(host,)))).hosts:
+    if dry_run:
+        _require_host(config, host)
         print_result(output, f"would revoke the agent certificate of {host}", "dry-run", host=host)
-    else:
-        raise Refused(f"host {host} not found", "run `kfctl nodes` to list the hosts")
+        return
+    if not yes:
+        confirm(f"Revoke the agent certificate of {host}? kfctl cannot manage the host until you readmit it.")
+    call(config, lambda client: client.revoke_host(host))
+    print_result(output, f"revoked the agent certificate of {host}", "revoked", host=host)
 
 
 @command.command()
@@ -264,7 +271,7 @@ def revoke(config: Path, host: str, yes: bool, dry_run: bool, output: Output) ->
 @mutating()
 @output_option
 @click.pass_obj
-def readmit(config: Path, host: str, dry_run: bool, output: Output) -> None:
+def readmit(config: Path, *, host: str, dry_run: bool, output: Output) -> None:
     """Readmit a host with an expired or revoked certificate.
 
     The command creates a join token and prints a `kfctl join` command. Run that as root on HOST to give its agent a new
@@ -293,7 +300,7 @@ def readmit(config: Path, host: str, dry_run: bool, output: Output) -> None:
 @mutating()
 @output_option
 @click.pass_obj
-def pause(config: Path, host: str, seconds: float, dry_run: bool, output: Output) -> None:
+def pause(config: Path, *, host: str, seconds: float, dry_run: bool, output: Output) -> None:
     """Pause reconciliation on a host.
 
     Use this command before you change HOST by hand. The agent keeps reporting drift but does not repair it, even after
@@ -307,7 +314,7 @@ def pause(config: Path, host: str, seconds: float, dry_run: bool, output: Output
       # Pause cp1 for two hours
       kfctl node pause cp1 --duration 2h
     """
-    _pause(config, host, seconds, dry_run, output)
+    _set_pause(config, host, seconds, output, dry_run=dry_run)
 
 
 @command.command()
@@ -315,7 +322,7 @@ def pause(config: Path, host: str, seconds: float, dry_run: bool, output: Output
 @mutating()
 @output_option
 @click.pass_obj
-def unpause(config: Path, host: str, dry_run: bool, output: Output) -> None:
+def unpause(config: Path, *, host: str, dry_run: bool, output: Output) -> None:
     """Resume reconciliation on a paused host.
 
     The agent reverts manual changes to everything that it manages on HOST. To see those changes first, run
@@ -326,7 +333,7 @@ def unpause(config: Path, host: str, dry_run: bool, output: Output) -> None:
       # Resume reconciliation on cp1
       kfctl node unpause cp1
     """
-    _pause(config, host, 0.0, dry_run, output)
+    _set_pause(config, host, seconds=0.0, output=output, dry_run=dry_run)
 
 
 @command.group()
@@ -358,7 +365,7 @@ def status(config: Path, host: str, output: Output) -> None:
 @click.option("--force", is_flag=True, help="Power on a fenced host even if its old pods have not been deleted yet.")
 @operation_options("5m")
 @click.pass_obj
-def on(config: Path, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
+def on(config: Path, *, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Power on a host.
 
     The command does not wait for HOST to boot. It needs neither the Kubernetes API nor an etcd quorum. If no
@@ -371,7 +378,7 @@ def on(config: Path, host: str, force: bool, timeout: float, dry_run: bool, outp
     """
     from kfctl.actions.hosts.power import power_on
 
-    run(power_on(config, PowerArguments(host, "on", force), timeout, output, dry_run=dry_run))
+    run(power_on(config, PowerArguments(host, "on", force=force), timeout, output, dry_run=dry_run))
 
 
 _force_option = click.option("--force", is_flag=True, help="Cut the power even if etcd would lose quorum.")
@@ -382,7 +389,7 @@ _force_option = click.option("--force", is_flag=True, help="Cut the power even i
 @_force_option
 @operation_options("5m", yes=SKIP_PROMPT)
 @click.pass_obj
-def off(config: Path, host: str, force: bool, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
+def off(config: Path, *, host: str, force: bool, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Cut the power of a host.
 
     HOST is not drained or shut down, and stays off until you power it on. Its StatefulSet pods do not move: for that,
@@ -393,7 +400,7 @@ def off(config: Path, host: str, force: bool, yes: bool, timeout: float, dry_run
       # Power off w1 after a drain
       kfctl node power off w1
     """
-    _cut_power(config, PowerArguments(host, "off", force), yes, timeout, dry_run, output)
+    _cut_power(config, PowerArguments(host, "off", force=force), timeout, output, yes=yes, dry_run=dry_run)
 
 
 @power.command()
@@ -401,7 +408,7 @@ def off(config: Path, host: str, force: bool, yes: bool, timeout: float, dry_run
 @_force_option
 @operation_options("5m", yes=SKIP_PROMPT)
 @click.pass_obj
-def cycle(config: Path, host: str, force: bool, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
+def cycle(config: Path, *, host: str, force: bool, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Cut the power of a host, and power it on again.
 
     Use this command for a host that hangs. For a host that works, use `kfctl node reboot`, which drains it first.
@@ -411,7 +418,7 @@ def cycle(config: Path, host: str, force: bool, yes: bool, timeout: float, dry_r
       # Restart w1, which no longer responds
       kfctl node power cycle w1
     """
-    _cut_power(config, PowerArguments(host, "cycle", force), yes, timeout, dry_run, output)
+    _cut_power(config, PowerArguments(host, "cycle", force=force), timeout, output, yes=yes, dry_run=dry_run)
 
 
 @command.command()
@@ -422,6 +429,7 @@ def cycle(config: Path, host: str, force: bool, yes: bool, timeout: float, dry_r
 @click.pass_obj
 def fence(
     config: Path,
+    *,
     host: str,
     confirm_off: bool,
     force: bool,
@@ -444,16 +452,19 @@ def fence(
       # Fence w2, which has no BMC, after you have unplugged it
       kfctl node fence w2 --confirm-off
     """
-    _cut_power(config, FenceArguments(host, confirm_off, force), yes, timeout, dry_run, output)
+    _cut_power(
+        config, FenceArguments(host, confirm_off=confirm_off, force=force), timeout, output, yes=yes, dry_run=dry_run
+    )
 
 
 def _cut_power(
     config: Path,
     arguments: PowerArguments | FenceArguments,
-    yes: bool,
     timeout: float,
-    dry_run: bool,
     output: Output,
+    *,
+    yes: bool,
+    dry_run: bool,
 ) -> None:
     from kfctl.actions.operation import perform
 
@@ -461,25 +472,36 @@ def _cut_power(
     run(perform(config, kind, arguments, timeout, output, dry_run=dry_run, ask=None if yes else confirm))
 
 
-def _pause(config: Path, host: str, seconds: float, dry_run: bool, output: Output) -> None:
+def _set_pause(config: Path, host: str, seconds: float, output: Output, *, dry_run: bool) -> None:
+    """Pause reconciliation on a host for `seconds`. 0 ends a pause."""
+    from kfctl.api.client import call
+    from kfctl.output.formatting import duration, print_result
+
+    if dry_run:
+        _require_host(config, host)
+        text = f"would pause {host} for {duration(seconds)}" if seconds else f"would unpause {host}"
+        print_result(output, text, "dry-run", host=host)
+        return
+    call(config, lambda client: client.pause_host(host, seconds))
+    if seconds:
+        print_result(output, f"{host} is paused for {duration(seconds)}", "paused", host=host)
+    else:
+        print_result(output, f"{host} is no longer paused", "unpaused", host=host)
+
+
+def _require_host(config: Path, host: str) -> None:
+    """Raise Refused unless the coordinator knows the host."""
     from kubefort.errors import Refused
     from kubefort.model.reports.fleet import HostQuery
 
     from kfctl.api.client import call
-    from kfctl.output.formatting import duration, print_result
 
-    if not dry_run:
-        call(config, lambda client: client.pause_host(host, seconds))
-        text = f"{host} is paused for {duration(seconds)}" if seconds else f"{host} is no longer paused"
-        print_result(output, text, "paused" if seconds else "unpaused", host=host)
-    elif call(config, lambda client: client.overview(HostQuery(names=(host,)))).hosts:
-        text = f"would pause {host} for {duration(seconds)}" if seconds else f"would unpause {host}"
-        print_result(output, text, "dry-run", host=host)
-    else:
+    overview = call(config, lambda client: client.overview(HostQuery(names=(host,))))
+    if not overview.hosts:
         raise Refused(f"host {host} not found", "run `kfctl nodes` to list the hosts")
 
 
-def _perform(config: Path, kind: str, arguments: Document, timeout: float, dry_run: bool, output: Output) -> None:
+def _perform(config: Path, kind: str, arguments: Document, timeout: float, output: Output, *, dry_run: bool) -> None:
     from kfctl.actions.operation import perform
 
     run(perform(config, kind, arguments, timeout, output, dry_run=dry_run))

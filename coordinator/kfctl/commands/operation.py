@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -16,6 +17,9 @@ from kfctl.cli.options import (
     timeout_option,
 )
 from kfctl.cli.rollout_options import ignore_workloads_option
+
+if TYPE_CHECKING:
+    from kubefort.model.operations.operation import OperationState
 
 
 @click.group()
@@ -45,19 +49,10 @@ def list_operations(config: Path, output: Output) -> None:
       # Find the ID of a failed operation
       kfctl operation list
     """
-    from kubefort.model.operations.operation import OperationState
     from kubefort.model.reports.fleet import NO_HOSTS
 
     from kfctl.api.client import call
-    from kfctl.output.formatting import clock, columns, duration, echo_json
-
-    def row(o: OperationState) -> tuple[str, ...]:
-        if o.status == "queued":
-            return o.id, o.title, o.status, o.requested_by, "", "", f"waiting for {o.after} to succeed"
-        elapsed = duration((o.ended or overview.time) - o.created)
-        waiting = next((p.waiting_for for p in o.phases if p.status == "running" and p.waiting_for), "")
-        note = o.error.partition("\n")[0] or (f"waiting for {waiting}" if waiting and o.status == "running" else "")
-        return o.id, o.title, o.status, o.requested_by, clock(o.created), elapsed, note
+    from kfctl.output.formatting import columns, echo_json
 
     overview = call(config, lambda client: client.overview(NO_HOSTS))
     operations = sorted(overview.operations, key=lambda operation: operation.created)
@@ -65,7 +60,40 @@ def list_operations(config: Path, output: Output) -> None:
         echo_json(operations)
     else:
         heading = ("OPERATION", "DESCRIPTION", "STATUS", "REQUESTED BY", "STARTED", "DURATION", "MESSAGE")
-        click.echo(columns([heading, *(row(operation) for operation in operations)]))
+        rows = [_row(operation, overview.time) for operation in operations]
+        click.echo(columns([heading, *rows]))
+
+
+def _row(operation: OperationState, now: float) -> tuple[str, ...]:
+    from kfctl.output.formatting import clock, duration
+
+    started = ""
+    elapsed = ""
+    if operation.status != "queued":
+        started = clock(operation.created)
+        elapsed = duration((operation.ended or now) - operation.created)
+    return (
+        operation.id,
+        operation.title,
+        operation.status,
+        operation.requested_by,
+        started,
+        elapsed,
+        _message(operation),
+    )
+
+
+def _message(operation: OperationState) -> str:
+    """Return the MESSAGE cell: why an operation failed, or what it is waiting for."""
+    if operation.status == "queued":
+        return f"waiting for {operation.after} to succeed"
+    if first_error_line := operation.error.partition("\n")[0]:
+        return first_error_line
+    if operation.status == "running":
+        for phase in operation.phases:
+            if phase.status == "running" and phase.waiting_for:
+                return f"waiting for {phase.waiting_for}"
+    return ""
 
 
 @command.command()
@@ -93,7 +121,7 @@ def watch(config: Path, id: str | None, timeout: float, output: Output) -> None:
 @mutating()
 @output_option
 @click.pass_obj
-def abort(config: Path, id: str | None, dry_run: bool, output: Output) -> None:
+def abort(config: Path, *, id: str | None, dry_run: bool, output: Output) -> None:
     """Abort an operation at the next safe point.
 
     Completed phases are not undone. To continue the operation later, run `kfctl operation resume`. After you
@@ -109,7 +137,7 @@ def abort(config: Path, id: str | None, dry_run: bool, output: Output) -> None:
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    id = id or _only(config, "abort")
+    id = id or _only_candidate_id(config, "abort")
     if dry_run:
         _print_dry_run(config, "abort", id, output)
         return
@@ -122,7 +150,7 @@ def abort(config: Path, id: str | None, dry_run: bool, output: Output) -> None:
 @mutating()
 @output_option
 @click.pass_obj
-def pause(config: Path, id: str | None, dry_run: bool, output: Output) -> None:
+def pause(config: Path, *, id: str | None, dry_run: bool, output: Output) -> None:
     """Pause an operation after its current phase.
 
     To continue the operation, run `kfctl operation resume`.
@@ -137,14 +165,15 @@ def pause(config: Path, id: str | None, dry_run: bool, output: Output) -> None:
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    id = id or _only(config, "pause")
+    id = id or _only_candidate_id(config, "pause")
     if dry_run:
         _print_dry_run(config, "pause", id, output)
         return
     operation = call(config, lambda client: client.pause(id))
-    phase = next((phase.title for phase in operation.phases if phase.status == "running"), "")
-    text = f"{operation.title}: " + (f"will pause after: {phase}" if phase else operation.status)
-    print_result(output, text, operation.status, id=id, stopsAfter=phase)
+    running_titles = [phase.title for phase in operation.phases if phase.status == "running"]
+    stops_after = running_titles[0] if running_titles else ""
+    outcome = f"will pause after: {stops_after}" if stops_after else operation.status
+    print_result(output, f"{operation.title}: {outcome}", operation.status, id=id, stopsAfter=stops_after)
 
 
 @command.command()
@@ -155,6 +184,7 @@ def pause(config: Path, id: str | None, dry_run: bool, output: Output) -> None:
 @click.pass_obj
 def resume(
     config: Path,
+    *,
     id: str | None,
     ignored: tuple[str, ...],
     ignore_workloads: tuple[str, ...],
@@ -178,14 +208,15 @@ def resume(
     """
     from kfctl.actions.operation import resume_operation
 
-    id = id or _only(config, "resume")
+    id = id or _only_candidate_id(config, "resume")
     if dry_run:
         _print_dry_run(config, "resume", id, output)
         return
     run(resume_operation(config, id, timeout, output, ignored=ignored, workloads=ignore_workloads))
 
 
-def _only(config: Path, verb: str) -> str:
+def _only_candidate_id(config: Path, verb: str) -> str:
+    """Return the ID of the one operation to which `verb` applies, for a command without an ID."""
     from kubefort.model.reports.fleet import NO_HOSTS
 
     from kfctl.actions.operation import only_candidate
@@ -203,11 +234,11 @@ def _print_dry_run(config: Path, verb: str, id: str, output: Output) -> None:
     from kfctl.output.formatting import print_result
 
     overview = call(config, lambda client: client.overview(NO_HOSTS))
-    operation = next((each for each in overview.operations if each.id == id), None)
+    operation = next((listed for listed in overview.operations if listed.id == id), None)
     if operation is None:
         raise Refused(f"operation {id} not found", "run `kfctl operation list` to list the operations")
-    if operation.later_phases:
+    if operation.later_phases:  # the overview has only some phases of a long operation
         operation = call(config, lambda client: client.operation(id))
-    left = [phase.title for phase in operation.phases if phase.status != "done"]
-    text = "\n  ".join([f"would {verb} {operation.title} ({operation.status}); remaining phases:", *left])
-    print_result(output, text, "dry-run", id=id, left=left)
+    remaining = [phase.title for phase in operation.phases if phase.status != "done"]
+    text = "\n  ".join([f"would {verb} {operation.title} ({operation.status}); remaining phases:", *remaining])
+    print_result(output, text, "dry-run", id=id, left=remaining)

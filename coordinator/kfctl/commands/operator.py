@@ -39,24 +39,33 @@ def list_operators(config: Path, output: Output) -> None:
     from kfctl.api.client import call
     from kfctl.output.formatting import columns, echo_json
 
-    found = call(config, lambda client: client.operators())
+    operators = call(config, lambda client: client.operators())
     if output == "json":
         echo_json(
             [
-                {"name": o.name, "role": o.role, "keys": o.keys, "createdBy": o.created_by, "caller": o.caller}
-                for o in found
+                {
+                    "name": operator.name,
+                    "role": operator.role,
+                    "keys": operator.keys,
+                    "createdBy": operator.created_by,
+                    "caller": operator.caller,
+                }
+                for operator in operators
             ]
         )
-    else:
-        rows = [(o.name + ("*" if o.caller else ""), o.role, str(o.keys), o.created_by or "-") for o in found]
-        click.echo(columns([("OPERATOR", "ROLE", "KEYS", "CREATED BY"), *rows]))
+        return
+    rows = [("OPERATOR", "ROLE", "KEYS", "CREATED BY")]
+    for operator in operators:
+        name = f"{operator.name}*" if operator.caller else operator.name
+        rows.append((name, operator.role, str(operator.keys), operator.created_by or "-"))
+    click.echo(columns(rows))
 
 
 @command.command()
 @mutating()
 @output_option
 @click.pass_obj
-def request(config: Path, dry_run: bool, output: Output) -> None:
+def request(config: Path, *, dry_run: bool, output: Output) -> None:
     """Create a private key and print a CSR for an admin to sign.
 
     Run this command on your own machine. The key is saved next to the kfctl.json that `kfctl operator accept` will
@@ -85,7 +94,7 @@ def request(config: Path, dry_run: bool, output: Output) -> None:
 @mutating()
 @output_option
 @click.pass_obj
-def create(config: Path, name: str, role: str, csr: Path, dry_run: bool, output: Output) -> None:
+def create(config: Path, *, name: str, role: str, csr: Path, dry_run: bool, output: Output) -> None:
     """Create an operator and print the certificate as JSON.
 
     Send the output, which is not secret, to the new operator, who passes it to `kfctl operator accept`.
@@ -111,7 +120,7 @@ def create(config: Path, name: str, role: str, csr: Path, dry_run: bool, output:
 @mutating()
 @output_option
 @click.pass_obj
-def accept(config: Path, file: Path, dry_run: bool, output: Output) -> None:
+def accept(config: Path, *, file: Path, dry_run: bool, output: Output) -> None:
     """Write kfctl.json from the certificate that an admin issued.
 
     FILE is the output of `kfctl operator create`. Run this command where you ran `kfctl operator request`.
@@ -125,8 +134,10 @@ def accept(config: Path, file: Path, dry_run: bool, output: Output) -> None:
     from kfctl.output.formatting import print_result
 
     name = operators.accept(config, file, dry_run=dry_run)
-    text = f"{'would write' if dry_run else 'wrote'} {config} for {name}"
-    print_result(output, text, "dry-run" if dry_run else "accepted", operator=name)
+    if dry_run:
+        print_result(output, f"would write {config} for {name}", "dry-run", operator=name)
+    else:
+        print_result(output, f"wrote {config} for {name}", "accepted", operator=name)
 
 
 @command.command("set-role")
@@ -136,7 +147,7 @@ def accept(config: Path, file: Path, dry_run: bool, output: Output) -> None:
 @mutating()
 @output_option
 @click.pass_obj
-def set_role(config: Path, name: str, role: str, force: bool, dry_run: bool, output: Output) -> None:
+def set_role(config: Path, *, name: str, role: str, force: bool, dry_run: bool, output: Output) -> None:
     """Change the role of an operator.
 
     ROLE is viewer, operator or admin. The change takes effect immediately. Lowering a role deletes the join tokens that
@@ -151,7 +162,8 @@ def set_role(config: Path, name: str, role: str, force: bool, dry_run: bool, out
     from kfctl.output.formatting import print_result
 
     tokens = call(config, lambda client: client.set_operator_role(name, role, force=force, dry_run=dry_run))
-    text = f"{'would give' if dry_run else 'gave'} {name} the role {role}{_deleted(tokens, dry_run)}"
+    verb = "would give" if dry_run else "gave"
+    text = f"{verb} {name} the role {role}{_deleted_tokens_clause(tokens, dry_run=dry_run)}"
     print_result(output, text, "dry-run" if dry_run else "changed", operator=name, role=role, deletedTokens=tokens)
 
 
@@ -161,7 +173,7 @@ def set_role(config: Path, name: str, role: str, force: bool, dry_run: bool, out
 @mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_obj
-def revoke(config: Path, name: str, force: bool, yes: bool, dry_run: bool, output: Output) -> None:
+def revoke(config: Path, *, name: str, force: bool, yes: bool, dry_run: bool, output: Output) -> None:
     """Revoke the client certificates and join tokens of an operator.
 
     Every copy of that operator's kfctl.json stops working. Kubeconfig files are not affected. To regain access, run
@@ -181,9 +193,13 @@ def revoke(config: Path, name: str, force: bool, yes: bool, dry_run: bool, outpu
     if created := ", ".join(response.created_operators):
         click.echo(f"warning: the operators that {name} created keep their access: {created}", err=True)
     tokens = list(response.deleted_tokens)
-    text = f"{'would revoke' if dry_run else 'revoked operator'} {name}{_deleted(tokens, dry_run)}"
+    verb = "would revoke" if dry_run else "revoked operator"
+    text = f"{verb} {name}{_deleted_tokens_clause(tokens, dry_run=dry_run)}"
     print_result(output, text, "dry-run" if dry_run else "revoked", operator=name, deletedTokens=tokens)
 
 
-def _deleted(tokens: list[str], dry_run: bool) -> str:
-    return f" and {'delete' if dry_run else 'deleted'} the tokens {', '.join(tokens)}" if tokens else ""
+def _deleted_tokens_clause(tokens: list[str], *, dry_run: bool) -> str:
+    if not tokens:
+        return ""
+    verb = "delete" if dry_run else "deleted"
+    return f" and {verb} the tokens {', '.join(tokens)}"

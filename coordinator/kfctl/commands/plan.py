@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from kfctl.cli.options import Output, output_option
 from kfctl.cli.source_options import Sources, source_options
+
+if TYPE_CHECKING:
+    from kubefort.model.reports.overview import HostOverview
 
 MAX_UNKNOWN = 20
 
@@ -51,37 +55,47 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
         if show(context.obj, file, sources, output):
             context.exit(CHANGES)
         return
-    overview = call(
-        context.obj,
-        lambda client: client.overview(HostQuery(states=tuple(state for state in STATES if state != "Ready"))),
-    )
+    # A host with drift is never Ready, so the others need not be fetched.
+    query = HostQuery(states=tuple(state for state in STATES if state != "Ready"))
+    overview = call(context.obj, lambda client: client.overview(query))
     changes: dict[str, list[str]] = {}
-    unknown: list[str] = []
     for host in overview.hosts:
-        if host.status is None or not host.connected:
-            unknown.append(host.name)
-        if host.status is None:
-            continue
-        lines = [each.message for each in host.status.pending]
-        if host.status.observed_generation != host.generation:
-            lines.insert(0, f"not converged (generation {host.status.observed_generation}, want {host.generation})")
-        elif not host.status.converged and not lines:
-            lines.append("not converged yet")
-        if lines:
-            changes[host.name] = lines
-    changes |= {f"add-on {addon.name}": [addon.pending] for addon in overview.addons if addon.pending}
+        if pending := _pending_changes(host):
+            changes[host.name] = pending
+    for addon in overview.addons:
+        if addon.pending:
+            changes[f"add-on {addon.name}"] = [addon.pending]
+    unknown_hosts = [host.name for host in overview.hosts if host.status is None or not host.connected]
+
     if output == "json":
-        echo_json({"changes": changes, "unknown": unknown})
+        echo_json({"changes": changes, "unknown": unknown_hosts})
     else:
-        for name, lines in changes.items():
-            click.echo("\n  ".join([f"{name}:", *lines]))
-        for name in unknown[:MAX_UNKNOWN]:
-            click.echo(f"{name}: state unknown (agent not connected)")
-        if more := len(unknown[MAX_UNKNOWN:]):
-            click.echo(f"... and {more} more hosts. To list them, add -o json.")
-        if not changes and not unknown:
-            click.echo("No changes.")
+        _print_drift(changes, unknown_hosts)
     if changes:
         context.exit(CHANGES)
-    if unknown:
+    if unknown_hosts:
         context.exit(FAILED)
+
+
+def _pending_changes(host: HostOverview) -> list[str]:
+    """Return how a host differed from its desired state in its last report, one line for each difference."""
+    status = host.status
+    if status is None:
+        return []
+    lines = [change.message for change in status.pending]
+    if status.observed_generation != host.generation:
+        return [f"not converged (generation {status.observed_generation}, want {host.generation})", *lines]
+    if not status.converged and not lines:
+        return ["not converged yet"]
+    return lines
+
+
+def _print_drift(changes: dict[str, list[str]], unknown_hosts: list[str]) -> None:
+    for name, lines in changes.items():
+        click.echo("\n  ".join([f"{name}:", *lines]))
+    for name in unknown_hosts[:MAX_UNKNOWN]:
+        click.echo(f"{name}: state unknown (agent not connected)")
+    if len(unknown_hosts) > MAX_UNKNOWN:
+        click.echo(f"... and {len(unknown_hosts) - MAX_UNKNOWN} more hosts. To list them, add -o json.")
+    if not changes and not unknown_hosts:
+        click.echo("No changes.")

@@ -15,7 +15,7 @@ from kfctl.cli.options import (
 
 @click.command()
 @operation_options("20m", yes=SKIP_PROMPT)
-def command(yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
+def command(*, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Clean up this host without contacting its cluster.
 
     Run this command as root on a host that was removed while it was offline, or whose cluster no longer exists. It

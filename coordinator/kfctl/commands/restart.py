@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 @click.pass_obj
 def command(
     config: Path,
+    *,
     component: str,
     hosts: tuple[str, ...],
     rollout: RolloutOptions,
@@ -85,6 +86,7 @@ def command(
 @click.pass_obj
 def reboot(
     config: Path,
+    *,
     hosts: tuple[str, ...],
     all_hosts: bool,
     if_required: bool,
@@ -119,9 +121,11 @@ def reboot(
 
     from kfctl.actions.hosts.reboot import reboot as perform
 
-    if all_hosts == bool(hosts):
+    if (hosts and all_hosts) or (not hosts and not all_hosts):
         raise click.UsageError("pass either host names or --all")
     arguments = rollout.applied_to(
-        RebootArguments(all_hosts, if_required, update, timeout_s=reboot_timeout, drain=drain, hosts=hosts)
+        RebootArguments(
+            all=all_hosts, if_required=if_required, update=update, timeout_s=reboot_timeout, drain=drain, hosts=hosts
+        )
     )
     run(perform(config, arguments, timeout, output, dry_run=dry_run, yes=yes))

@@ -99,6 +99,7 @@ from kfctl.cli.source_options import Sources, source_options
 @click.pass_obj
 def command(
     config: Path,
+    *,
     source: str,
     lost: tuple[tuple[str, ...], ...],
     snapshot: str,
@@ -168,9 +169,11 @@ def command(
         raise click.UsageError("--discard-current-data needs --snapshot or --from-host")
     if sync and (snapshot or from_host):
         raise click.UsageError("--sync cannot be used with --snapshot or --from-host")
+    if source and not source.startswith("s3://"):
+        source = str(Path(source).resolve())
     options = RestoreOptions(
         operator_config=config,
-        source=source if not source or source.startswith("s3://") else str(Path(source).resolve()),
+        source=source,
         bundles=tuple(directory.absolute() for directory in bundle),
         identity=identity,
         address=address,
@@ -181,16 +184,17 @@ def command(
         ignored=ignored,
         ca_cert_hashes=(ca_cert_hash.lower(),) if ca_cert_hash else (),
     )
-    names = tuple(name for each in lost for name in each)
-    moves = bool(vip or endpoint or service_addresses)
-    request = RestoreChoices(
+    # --lost can be repeated, and each value is a list of names.
+    lost_hosts = tuple(name for names in lost for name in names)
+    has_new_addresses = bool(vip or endpoint or service_addresses)
+    choices = RestoreChoices(
         backup=options.source or None,
-        lost=names,
+        lost=lost_hosts,
         snapshot=snapshot or None,
         from_host=from_host or None,
         discard=discard,
         sync=sync or None,
-        new_addresses=moves,
+        new_addresses=has_new_addresses,
         yes=yes,
     )
-    RestoreCommand(request, options, sources, timeout, output, yes, dry_run).run()
+    RestoreCommand(choices, options, sources, timeout, output, yes, dry_run).run()

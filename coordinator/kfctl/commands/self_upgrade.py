@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 @click.pass_obj
 def command(
     config: Path,
+    *,
     version: str,
     directories: tuple[Path, ...],
     hosts: tuple[str, ...],
@@ -76,14 +77,25 @@ def command(
 
     async def upgrade() -> None:
         async with connect(config) as client, contextlib.AsyncExitStack() as stack:
-            sources = []
+            leader_directories = []
             for directory in directories:
-                names = [file.name for each in ("SHA256SUMS*", "k*.deb", "k*.rpm") for file in directory.glob(each)]
-                source = staging.readable(client, directory, names, keep_on_error=not dry_run)
-                sources.append(str(await stack.enter_async_context(source)))
+                staged = staging.readable(client, directory, _release_files(directory), keep_on_error=not dry_run)
+                leader_directory = await stack.enter_async_context(staged)
+                leader_directories.append(str(leader_directory))
             arguments = SelfUpgradeArguments(
-                version.removeprefix("v"), tuple(sources), int(rollback_timeout), hosts=hosts
+                version=version.removeprefix("v"),
+                directories=tuple(leader_directories),
+                rollback_timeout_s=int(rollback_timeout),
+                hosts=hosts,
             )
             await perform(config, "self-upgrade", rollout.applied_to(arguments), timeout, output, dry_run=dry_run)
 
     run(upgrade())
+
+
+def _release_files(directory: Path) -> list[str]:
+    """Return the names of a release's checksums, their signature and the packages."""
+    names: list[str] = []
+    for pattern in ("SHA256SUMS*", "k*.deb", "k*.rpm"):
+        names += [file.name for file in directory.glob(pattern)]
+    return names

@@ -28,7 +28,7 @@ from kfctl.cli.options import (
 @mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_obj
-def command(config: Path, deadline: float, yes: bool, dry_run: bool, output: Output) -> None:
+def command(config: Path, *, deadline: float, yes: bool, dry_run: bool, output: Output) -> None:
     """Stop the whole cluster and power off every host.
 
     The command saves an etcd snapshot, stops the pods in tiers of rising priority, stops the control plane, and
@@ -51,7 +51,7 @@ def command(config: Path, deadline: float, yes: bool, dry_run: bool, output: Out
 
     from kfctl.actions.hosts import shutdown
 
-    countdown(deadline, deadline)
+    countdown(total_s=deadline, left_s=deadline)  # raises InvalidInput for a deadline out of range, before the prompt
     if dry_run:
         run(shutdown.preview(config, deadline, output))
         return

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
 from kfctl.cli.options import Output, output_option, run
+
+if TYPE_CHECKING:
+    from kubefort.errors import Unavailable
 
 
 @click.command()
@@ -47,21 +50,32 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
     try:
         overview = call(context.obj, lambda client: client.checked_overview(query))
     except KubefortError as error:
-        if missing := "; ".join(each.message for each in local_missing_data()):
-            raise Unavailable(f"{error.message}; on this host, {missing}", "run `kfctl doctor`") from error
-        if not isinstance(error, Unavailable):
-            raise
-        from kfctl.actions.recovery import cluster_view, leaderless
-        from kfctl.local import probes
-
-        causes = leaderless.diagnose(run(cluster_view.gather(run(probes.own_state()))), error)
-        message = "; ".join(dict.fromkeys((error.message, *(cause.message for cause in causes))))
-        raise Unavailable(message, causes[0].command) from error
+        if missing_disks := local_missing_data():
+            details = "; ".join(finding.message for finding in missing_disks)
+            raise Unavailable(f"{error.message}; on this host, {details}", "run `kfctl doctor`") from error
+        if isinstance(error, Unavailable):
+            raise _explain_unavailable(error) from error
+        raise
     require_found(overview)
-    found = with_local_missing_data(diagnose(overview))
+    findings = with_local_missing_data(diagnose(overview))
     if output == "json":
-        echo_json({"healthy": healthy(found), "findings": found, "overview": overview})
+        echo_json({"healthy": healthy(findings), "findings": findings, "overview": overview})
     else:
-        click.echo(page(overview, found))
-    if not healthy(found):
+        click.echo(page(overview, findings))
+    if not healthy(findings):
         context.exit(FAILED)
+
+
+def _explain_unavailable(error: Unavailable) -> Unavailable:
+    """Ask the control-plane hosts why no coordinator answers, and return `error` with the causes and the first fix."""
+    from kubefort.errors import Unavailable
+
+    from kfctl.actions.recovery import cluster_view, leaderless
+    from kfctl.local import probes
+
+    local = run(probes.local_state())
+    view = run(cluster_view.gather(local))
+    causes = leaderless.diagnose(view, error)
+    messages = [error.message] + [cause.message for cause in causes]
+    distinct_messages = dict.fromkeys(messages)
+    return Unavailable("; ".join(distinct_messages), causes[0].command)

@@ -44,6 +44,7 @@ from kfctl.cli.options import DURATION, Output, output_option, run
 @click.pass_obj
 def command(
     config: Path,
+    *,
     hosts: tuple[str, ...],
     selector: str,
     local: bool,
@@ -91,7 +92,9 @@ def command(
     for problem in problems:
         note(f"Warning: {problem}")
     names = [host.name for host in bundle.hosts]
-    count = path.stat().st_size
-    complete = sum(not host.error for host in bundle.hosts)
-    text = f"wrote {path} ({size(count)}, {complete} of {len(names)} hosts); review it before you share it"
-    print_result(output, text, "written", file=str(path), size=count, hosts=names, problems=problems)
+    archive_bytes = path.stat().st_size
+    complete_hosts = sum(not host.error for host in bundle.hosts)
+    text = (
+        f"wrote {path} ({size(archive_bytes)}, {complete_hosts} of {len(names)} hosts); review it before you share it"
+    )
+    print_result(output, text, "written", file=str(path), size=archive_bytes, hosts=names, problems=problems)

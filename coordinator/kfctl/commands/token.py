@@ -77,6 +77,7 @@ def command() -> None:
 @click.pass_obj
 def create(
     config: Path,
+    *,
     role: str,
     ttl: float,
     uses: int,
@@ -136,12 +137,20 @@ def list_tokens(config: Path, output: Output) -> None:
     if output == "json":
         echo_json(
             [
-                {"id": t.id, "role": t.role, "host": t.host, "usesLeft": t.uses_left, "expires": t.expires}
-                for t in tokens
+                {
+                    "id": token.id,
+                    "role": token.role,
+                    "host": token.host,
+                    "usesLeft": token.uses_left,
+                    "expires": token.expires,
+                }
+                for token in tokens
             ]
         )
     else:
-        rows = [(t.id, t.role, t.host or "-", str(t.uses_left), clock(t.expires)) for t in tokens]
+        rows = [
+            (token.id, token.role, token.host or "-", str(token.uses_left), clock(token.expires)) for token in tokens
+        ]
         click.echo(columns([("TOKEN", "ROLE", "HOST", "USES LEFT", "EXPIRES"), *rows]))
 
 
@@ -150,7 +159,7 @@ def list_tokens(config: Path, output: Output) -> None:
 @mutating()
 @output_option
 @click.pass_obj
-def delete(config: Path, id: str, dry_run: bool, output: Output) -> None:
+def delete(config: Path, *, id: str, dry_run: bool, output: Output) -> None:
     """Delete a join token.
 
     ID is the six characters before the dot. You can also give the full token. Hosts that have already joined are not
@@ -167,10 +176,11 @@ def delete(config: Path, id: str, dry_run: bool, output: Output) -> None:
     from kfctl.output.formatting import print_result
 
     token_id = id.split(".", 1)[0]
-    if not dry_run:
-        call(config, lambda client: client.delete_token(token_id))
-        print_result(output, f"deleted token {token_id}", "deleted", token=token_id)
-    elif token_id in {token.id for token in call(config, lambda client: client.tokens())}:
+    if dry_run:
+        tokens = call(config, lambda client: client.tokens())
+        if not any(token.id == token_id for token in tokens):
+            raise Refused(f"token {token_id} not found", "run `kfctl token list` to list the tokens")
         print_result(output, f"would delete token {token_id}", "dry-run", token=token_id)
-    else:
-        raise Refused(f"token {token_id} not found", "run `kfctl token list` to list the tokens")
+        return
+    call(config, lambda client: client.delete_token(token_id))
+    print_result(output, f"deleted token {token_id}", "deleted", token=token_id)

@@ -46,7 +46,9 @@ def upgrade_options(function: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(*args: Any, rollout: RolloutOptions, drain: DrainSettings, bandwidth: int, **values: Any) -> Any:
         from kubefort.model.operations.operation import UpgradeArguments
 
-        options = UpgradeArguments("", drain, bandwidth=bandwidth * 1_000_000, ignored_checks=values.pop("ignored", ()))
+        bytes_per_second = bandwidth * 1_000_000
+        ignored_checks = values.pop("ignored", ())
+        options = UpgradeArguments(version="", drain=drain, bandwidth=bytes_per_second, ignored_checks=ignored_checks)
         return function(*args, options=rollout.applied_to(options), **values)
 
     return wrapper
@@ -91,6 +93,7 @@ def command() -> None:
 @click.pass_context
 def plan(
     context: click.Context,
+    *,
     version: str | None,
     multi_minor: bool,
     options: UpgradeArguments,
@@ -117,11 +120,11 @@ def plan(
     from kfctl.cli.exit_codes import CHANGES
 
     config = context.obj
-    if run(
-        show_plan(config, version, options, sources, output, multi_minor=multi_minor)
-        if version
-        else show_choices(config, sources, output)
-    ):
+    if version:
+        has_upgrade = run(show_plan(config, version, options, sources, output, multi_minor=multi_minor))
+    else:
+        has_upgrade = run(show_choices(config, sources, output))
+    if has_upgrade:
         context.exit(CHANGES)
 
 
@@ -141,6 +144,7 @@ def plan(
 @click.pass_obj
 def apply(
     config: Path,
+    *,
     version: str,
     component: UpgradableComponent | None,
     multi_minor: bool,
@@ -217,7 +221,9 @@ def apply(
 @upgrade_options
 @operation_options("4h", yes=SKIP_PROMPT)
 @click.pass_obj
-def rollback(config: Path, options: UpgradeArguments, timeout: float, dry_run: bool, yes: bool, output: Output) -> None:
+def rollback(
+    config: Path, *, options: UpgradeArguments, timeout: float, dry_run: bool, yes: bool, output: Output
+) -> None:
     """Roll back the most recent Kubernetes upgrade.
 
     You can roll back an upgrade that is running, has stopped or has finished. A running upgrade is aborted first. Hosts
@@ -246,7 +252,7 @@ def rollback(config: Path, options: UpgradeArguments, timeout: float, dry_run: b
 @timeout_option("4h")
 @output_option
 @click.pass_obj
-def status(config: Path, watch: bool, timeout: float, output: Output) -> None:
+def status(config: Path, *, watch: bool, timeout: float, output: Output) -> None:
     """Show the progress of the most recent upgrade.
 
     The output shows the completed phases, what the upgrade is waiting for, the next phases, and the version of each
@@ -264,6 +270,7 @@ def status(config: Path, watch: bool, timeout: float, output: Output) -> None:
     from kfctl.api.client import call
 
     if watch:
-        run(watch_operation(config, newest(call(config, lambda client: client.overview(NO_HOSTS))).id, timeout, output))
+        overview = call(config, lambda client: client.overview(NO_HOSTS))
+        run(watch_operation(config, newest(overview).id, timeout, output))
     else:
         run(show_status(config, output))

@@ -37,8 +37,14 @@ def command(directory: Path, keys: tuple[Path, ...], output: Output) -> None:
     from kfctl.bundle.verify import verify_directory
     from kfctl.output.formatting import print_result
 
-    found = verify_directory(directory, signing.public_keys(keys))
-    text = f"{directory}: verified {found.files} files of the {found}; {signing.describe(found.signer)}"
+    verified = verify_directory(directory, signing.public_keys(keys))
+    text = f"{directory}: verified {verified.files} files of the {verified}; {signing.describe(verified.signer)}"
     print_result(
-        output, text, "verified", kind=found.kind, version=found.version, files=found.files, signer=found.signer
+        output,
+        text,
+        "verified",
+        kind=verified.kind,
+        version=verified.version,
+        files=verified.files,
+        signer=verified.signer,
     )

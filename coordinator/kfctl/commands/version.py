@@ -15,7 +15,7 @@ from kfctl.cli.options import Output, output_option
 )
 @output_option
 @click.pass_obj
-def command(config: Path, only_client: bool, output: Output) -> None:
+def command(config: Path, *, only_client: bool, output: Output) -> None:
     """Print the kfctl, coordinator and Kubernetes versions.
 
     If the coordinator is unreachable, the command prints a warning and only the kfctl version.
@@ -29,7 +29,7 @@ def command(config: Path, only_client: bool, output: Output) -> None:
 
     from kfctl.output.formatting import columns, echo_json
 
-    rows = {"kfctl": __version__}
+    versions = {"kfctl": __version__}
     if not only_client:
         from kubefort.errors import KubefortError
         from kubefort.model.reports.fleet import NO_HOSTS
@@ -41,10 +41,10 @@ def command(config: Path, only_client: bool, output: Output) -> None:
         except KubefortError as error:
             click.echo(f"warning: cannot get the coordinator version: {error.message}", err=True)
         else:
-            rows["coordinator"] = overview.version
+            versions["coordinator"] = overview.version
             if overview.cluster is not None:
-                rows["kubernetes"] = overview.cluster.kubernetes_version
+                versions["kubernetes"] = overview.cluster.kubernetes_version
     if output == "json":
-        echo_json(rows)
+        echo_json(versions)
     else:
-        click.echo(columns(rows.items()))
+        click.echo(columns(versions.items()))

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 from kubefort import findings
 
 from kfctl.cli.options import Output, operation_options, output_option, run
+
+if TYPE_CHECKING:
+    from kubefort.model.reports.fleet import HostQuery
+    from kubefort.model.reports.overview import Overview
 
 MAX_HOSTS = 20
 
@@ -39,8 +44,7 @@ def status(context: click.Context, output: Output) -> None:
       kfctl vip status
     """
     from kubefort.diagnosis.cluster import healthy
-    from kubefort.diagnosis.vip import holder_fault, members
-    from kubefort.model.reports.fleet import CONTROL_PLANES, HostQuery
+    from kubefort.model.reports.fleet import CONTROL_PLANES
 
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
@@ -48,30 +52,55 @@ def status(context: click.Context, output: Output) -> None:
     from kfctl.output.vip import document, page
 
     overview = call(context.obj, lambda client: client.overview(CONTROL_PLANES))
-    names = {name for address in overview.service_addresses for name in (*address.candidates, *address.draining)}
-    uses_bgp = bool(overview.cluster and overview.cluster.bgp) or any(member.bgp for member in members(overview))
-    if names or uses_bgp:
-        by_name = names and not (uses_bgp and overview.summary.hosts <= MAX_HOSTS)
-        query = HostQuery(names=tuple(names)) if by_name else HostQuery(limit=MAX_HOSTS)
+    query = _query_for_more_hosts(overview)
+    if query is not None:
         overview = call(context.obj, lambda client: client.overview(query))
     if output == "json":
         echo_json(document(overview))
     else:
         click.echo(page(overview))
-    seen = members(overview)
-    fault = holder_fault(seen) if overview.cluster and overview.cluster.vip else None
-    only_slow = fault == findings.HEALTH_UNKNOWN.id and all(
-        each.connected for each in seen
-    )  # a disconnected host is an error
-    if (fault and not only_slow) or not healthy(overview.service_problems):
+    if _has_vip_error(overview) or not healthy(overview.service_problems):
         context.exit(FAILED)
+
+
+def _query_for_more_hosts(overview: Overview) -> HostQuery | None:
+    """Return a query for the hosts with Service addresses or BGP sessions, or None if the control plane is enough."""
+    from kubefort.diagnosis.vip import members
+    from kubefort.model.reports.fleet import HostQuery
+
+    address_hosts: set[str] = set()
+    for address in overview.service_addresses:
+        address_hosts.update(address.candidates, address.draining)
+    has_bgp_settings = bool(overview.cluster and overview.cluster.bgp)
+    uses_bgp = has_bgp_settings or any(member.bgp for member in members(overview))
+    # Any host may have BGP sessions. Of a large fleet, the hosts with Service addresses matter most.
+    is_small_fleet = overview.summary.hosts <= MAX_HOSTS
+    if uses_bgp and (is_small_fleet or not address_hosts):
+        return HostQuery(limit=MAX_HOSTS)
+    if address_hosts:
+        return HostQuery(names=tuple(address_hosts))
+    return None
+
+
+def _has_vip_error(overview: Overview) -> bool:
+    """Return whether the virtual IP lacks a proper holder, as far as that is a reason to exit with an error."""
+    from kubefort.diagnosis.vip import holder_fault, members
+
+    if not overview.cluster or not overview.cluster.vip:
+        return False
+    candidates = members(overview)
+    fault = holder_fault(candidates)
+    if fault == findings.HEALTH_UNKNOWN.id:
+        # A host that is only slow to answer is no error, but a disconnected one is.
+        return not all(candidate.connected for candidate in candidates)
+    return bool(fault)
 
 
 @command.command()
 @click.argument("host", required=False, default="")
 @operation_options("3m")
 @click.pass_obj
-def move(config: Path, host: str, timeout: float, dry_run: bool, output: Output) -> None:
+def move(config: Path, *, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Move the virtual IP to another host.
 
     Without HOST, the virtual IP moves to the next healthy control-plane host. The previous holder keeps serving open

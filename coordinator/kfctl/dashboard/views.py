@@ -86,7 +86,7 @@ def _count_hosts_by_state(picture: Picture) -> Counter[str]:
     checked = picture.source.current_check
     if picture.flagged and checked and checked.summary.matched > len(checked.hosts):
         return Counter(checked.summary.states)  # more hosts are flagged than were fetched
-    counts = Counter(picture.overview.summary.states)
+    counts: Counter[str] = Counter(picture.overview.summary.states)
     for host in picture.flagged.values():
         counts["Ready"] -= 1
         counts[host.state] += 1

@@ -312,7 +312,7 @@ async def start_agent(member: EnrolledHost) -> None:
     await this_host.start_service(AGENT, restart=not member.earlier)
 
 
-async def own_states(
+async def watch_own_operation(
     member: EnrolledHost, *, resume: bool = False, ignored: tuple[str, ...] = ()
 ) -> AsyncGenerator[OperationState, None]:
     """Yield the states of this host's operation until it finishes. With `resume`, first resume a failed join."""
@@ -331,14 +331,14 @@ async def own_states(
             raise as_user_error(error, member.fleet_address) from error
 
 
-async def own_state(member: EnrolledHost) -> OperationState | None:
+async def own_operation(member: EnrolledHost) -> OperationState | None:
     """Return this host's newest operation, or None if none is reported within REQUEST_TIMEOUT_S.
 
     Raises Refused if the coordinator does not know this host, or if its client certificate has expired.
     """
 
     async def first_state() -> OperationState | None:
-        states = own_states(member)
+        states = watch_own_operation(member)
         try:
             return await states.__anext__()
         except StopAsyncIteration:

@@ -43,12 +43,14 @@ PORTS = (API_PORT, 2379, paths.ENROLMENT_PORT)
 
 
 @dataclass(frozen=True)
-class Own:
-    """What this host's files say.
+class LocalState:
+    """What this host's files say about the cluster.
 
     Attributes:
+        host: The name of this host.
         state: Whether it has the state of the only coordinator, or a replica's copy.
-        stored: What that state says, or None if there is none or it is unreadable.
+        spec: The spec that its agent has stored, or None.
+        stored: What the coordinator state says, or None if there is none or it is unreadable.
         ca: The fleet CAs (PEM) that its agent trusts, or "" if it has not joined.
     """
 
@@ -78,7 +80,7 @@ class AddressResponse:
     rejects: bool = False
 
 
-async def own_state() -> Own:
+async def local_state() -> LocalState:
     """Read this host's files. Only root finds anything."""
     state = _kind_of_state()
     stored = None
@@ -90,7 +92,7 @@ async def own_state() -> Own:
         member = enrolled()
     spec = stored_spec()
     host = spec.node.name if spec else this_host.hostname()
-    return Own(host, state=state, spec=spec, stored=stored, ca=member.identity.ca if member else "")
+    return LocalState(host, state=state, spec=spec, stored=stored, ca=member.identity.ca if member else "")
 
 
 def _kind_of_state() -> Literal["none", "single", "replica"]:

@@ -72,7 +72,7 @@ async def examine(
 
 async def _examine_without_coordinator(error: KubefortError) -> list[Finding]:
     """Ask the control-plane hosts, and check this host, to explain why the coordinator has failed with `error`."""
-    view = await cluster_view.gather(await probes.own_state())
+    view = await cluster_view.gather(await probes.local_state())
     problems = leaderless.diagnose(view, error, await _why_not_leading())
     has_quorum = not any(finding.reason == findings.ETCD_QUORUM_LOST.id for finding in problems)
     problems += await _check_disks_or_components(has_quorum=has_quorum)

@@ -92,7 +92,7 @@ async def _verify(member: EnrolledHost, enrolment_address: str) -> None:
             await asyncio.to_thread(identity.fetch_ca, enrolment_address, identity.certificate_hash(ca))
         except identity.UnknownCA:
             continue
-        await enrolment.own_state(member)  # any server can show the CA certificate; this handshake proves the key
+        await enrolment.own_operation(member)  # any server can show the CA certificate; this handshake proves the key
         return
     raise Refused(
         f"the server at {enrolment_address} does not have the fleet CA of this host's cluster",

@@ -13,7 +13,7 @@ from kubefort.model.hosts.coordinators import ReplicaStatus
 from kubefort.model.reports.etcd_status import EtcdMember
 
 from kfctl.local import probes
-from kfctl.local.probes import AddressResponse, Own
+from kfctl.local.probes import AddressResponse, LocalState
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ class ClusterView:
 
 
 async def gather(
-    local: Own, extra_hosts: Mapping[str, str] | None = None, extra_cas: str = "", *, is_member: bool = True
+    local: LocalState, extra_hosts: Mapping[str, str] | None = None, extra_cas: str = "", *, is_member: bool = True
 ) -> ClusterView:
     """Ask the control-plane hosts that this host knows and `extra_hosts` (name → address), then any that they know.
 

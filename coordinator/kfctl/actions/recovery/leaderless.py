@@ -48,7 +48,7 @@ async def ask_and_take_over(config: Path, without: Sequence[str], output: Output
     with this_host.exclusive_lock("coordinator take-over", "wait for it to finish"):
         if is_replica():
             await has_leader(config)  # only to wait for an election that may be running
-        local = await probes.own_state()
+        local = await probes.local_state()
         if local.state == "single":
             print_result(output, f"{local.host} already has the only coordinator.", "unchanged", host=local.host)
             return
@@ -79,7 +79,7 @@ async def take_over(config: Path, new_address: str | None = None) -> None:
 
     Raises Refused if it has none or a host sees a leader by now, and Unavailable if the coordinator does not serve.
     """
-    local = await probes.own_state()
+    local = await probes.local_state()
     if local.stored is None or local.state != "replica":
         raise Refused(
             "this host has no local copy of the coordinator state in etcd", "run the command on a control-plane host"

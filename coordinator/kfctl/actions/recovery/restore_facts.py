@@ -138,7 +138,7 @@ async def from_hosts(
 
     `problem` says why no coordinator can be used. `secret` returns the key of the backup, and may prompt for it.
     """
-    local = await probes.own_state()
+    local = await probes.local_state()
     has_joined = bool(local.ca)
     has_no_state = local.state == "none"
     if has_no_state and not options.source:

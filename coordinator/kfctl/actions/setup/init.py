@@ -45,7 +45,7 @@ from kfctl.bundle.patches import Patches
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, disks, kubectl, this_host
-from kfctl.local.enrolment import EnrolledHost, JoinTarget, enrol, enrolled, own_state, same_cluster, start_agent
+from kfctl.local.enrolment import EnrolledHost, JoinTarget, enrol, enrolled, own_operation, same_cluster, start_agent
 from kfctl.output import losses
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
@@ -355,7 +355,7 @@ async def _enrol_this_host(
     member = enrolled()
     if member is not None:
         with contextlib.suppress(Refused):
-            await own_state(member)  # raises Refused if the enrolment is no longer valid
+            await own_operation(member)  # raises Refused if the enrolment is no longer valid
             return member
     report.note(f"enrolling {host}")
     created = await client.create_token(CONTROL_PLANE, _OWN_TOKEN_LIFETIME_S, uses=1, host=host)

@@ -22,9 +22,9 @@ from kfctl.local.enrolment import (
     can_verify,
     enrol,
     enrolled,
-    own_state,
-    own_states,
+    own_operation,
     start_agent,
+    watch_own_operation,
 )
 from kfctl.output.formatting import duration, print_result
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
@@ -194,7 +194,7 @@ async def ensure_enrolled(
     if member is not None and await can_verify(member, options.target):
         member = await enrolment.follow(member, options.target)
         try:
-            last_operation = await own_state(member)
+            last_operation = await own_operation(member)
         except Refused as error:
             report.note(f"the enrolment stored on this host is no longer valid: {error.message}")
             await enrolment.wait_for_cleanup(report.note)
@@ -225,7 +225,7 @@ async def follow_own_operation(
         nonlocal may_resume
         resume = may_resume
         may_resume = False
-        async for state in own_states(member, resume, ignored):
+        async for state in watch_own_operation(member, resume=resume, ignored=ignored):
             for warning in state.warnings:
                 if state.kind == "join" and warning not in printed_warnings:
                     report.note(f"warning: {warning}")

@@ -178,11 +178,11 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     async def read_cluster() -> KubeadmState:
         return kubeadms()
 
-    async def own_state() -> probes.Own:
-        return probes.Own("cp1", "single")
+    async def local_state() -> probes.LocalState:
+        return probes.LocalState("cp1", "single")
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(probes, "own_state", own_state)
+    monkeypatch.setattr(probes, "local_state", local_state)
     monkeypatch.setenv("KUBE_EDITOR", "cp changed.yaml")
     for name in ("RUN", "INCOMING", "DATABASE", "REPLICA"):
         monkeypatch.setattr(paths, name, tmp_path / name)

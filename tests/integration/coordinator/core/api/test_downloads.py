@@ -118,7 +118,7 @@ async def test_workers_with_one_token_join_side_by_side(running: Running, count:
             raise identity.as_error(error) from error
 
     # The hosts share one address, whose connections take turns. So they retry, as kfctl join does.
-    ids = await asyncio.gather(*(enrolment._while_busy(functools.partial(enrol, host)) for host in hosts))
+    ids = await asyncio.gather(*(enrolment._retry_while_busy(functools.partial(enrol, host)) for host in hosts))
     for host in hosts:
         host.start()
     await world.until(lambda: all(host.specs and host.specs[-1].stage == "prepared" for host in hosts))

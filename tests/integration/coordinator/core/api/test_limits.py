@@ -233,8 +233,8 @@ async def test_hundred_joins_from_one_address_all_succeed(serve: Serve) -> None:
             token = world.coordinator.tokens.create("worker", host=facts.hostname)
             csr = identity.new_csr(identity.new_key(), "x")
             request = wire.EnrolRequest(token=token, csr=csr, facts=document.encode(facts))
-            ca = await enrolment._while_busy(lambda: asyncio.to_thread(identity.fetch_ca, address, world.pin))
-            await enrolment._while_busy(lambda: enrolment._send(request, address, ca))
+            ca = await enrolment._retry_while_busy(lambda: asyncio.to_thread(identity.fetch_ca, address, world.pin))
+            await enrolment._retry_while_busy(lambda: enrolment._send(request, address, ca))
 
         await asyncio.gather(*map(join, range(100)))
         assert len(world.coordinator.records.hosts()) == 104
@@ -259,7 +259,7 @@ async def test_join_retries_a_dropped_connection_but_not_a_closed_port(answer: b
 
     async with await asyncio.start_server(drop, "127.0.0.1") as busy:
         port = busy.sockets[0].getsockname()[1]
-        assert await enrolment._while_busy(lambda: fetch(port)) == "ca"
+        assert await enrolment._retry_while_busy(lambda: fetch(port)) == "ca"
     with pytest.raises(Unavailable):
-        await enrolment._while_busy(lambda: fetch(port))
+        await enrolment._retry_while_busy(lambda: fetch(port))
     assert attempts == 3

@@ -10,7 +10,7 @@ from kfctl.actions.recovery import cluster_view, leaderless
 from kfctl.actions.recovery.cluster_view import ClusterView
 from kfctl.actions.recovery.restore_decision import RestoreRefusal, take_over
 from kfctl.local import probes, this_host
-from kfctl.local.probes import AddressResponse, Own
+from kfctl.local.probes import AddressResponse, LocalState
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model import bounds
 from kubefort.model.hosts.coordinators import ReplicaStatus
@@ -27,7 +27,7 @@ from tests.support.kfctl.views import DOWN, PLANES, UP, follower, view
 TAKE_OVER = ("kfctl", "coordinator", "take-over")
 NEWER = (1, 0, 0)
 REJECTS = AddressResponse(True, True, rejects=True)
-OWN = Own("cp1", "replica", stored=StoredState("cp1", ReplicaStatus(PLANES), ""))
+OWN = LocalState("cp1", "replica", stored=StoredState("cp1", ReplicaStatus(PLANES), ""))
 
 
 def findings(seen: ClusterView) -> dict[str, Finding]:
@@ -154,7 +154,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> dict[str, AddressResponse]:
     known: dict[str, AddressResponse] = {}
     monkeypatch.setattr(probes, "ask", lambda address, _: asyncio.sleep(0, known.get(address, DOWN)))
     monkeypatch.setattr(probes, "etcd_members", lambda: asyncio.sleep(0))
-    monkeypatch.setattr(probes, "own_state", lambda: asyncio.sleep(0, OWN))
+    monkeypatch.setattr(probes, "local_state", lambda: asyncio.sleep(0, OWN))
     return known
 
 
