@@ -144,9 +144,9 @@ def command(
         load_balancer=load_balancer,
         kubernetes_version=kubernetes_version,
         bundles=tuple(directory.absolute() for directory in bundle),
-        pod_subnets=tuple(pod_network_cidr.split(",")) if pod_network_cidr else (),
-        service_subnets=tuple(service_cidr.split(",")) if service_cidr else (),
-        service_addresses=tuple(map(str.strip, service_addresses.split(","))) if service_addresses else (),
+        pod_subnets=_split_at_commas(pod_network_cidr),
+        service_subnets=_split_at_commas(service_cidr),
+        service_addresses=tuple(item.strip() for item in _split_at_commas(service_addresses)),
         control_plane_workloads=control_plane_workloads,
         node_cidr_mask_size_ipv4=node_cidr_mask_size_ipv4,
         node_cidr_mask_size_ipv6=node_cidr_mask_size_ipv6,
@@ -159,3 +159,7 @@ def command(
         return
     options = with_bundle(options, sources, output)  # downloads Kubernetes, unless there is a bundle
     run(init(options, timeout, output))
+
+
+def _split_at_commas(value: str | None) -> tuple[str, ...]:
+    return tuple(value.split(",")) if value else ()

@@ -55,7 +55,7 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
         if show(context.obj, file, sources, output):
             context.exit(CHANGES)
         return
-    # A host with drift is never Ready, so the others need not be fetched.
+    # A Ready host has converged, so it has nothing to show.
     query = HostQuery(states=tuple(state for state in STATES if state != "Ready"))
     overview = call(context.obj, lambda client: client.overview(query))
     changes: dict[str, list[str]] = {}

@@ -171,6 +171,8 @@ def command(
         raise click.UsageError("--sync cannot be used with --snapshot or --from-host")
     if source and not source.startswith("s3://"):
         source = str(Path(source).resolve())
+    service_ranges = service_addresses.split(",") if service_addresses else []
+    trusted_hashes = (ca_cert_hash.lower(),) if ca_cert_hash else ()
     options = RestoreOptions(
         operator_config=config,
         source=source,
@@ -179,10 +181,10 @@ def command(
         address=address,
         vip=vip,
         endpoint=endpoint,
-        service_addresses=tuple(map(str.strip, service_addresses.split(","))) if service_addresses else (),
+        service_addresses=tuple(text.strip() for text in service_ranges),
         s3_endpoint=s3_endpoint,
         ignored=ignored,
-        ca_cert_hashes=(ca_cert_hash.lower(),) if ca_cert_hash else (),
+        ca_cert_hashes=trusted_hashes,
     )
     # --lost can be repeated, and each value is a list of names.
     lost_hosts = tuple(name for names in lost for name in names)
@@ -197,4 +199,4 @@ def command(
         new_addresses=has_new_addresses,
         yes=yes,
     )
-    RestoreCommand(choices, options, sources, timeout, output, yes, dry_run).run()
+    RestoreCommand(choices, options, sources, timeout, output, yes=yes, dry_run=dry_run).run()
