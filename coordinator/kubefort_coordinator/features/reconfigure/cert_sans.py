@@ -31,7 +31,7 @@ class AddCertSANs(Phase):
 
 @dataclass(frozen=True)
 class RemoveCertSANs(Phase):
-    """Have the API server certificates issued again without some SANs. A host that is away follows when it returns."""
+    """Reissue the API server certificates without some SANs. A disconnected host follows when it reconnects."""
 
     names: tuple[str, ...] = ()
     name: ClassVar[str] = "remove-cert-sans"
@@ -43,8 +43,11 @@ class RemoveCertSANs(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         cluster = coordinator.records.require_cluster().cluster
-        kept = tuple(name for name in cluster.cert_sans if name not in self.names)
-        coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=kept))
-        names = (host.name for host in coordinator.hosts.control_planes())
-        present = (name for name in names if not coordinator.sessions.disconnected_for(name))
-        return wait_for_all([host_health.not_converged(coordinator, name) for name in present], 1.0)
+        kept_sans = tuple(name for name in cluster.cert_sans if name not in self.names)
+        coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=kept_sans))
+
+        blockers = []
+        for host in coordinator.hosts.control_planes():
+            if not coordinator.sessions.disconnected_for(host.name):
+                blockers.append(host_health.not_converged(coordinator, host.name))
+        return wait_for_all(blockers, retry_after=1.0)

@@ -23,7 +23,8 @@ class AdmitWorkloads(Phase):
 
     @property
     def title(self) -> str:
-        return f"{'Remove' if self.fields['control_plane_workloads'] else 'Set'} the taint of the control-plane nodes"
+        verb = "Remove" if self.fields["control_plane_workloads"] else "Set"
+        return f"{verb} the taint of the control-plane nodes"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         for host in coordinator.hosts.control_planes():
@@ -34,6 +35,7 @@ class AdmitWorkloads(Phase):
 
 
 def taint_writes(coordinator: Coordinator, fields: Mapping[str, object]) -> list[writes.Write]:
+    """Return one write for each control-plane node, which sets or removes its taint as `fields` say."""
     cluster = with_fields(coordinator.records.require_cluster().cluster, fields)
     control_planes = coordinator.hosts.control_planes()
     return [labels.node_write(host.name, workloads_change(cluster, host.taints)) for host in control_planes]

@@ -18,23 +18,26 @@ from kubefort_coordinator.core.engine.phase import Outcome, Phase
 from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
 
-ADDONS = frozenset({"kube-proxy", "coredns"})
+CORE_COMPONENTS = frozenset({"kube-proxy", "coredns"})
 """Components that Kubernetes rolls out itself."""
 
 
 def turned_off(old: Cluster, fields: Mapping[str, object]) -> list[str]:
-    """Return those of ADDONS that these new values delete."""
+    """Return the core components that run with the settings `old`, and that the new `fields` turn off."""
     new = with_fields(old, fields)
-    modes = {"kube-proxy": (proxy_mode(old), proxy_mode(new)), "coredns": (old.dns, new.dns)}
-    return [name for name, (before, after) in modes.items() if before != after == "none"]
+    names = []
+    if proxy_mode(old) != "none" and proxy_mode(new) == "none":
+        names.append("kube-proxy")
+    if old.dns != "none" and new.dns == "none":
+        names.append("coredns")
+    return names
 
 
 @dataclass(frozen=True)
 class RemoveCoreComponents(Phase):
-    """Delete the add-ons that `fields` turn off. Run before they are recorded: afterwards an add-on is the operator's.
+    """Delete the core components that `fields` turn off.
 
-    The Corefile and the kube-dns Service stay, because a replacement may use them. So does an object that a listed
-    add-on has taken over.
+    This must run before the fields are recorded, because afterwards such objects belong to the operator.
     """
 
     fields: Mapping[str, object] = field(default_factory=dict)
@@ -46,21 +49,32 @@ class RemoveCoreComponents(Phase):
 
 
 def deletions(coordinator: Coordinator, fields: Mapping[str, object]) -> list[writes.Write]:
-    deleted = turned_off(coordinator.records.require_cluster().cluster, fields)
-    doomed = []
-    if "kube-proxy" in deleted:
-        doomed.append(ObjectRef("apps/v1", "DaemonSet", "kube-proxy", "kube-system"))
-        doomed.append(ObjectRef("v1", "ConfigMap", "kube-proxy", "kube-system"))
-    if "coredns" in deleted:
+    """Return the writes that delete the objects of the core components that `fields` turn off.
+
+    The Corefile and the kube-dns Service stay, because a replacement may use them. So does an object that an add-on
+    has taken over.
+    """
+    components = turned_off(coordinator.records.require_cluster().cluster, fields)
+    unused = []
+    if "kube-proxy" in components:
+        unused.append(ObjectRef("apps/v1", "DaemonSet", "kube-proxy", "kube-system"))
+        unused.append(ObjectRef("v1", "ConfigMap", "kube-proxy", "kube-system"))
+    if "coredns" in components:
         budget = disruption_budget()
-        doomed.append(ObjectRef(budget["apiVersion"], budget["kind"], budget["metadata"]["name"], "kube-system"))
-        doomed.append(ObjectRef("apps/v1", "Deployment", "coredns", "kube-system"))
-    taken = {ref.identity for addon in ADDON_TABLE.all(coordinator.records) for ref in addon.objects}
-    deletions = []
-    for ref in doomed:
-        if ref.identity not in taken:
-            deletions.append(writes.Write(writes.target_of(ref.kind, ref.name, ref.namespace), partial(_delete, ref)))
-    return deletions
+        unused.append(ObjectRef(budget["apiVersion"], budget["kind"], budget["metadata"]["name"], "kube-system"))
+        unused.append(ObjectRef("apps/v1", "Deployment", "coredns", "kube-system"))
+
+    owned_by_addons = set()
+    for addon in ADDON_TABLE.all(coordinator.records):
+        for ref in addon.objects:
+            owned_by_addons.add(ref.identity)
+
+    planned = []
+    for ref in unused:
+        if ref.identity not in owned_by_addons:
+            target = writes.target_of(ref.kind, ref.name, ref.namespace)
+            planned.append(writes.Write(target, partial(_delete, ref)))
+    return planned
 
 
 async def _delete(ref: ObjectRef, api: KubernetesClient) -> None:

@@ -18,32 +18,48 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 
 
 def requested(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
-    changed = with_run_modes(with_settings(cluster, arguments.components), arguments.run_modes)
+    """Return the settings of `cluster` after the change."""
+    changed = with_settings(cluster, arguments.components)
+    changed = with_run_modes(changed, arguments.run_modes)
     changed = with_fields(changed, arguments.fields)
-    kept = (name for name in cluster.cert_sans if name not in arguments.removed_sans)
-    return msgspec.structs.replace(changed, cert_sans=(*kept, *arguments.cert_sans))
+    kept_sans = [name for name in cluster.cert_sans if name not in arguments.removed_sans]
+    return msgspec.structs.replace(changed, cert_sans=(*kept_sans, *arguments.cert_sans))
+
+
+def components_on(coordinator: Coordinator, host_name: str) -> set[str]:
+    """Return the names of the components that a host runs."""
+    return set(run_modes(coordinator.publisher.spec(host_name)))
 
 
 def affected_components(arguments: ConfigureArguments) -> set[str]:
     """Return the components that may restart. It depends only on the arguments, so a resumed plan is the same."""
-    files = CONTROL_PLANE_COMPONENTS if "files" in arguments.fields else ()
-    speaker = (bgp.COMPONENT,) if "bgp" in arguments.fields else ()  # it reloads, but restarts the changed sessions
-    return {
-        *arguments.components,
-        *files,
-        *speaker,
-        *(name for field in arguments.fields for name in SETTINGS[field].restarts),
-    }
+    affected = set(arguments.components)
+    for field_name in arguments.fields:
+        affected.update(SETTINGS[field_name].restarts)
+    if "files" in arguments.fields:
+        affected.update(CONTROL_PLANE_COMPONENTS)
+    if "bgp" in arguments.fields:
+        # The BGP speaker only reloads, but that restarts the changed sessions.
+        affected.add(bgp.COMPONENT)
+    return affected
 
 
 def restarted_by(old: Cluster, new: Cluster) -> set[str]:
     """Return the components that must restart on a host whose settings change from `old` to `new`."""
-    names = {name for name in (*old.components, *new.components) if old.component(name) != new.component(name)}
-    changed = (setting for name, setting in SETTINGS.items() if getattr(old, name) != getattr(new, name))
-    names.update(name for setting in changed for name in setting.restarts)
-    return names.union(
-        *(host_files.users(each, file) for each in (old, new) for file in set(old.files) ^ set(new.files))
-    )
+    restarted = set()
+    for component in (*old.components, *new.components):
+        if old.component(component) != new.component(component):
+            restarted.add(component)
+
+    for field_name, setting in SETTINGS.items():
+        if getattr(old, field_name) != getattr(new, field_name):
+            restarted.update(setting.restarts)
+
+    changed_files = set(old.files).symmetric_difference(new.files)
+    for file in changed_files:
+        restarted.update(host_files.users(old, file))
+        restarted.update(host_files.users(new, file))
+    return restarted
 
 
 def restarts_on_host(
@@ -52,11 +68,19 @@ def restarts_on_host(
     components: Mapping[str, ComponentSettings],
     fields: Mapping[str, object],
 ) -> list[str] | None:
-    """Return the components that the host must restart for these settings, or None if it already has them."""
+    """Return the components that the host must restart to get these settings, in the order in which to prepare them.
+
+    Returns None if the host already has the settings, and an empty list if it can take them without a restart.
+    """
     old = cluster_of(coordinator.records.require_cluster().cluster, host)
     new = with_fields(with_settings(old, components), fields)
-    if new.bgp != old.bgp and bgp.of_host(new.bgp, host) == bgp.of_host(old.bgp, host) and "bgp" not in host.fields:
-        new = msgspec.structs.replace(new, bgp=old.bgp)  # only the peers of other hosts change
-    running = run_modes(coordinator.publisher.spec(host.name))
-    # etcd is last, because preparing it moves the leader.
-    return sorted(restarted_by(old, new) & running.keys(), reverse=True) if new != old else None
+
+    only_other_hosts_change_bgp = new.bgp != old.bgp and bgp.of_host(new.bgp, host) == bgp.of_host(old.bgp, host)
+    if only_other_hosts_change_bgp and "bgp" not in host.fields:
+        new = msgspec.structs.replace(new, bgp=old.bgp)
+    if new == old:
+        return None
+
+    restarted = restarted_by(old, new) & components_on(coordinator, host.name)
+    # Reverse alphabetical order puts etcd after the Kubernetes components, because preparing etcd moves its leader.
+    return sorted(restarted, reverse=True)

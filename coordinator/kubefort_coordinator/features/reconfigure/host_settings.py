@@ -9,10 +9,9 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 import msgspec
-from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.network import bgp
 from kubefort.model.operations.operation import ConfigureArguments
-from kubefort.model.settings.cluster import SETTINGS, ComponentSettings, HostKubelet, RunMode
+from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import bgp_peers, etcd_members, host_health
@@ -26,6 +25,7 @@ from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.reconfigure.convert import record_run_modes
 from kubefort_coordinator.features.reconfigure.effects import (
+    components_on,
     restarts_on_host,
 )
 
@@ -42,14 +42,16 @@ class CheckBgp(Phase):
     title: ClassVar[str] = "Check that the hosts can run BIRD"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        new = with_fields(coordinator.records.require_cluster().cluster, self.arguments.fields).bgp
+        new_bgp = with_fields(coordinator.records.require_cluster().cluster, self.arguments.fields).bgp
         skipped = set(self.arguments.skipped)
         hosts = (host for host in coordinator.hosts.members() if host.name not in skipped)
-        return Done(await bgp_peers.check_hosts(coordinator, new, hosts, self.arguments.nodes))
+        return Done(await bgp_peers.check_hosts(coordinator, new_bgp, hosts, self.arguments.nodes))
 
 
 @dataclass(frozen=True)
 class _ChangeSettings(ChangeHosts):
+    """The base of the phases that change the settings of a batch of hosts."""
+
     exclusive: ClassVar[bool] = True
 
     def hint(self, coordinator: Coordinator) -> str:
@@ -58,7 +60,11 @@ class _ChangeSettings(ChangeHosts):
 
 @dataclass(frozen=True)
 class RestartWithSettings(_ChangeSettings):
-    """Restart a component with new settings, unless it already has them. `requested_at` names the restart."""
+    """Restart a component with new settings, unless it already has them.
+
+    Attributes:
+        requested_at: The time of the restart request, which identifies it to the agent.
+    """
 
     component: str = ""
     requested_at: str = ""
@@ -79,13 +85,14 @@ class RestartWithSettings(_ChangeSettings):
 
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         cluster = coordinator.records.require_cluster().cluster
-        name = self.component
-        own, wanted = (with_settings(cluster, each).component(name) for each in (host.settings, {name: self.settings}))
-        if own == wanted:
+        component = self.component
+        current = with_settings(cluster, host.settings).component(component)
+        wanted = with_settings(cluster, {component: self.settings}).component(component)
+        if current == wanted:
             return {}
         return {
-            "restarts": {**host.restarts, name: self.requested_at},
-            "settings": {**host.settings, name: self.settings},
+            "restarts": {**host.restarts, component: self.requested_at},
+            "settings": {**host.settings, component: self.settings},
         }
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
@@ -99,15 +106,20 @@ class RestartWithSettings(_ChangeSettings):
 class Reconfigure(_ChangeSettings):
     """Give hosts new cluster fields and component settings, restart what they affect, and wait until they are healthy.
 
-    They change together, because a flag can name a file that is added or removed by the same change. `kubelets`
-    replaces the hosts' own kubelet settings.
+    Both change together, because a flag can name a file that is added or removed by the same change.
+
+    Attributes:
+        kubelets: Host → the kubelet settings that replace those of that host.
+        _established_since: (host, generation of its spec) → the monotonic time since which its BGP sessions are up.
     """
 
     fields: Mapping[str, object] = field(default_factory=dict)
     components: Mapping[str, ComponentSettings] = field(default_factory=dict)
     kubelets: Mapping[str, HostKubelet] = field(default_factory=dict)
     name: ClassVar[str] = "reconfigure"
-    _established: dict[tuple[str, int], float] = field(default_factory=dict, init=False, compare=False, repr=False)
+    _established_since: dict[tuple[str, int], float] = field(
+        default_factory=dict, init=False, compare=False, repr=False
+    )
 
     @property
     def title(self) -> str:
@@ -115,47 +127,58 @@ class Reconfigure(_ChangeSettings):
 
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         restarted = restarts_on_host(coordinator, host, self.components, self.fields)
-        own = self.kubelets.get(host.name, host.kubelet)
-        if restarted is None and own == host.kubelet:
+        kubelet = self.kubelets.get(host.name, host.kubelet)
+        has_settings = restarted is None
+        if has_settings and kubelet == host.kubelet:
             return {}
+        restart_requests = dict.fromkeys(restarted or (), now(coordinator))
         return {
-            "kubelet": own,
+            "kubelet": kubelet,
             "fields": {**host.fields, **self.fields},
             "settings": {**host.settings, **self.components},
-            "restarts": {**host.restarts, **dict.fromkeys(restarted or (), now(coordinator))},
+            "restarts": {**host.restarts, **restart_requests},
         }
 
-    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
-        for name in restarts_on_host(coordinator, host, self.components, self.fields) or ():
-            if blocker := await host_health.stop_blocker(coordinator, host.name, name):
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
+        restarted = restarts_on_host(coordinator, host, self.components, self.fields) or []
+        for component in restarted:
+            if blocker := await host_health.stop_blocker(coordinator, host.name, component):
                 return blocker
-        return ""
+        return None
 
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
-        last = "etcd" if "etcd" in run_modes(coordinator.publisher.spec(name)) else "kubelet"
-        return await host_health.started_blocker(coordinator, name, last) or self._sessions(coordinator, name)
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
+        # The check for any component covers the whole host. The one for etcd also asks the etcd member.
+        component = "etcd" if "etcd" in components_on(coordinator, name) else "kubelet"
+        if blocker := await host_health.started_blocker(coordinator, name, component):
+            return blocker
+        return self._bgp_sessions_blocker(coordinator, name)
 
-    def _sessions(self, coordinator: Coordinator, name: str) -> str:
-        """Wait for the BGP sessions of a host that got new BGP settings."""
+    def _bgp_sessions_blocker(self, coordinator: Coordinator, name: str) -> str | None:
+        """Return what to wait for until the BGP sessions of a host with new BGP settings are stable, or None."""
         host = coordinator.records.require_host(name)
         spec = coordinator.publisher.spec(name)
-        if "bgp" not in self.fields or "bgp" not in host.fields or not bgp.peers_of(spec.cluster.bgp, spec.node):
-            return ""
+        has_new_bgp_settings = "bgp" in self.fields and "bgp" in host.fields
+        if not has_new_bgp_settings or not bgp.peers_of(spec.cluster.bgp, spec.node):
+            return None
+
         key = (name, coordinator.publisher.generation(name))
-        now = coordinator.monotonic()
-        if wait := bgp_peers.not_established(coordinator, name):
-            self._established.pop(key, None)
-            return wait
-        is_stable = now - self._established.setdefault(key, now) >= SESSIONS_STABLE_S
-        return "" if is_stable else f"the BGP sessions of {name} to stay established"
+        checked_at = coordinator.monotonic()
+        if blocker := bgp_peers.not_established(coordinator, name):
+            self._established_since.pop(key, None)
+            return blocker
+        established_since = self._established_since.setdefault(key, checked_at)
+        if checked_at - established_since < SESSIONS_STABLE_S:
+            return f"the BGP sessions of {name} to stay established"
+        return None
 
 
 @dataclass(frozen=True)
 class RepairMembers(Phase):
-    """If etcd has no quorum, give its new settings to all members that keep exiting at once. Otherwise do nothing.
+    """If etcd has no quorum, give the new etcd settings at once to all members that keep exiting.
 
-    One at a time, the first would wait for a quorum that needs the others. They keep their data, and are not reverted.
-    The rollout then checks each host, and gives it the rest of the change.
+    If they got them one at a time, the first would wait for a quorum that needs the others. They keep their data,
+    and
+    are not reverted. The rollout then checks each host, and gives it the rest of the change.
     """
 
     components: Mapping[str, ComponentSettings] = field(default_factory=dict)
@@ -166,22 +189,43 @@ class RepairMembers(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not _exited_without_quorum(coordinator):
             return DONE
-        members = coordinator.hosts.control_planes("etcd")
-        async with coordinator.etcd() as etcd:  # the reports may be out of date
-            if any(await asyncio.gather(*(etcd_members.is_in_quorum(etcd, host) for host in members))):
-                return DONE
-        fields = {key: each for key, each in self.fields.items() if key == "files" or "etcd" in SETTINGS[key].restarts}
-        # The flags of another component may depend on those fields.
-        components = {name: each for name, each in self.components.items() if fields or name == "etcd"}
-        change = Reconfigure(fields=fields, components=components)
+        # Ask etcd too, because the reports of the agents may be out of date.
+        if await _etcd_has_quorum(coordinator):
+            return DONE
+
+        change = self._part_for_etcd()
         repaired = []
         with coordinator.publisher.transaction():
             for host in _exited_without_quorum(coordinator):
-                if "etcd" in (restarts_on_host(coordinator, host, components, fields) or ()):
+                restarted = restarts_on_host(coordinator, host, change.components, change.fields) or []
+                if "etcd" in restarted:
                     coordinator.hosts.require_unpaused(host.name)
                     coordinator.publisher.update_host(host.name, **change.changes(coordinator, host))
                     repaired.append(host.name)
-        return Done(f"etcd has no quorum: restarting {format_names(repaired)} at once") if repaired else DONE
+        if not repaired:
+            return DONE
+        return Done(f"etcd has no quorum: restarting {format_names(repaired)} at once")
+
+    def _part_for_etcd(self) -> Reconfigure:
+        """Return the part of the change that etcd may need in order to start."""
+        fields = {}
+        for name, value in self.fields.items():
+            if name == "files" or "etcd" in SETTINGS[name].restarts:
+                fields[name] = value
+        if fields:
+            # The flags of another component may depend on those fields, so all components change with them.
+            return Reconfigure(fields=fields, components=self.components)
+        if "etcd" in self.components:
+            return Reconfigure(components={"etcd": self.components["etcd"]})
+        return Reconfigure()
+
+
+async def _etcd_has_quorum(coordinator: Coordinator) -> bool:
+    """Return whether any etcd member answers that it is part of a quorum."""
+    members = coordinator.hosts.control_planes("etcd")
+    async with coordinator.etcd() as etcd:
+        answers = await asyncio.gather(*(etcd_members.is_in_quorum(etcd, host) for host in members))
+    return any(answers)
 
 
 def _exited_without_quorum(coordinator: Coordinator) -> list[HostRecord]:
@@ -200,23 +244,29 @@ class WriteFiles(Phase):
     hosts: tuple[str, ...] = ()
     fields: Mapping[str, object] = field(default_factory=dict)
     name: ClassVar[str] = "write-files"
-    _pending: list[str] = field(default_factory=list, init=False, compare=False, repr=False)
+    _unconfirmed_hosts: list[str] = field(default_factory=list, init=False, compare=False, repr=False)
 
     @property
     def title(self) -> str:
-        return f"Write the files on {self.hosts[0] if len(self.hosts) == 1 else f'{len(self.hosts)} hosts'}"
+        if len(self.hosts) == 1:
+            return f"Write the files on {self.hosts[0]}"
+        return f"Write the files on {len(self.hosts)} hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        pending = self._pending
-        if not pending:
+        unconfirmed = self._unconfirmed_hosts
+        is_first_run = not unconfirmed
+        if is_first_run:
             with coordinator.publisher.transaction():
-                for host in map(coordinator.records.require_host, self.hosts):
-                    coordinator.publisher.update_host(host.name, fields={**host.fields, **self.fields})
-            pending.extend(reversed(self.hosts))
-        while pending:  # every status report runs this, so it must not look at all hosts
-            if wait := host_health.not_converged(coordinator, pending[-1]):
-                return Wait(wait)
-            pending.pop()
+                for name in self.hosts:
+                    host = coordinator.records.require_host(name)
+                    coordinator.publisher.update_host(name, fields={**host.fields, **self.fields})
+            unconfirmed.extend(reversed(self.hosts))
+
+        # Every status report runs this, so it stops at the first host that is not ready instead of checking all.
+        while unconfirmed:
+            if blocker := host_health.not_converged(coordinator, unconfirmed[-1]):
+                return Wait(blocker)
+            unconfirmed.pop()
         return DONE
 
 
@@ -235,22 +285,29 @@ class RecordSettings(Phase):
 
     @property
     def title(self) -> str:
-        return f"Record the settings of {', '.join(dict.fromkeys((*self.components, *self.run_modes, *self.fields)))}"
+        unique_names = dict.fromkeys([*self.components, *self.run_modes, *self.fields])
+        return f"Record the settings of {', '.join(unique_names)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.publisher.transaction():
-            cluster = coordinator.records.require_cluster().cluster
+            old = coordinator.records.require_cluster().cluster
             for host in coordinator.records.hosts():
-                settings = {name: own for name, own in host.settings.items() if name not in self.components}
-                fields = {name: own for name, own in host.fields.items() if name not in self.fields}
-                if host.name in self.skipped and restarts_on_host(coordinator, host, self.components, self.fields):
-                    old = cluster_of(cluster, host)
-                    settings |= {name: old.component(name) for name in self.components}
-                    fields |= {name: json.loads(msgspec.json.encode(getattr(old, name))) for name in self.fields}
-                coordinator.publisher.update_host(host.name, settings=settings, fields=fields)
-            coordinator.publisher.update_cluster(
-                cluster=with_fields(with_settings(cluster, self.components), self.fields)
-            )
+                self._update_overrides(coordinator, host, old)
+            new = with_fields(with_settings(old, self.components), self.fields)
+            coordinator.publisher.update_cluster(cluster=new)
             record_run_modes(coordinator, self.run_modes)
         stored_files.prune(coordinator)
         return DONE
+
+    def _update_overrides(self, coordinator: Coordinator, host: HostRecord, cluster: Cluster) -> None:
+        """Make the host follow the cluster's values of the changed settings, or keep its old ones if it was skipped."""
+        settings = {name: value for name, value in host.settings.items() if name not in self.components}
+        fields = {name: value for name, value in host.fields.items() if name not in self.fields}
+        if host.name in self.skipped and restarts_on_host(coordinator, host, self.components, self.fields):
+            current = cluster_of(cluster, host)
+            for name in self.components:
+                settings[name] = current.component(name)
+            for name in self.fields:
+                # The record of a host holds fields as JSON data.
+                fields[name] = json.loads(msgspec.json.encode(getattr(current, name)))
+        coordinator.publisher.update_host(host.name, settings=settings, fields=fields)

@@ -16,7 +16,7 @@ import ssl
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import ClassVar, Literal
+from typing import ClassVar
 
 import msgspec
 from kubefort.config.components import address_problems
@@ -58,6 +58,7 @@ from kubefort_coordinator.core.phases import objects, writes
 from kubefort_coordinator.core.phases.kube_proxy import WaitForKubeProxy
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import HandOverVirtualIP
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.phases import install_phases
 from kubefort_coordinator.features.address_changes.host_addresses import split_control_plane
@@ -65,7 +66,7 @@ from kubefort_coordinator.features.address_changes.host_addresses import split_c
 POLL_INTERVAL_S = 1.0
 CONNECT_TIMEOUT_S = 5.0
 UNCHANGED = LoadBalancerArguments("none", "none")
-_FIX = "fix cluster.yaml or --endpoint, and re-run the command"
+_FIX_HINT = "fix cluster.yaml or --endpoint, and re-run the command"
 
 
 def resolve(arguments: LoadBalancerArguments, coordinator: Coordinator) -> LoadBalancerArguments:
@@ -74,59 +75,91 @@ def resolve(arguments: LoadBalancerArguments, coordinator: Coordinator) -> LoadB
 
 
 def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    """Return two rollouts. The second has all hosts in one batch, because the endpoint is a setting of the cluster."""
-    record = coordinator.records.require_cluster()
-    members = coordinator.hosts.members()
-    balancer = kind_of(arguments.to)
-    replaces = arguments.previous in BALANCERS and arguments.to in BALANCERS  # they use the same port
-    moves = replaces and record.cluster.vip is not None
-    checked = bool(arguments.endpoint or arguments.changes_vip or record.other_vips)
+    """Return the checks, a rollout that starts the load balancers, one that switches the clients, and the cleanup."""
+    has_other_vips = bool(coordinator.records.require_cluster().other_vips)
+    checks_addresses = bool(arguments.endpoint) or arguments.changes_vip or has_other_vips
     is_repair = _is_repair(coordinator)
 
-    def start(batch: rollout.Batch) -> list[Phase]:
-        handover = [HandOverVirtualIP(batch[0])] if moves else []
-        return [*handover, StartBalancers(hosts=batch, kind=balancer, arguments=arguments)] if balancer else []
+    def required_writes() -> list[writes.Write]:
+        return [] if is_repair else _api_writes(arguments, coordinator)
 
-    def keeps_balancer(name: str) -> bool:
-        spec = coordinator.publisher.spec(name)
-        runs = spec.balancer and (spec.balancer.kind, spec.cluster.component(spec.balancer.kind).run_mode)
-        return arguments.to == arguments.previous and runs == (balancer, arguments.run_mode)
+    planned: list[Phase] = []
+    if checks_addresses:
+        planned.append(CheckAddresses(arguments=arguments))
+    planned.append(writes.TryWrites(writes=required_writes))
+    planned.append(AddEndpointSANs(arguments=arguments))
+    planned += _start_balancer_phases(arguments, coordinator)
+    planned += _switch_phases(arguments, coordinator, checks_endpoint=checks_addresses, is_repair=is_repair)
+    planned.append(StopOldEndpoint(arguments=arguments))
+    return tuple(planned)
 
-    switch = (
-        *((ServeVirtualIP(arguments=arguments),) if arguments.changes_vip and arguments.vip else ()),
-        *((CheckEndpoint(arguments=arguments),) if checked else ()),
+
+def _start_balancer_phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Return a rollout that starts the new load balancer on the hosts that need one and do not run it yet."""
+    balancer = kind_of(arguments.to)
+    # The old load balancer must stop first, because both use the same port. So the virtual IP leaves the host.
+    replaces_balancer = arguments.previous in BALANCERS and arguments.to in BALANCERS
+    moves_vip = replaces_balancer and coordinator.records.require_cluster().cluster.vip is not None
+
+    def step(batch: rollout.Batch) -> Iterator[Phase]:
+        if balancer is None:
+            return
+        if moves_vip:
+            yield HandOverVirtualIP(batch[0])
+        yield StartBalancers(hosts=batch, kind=balancer, arguments=arguments)
+
+    hosts = []
+    for host in coordinator.hosts.members():
+        if kind_for(arguments.to, host.role) and not _keeps_balancer(arguments, coordinator, host.name):
+            hosts.append(host.name)
+    batches = rollout.batches(arguments, coordinator, hosts)
+    return rollout.phases(arguments, coordinator, step, order=batches, restarts=())
+
+
+def _keeps_balancer(arguments: LoadBalancerArguments, coordinator: Coordinator, name: str) -> bool:
+    """Return whether the load balancer stays the same, and the host already runs it in the requested run mode."""
+    spec = coordinator.publisher.spec(name)
+    if arguments.to != arguments.previous or spec.balancer is None:
+        return False
+    kind = spec.balancer.kind
+    return kind == kind_of(arguments.to) and spec.cluster.component(kind).run_mode == arguments.run_mode
+
+
+def _switch_phases(
+    arguments: LoadBalancerArguments, coordinator: Coordinator, *, checks_endpoint: bool, is_repair: bool
+) -> tuple[Phase, ...]:
+    """Return a rollout that switches the clients. It has one batch, because the endpoint is a cluster setting."""
+    switch: list[Phase] = []
+    if arguments.changes_vip and arguments.vip:
+        switch.append(ServeVirtualIP(arguments=arguments))
+    if checks_endpoint:
+        switch.append(CheckEndpoint(arguments=arguments))
+    switch += [
         SwitchEndpoint(arguments=arguments),
         ApplyObjects(is_repair=is_repair),
         ApplyCoreComponents(is_repair=is_repair),
         WaitForKubeProxy(max_unavailable=arguments.max_unavailable),
-        *install_phases(content.using_endpoint(coordinator)),
-    )
-    balanced = (member.name for member in members if kind_for(arguments.to, member.role))
-    starting = rollout.batches(arguments, coordinator, (name for name in balanced if not keeps_balancer(name)))
-    everyone = tuple(host.name for host in members)
-    return (
-        *((CheckAddresses(arguments=arguments),) if checked else ()),
-        writes.TryWrites(writes=lambda: [] if is_repair else _writes(arguments, coordinator)),
-        AddEndpointSANs(arguments=arguments),
-        *rollout.phases(arguments, coordinator, start, order=starting, restarts=()),
-        *rollout.phases(arguments, coordinator, lambda _: switch, order=[everyone], restarts=()),
-        StopOldEndpoint(arguments=arguments),
-    )
+    ]
+    switch += install_phases(content.using_endpoint(coordinator))
+    all_hosts = tuple(host.name for host in coordinator.hosts.members())
+    return rollout.phases(arguments, coordinator, lambda batch: switch, order=[all_hosts], restarts=())
 
 
 def _is_repair(coordinator: Coordinator) -> bool:
-    """Return whether the endpoint has gone with its host, or an earlier change has left two of them."""
+    """Return whether the host of the endpoint was removed, or an unfinished change has left a second virtual IP."""
     record = coordinator.records.require_cluster()
     host, _ = split_endpoint(record.cluster.endpoint)
     return record.removed_endpoint == host or bool(record.other_vips)
 
 
-def _writes(arguments: LoadBalancerArguments, coordinator: Coordinator) -> list[writes.Write]:
+def _api_writes(arguments: LoadBalancerArguments, coordinator: Coordinator) -> list[writes.Write]:
     return objects.all_writes(coordinator, requested(coordinator, arguments))
 
 
 async def live_warnings(arguments: LoadBalancerArguments, coordinator: Coordinator) -> list[str]:
-    return await writes.plan_warnings(coordinator, _writes(arguments, coordinator), is_repair=_is_repair(coordinator))
+    return await writes.plan_warnings(
+        coordinator, _api_writes(arguments, coordinator), is_repair=_is_repair(coordinator)
+    )
 
 
 def check(
@@ -136,7 +169,31 @@ def check(
 
     `earlier` is a change that runs first. It can add the BGP peers that the virtual IP needs.
     """
-    cluster = coordinator.records.require_bootstrapped_cluster().cluster
+    _require_current_plan(arguments, coordinator.records.require_bootstrapped_cluster().cluster)
+    served_vips = coordinator.records.require_cluster().vips
+    if arguments.changes_vip and arguments.vip and served_vips:
+        current_mode = served_vips[0].mode
+        if current_mode != arguments.vip.mode:
+            raise Refused(
+                f"cannot change vip.mode from {current_mode} to {arguments.vip.mode} in one step",
+                'apply `vip: null` with `endpoint: ""` first, and then the new `vip`; the API stays available',
+            )
+    rollout.check(arguments, coordinator)
+    becomes_external = arguments.to == "external" and arguments.previous != "external"
+    if becomes_external and not arguments.endpoint:
+        raise InvalidInput("an external load balancer requires an endpoint", "pass --endpoint HOST:PORT")
+
+    new = requested(coordinator, arguments)
+    if earlier is not None and "bgp" in earlier.fields:
+        new = with_fields(new, {"bgp": earlier.fields["bgp"]})
+    _require_valid_settings(coordinator, new)
+    node_changes = earlier.nodes if earlier else {}
+    bgp_peers.require(new, coordinator.hosts.control_planes(), node_changes)
+    require_image(new, coordinator.publisher.artifacts())
+
+
+def _require_current_plan(arguments: LoadBalancerArguments, cluster: Cluster) -> None:
+    """Raise Refused if the load balancer or the virtual IP has changed since the arguments were chosen."""
     if cluster.load_balancer != arguments.previous:
         raise Refused(
             f"the load balancer has changed to {cluster.load_balancer} (expected {arguments.previous})",
@@ -144,103 +201,116 @@ def check(
         )
     if arguments.changes_vip and cluster.vip != arguments.previous_vip:
         raise Refused("the virtual IP has changed since the plan was made", "re-run the command")
-    served = coordinator.records.require_cluster().vips
-    if arguments.changes_vip and arguments.vip and served and served[0].mode != arguments.vip.mode:
-        raise Refused(
-            f"cannot change vip.mode from {served[0].mode} to {arguments.vip.mode} in one step",
-            'apply `vip: null` with `endpoint: ""` first, and then the new `vip`; the API stays available',
-        )
-    rollout.check(arguments, coordinator)
-    if arguments.to == "external" != arguments.previous and not arguments.endpoint:
-        raise InvalidInput("an external load balancer requires an endpoint", "pass --endpoint HOST:PORT")
-    changed = requested(coordinator, arguments)
-    if earlier is not None and "bgp" in earlier.fields:
-        changed = with_fields(changed, {"bgp": earlier.fields["bgp"]})
-    planes = [host.address for host in coordinator.hosts.control_planes()]
-    found = (*validate(in_version(changed)), *address_problems(changed, planes))
-    problems = [str(each) for each in found if each.severity == "error"] or list(_conflicts(coordinator, changed))
-    if problems:
-        raise InvalidInput("; ".join(problems), _FIX)
-    bgp_peers.require(changed, coordinator.hosts.control_planes(), earlier.nodes if earlier else {})
-    require_image(changed, coordinator.publisher.artifacts())
+
+
+def _require_valid_settings(coordinator: Coordinator, new: Cluster) -> None:
+    """Raise InvalidInput if the settings are invalid, or conflict with the hosts."""
+    control_plane_addresses = [host.address for host in coordinator.hosts.control_planes()]
+    problems = [*validate(in_version(new)), *address_problems(new, control_plane_addresses)]
+    errors = [str(problem) for problem in problems if problem.severity == "error"]
+    if not errors:
+        errors = list(_conflicts(coordinator, new))
+    if errors:
+        raise InvalidInput("; ".join(errors), _FIX_HINT)
 
 
 def _conflicts(coordinator: Coordinator, new: Cluster) -> Iterator[str]:
     """Yield what is wrong with valid settings, given the hosts and what they serve now."""
     old = coordinator.records.require_cluster().cluster
     members = coordinator.hosts.members()
-    if new.vip and (
-        owners := [member.name for member in members if canonical(member.address) == canonical(new.vip.address)]
-    ):
-        yield f"vip.address: {new.vip.address} is the address of host {owners[0]}; choose an unused address"
+    if new.vip:
+        owners = [host.name for host in members if canonical(host.address) == canonical(new.vip.address)]
+        if owners:
+            yield f"vip.address: {new.vip.address} is the address of host {owners[0]}; choose an unused address"
     if old.vip is None:
-        yield from islice(split_control_plane(coordinator, coordinator.hosts.control_planes(), new, ()), 1)
+        # A first virtual IP requires the control-plane hosts to share a subnet. One example is enough to report.
+        subnet_errors = split_control_plane(coordinator, coordinator.hosts.control_planes(), new, ())
+        yield from islice(subnet_errors, 1)
+
     address, port = split_endpoint(new.endpoint)
-    instead = f'set it to "" for {default_endpoint(new, members)}'
-    if canonical(address) in _released(coordinator, new):
-        yield f"endpoint: {address} is the virtual IP that this change releases; {instead}"
-    elif port == public_port(old) != public_port(new) == API_PORT and new.load_balancer != "external":
-        yield f"endpoint: {port} is the port of the load balancer that this change stops; {instead}"
+    advice = f'set it to "" for {default_endpoint(new, members)}'
+    stops_balancer = public_port(old) != API_PORT and public_port(new) == API_PORT
+    if canonical(address) in _released_vips(coordinator, new):
+        yield f"endpoint: {address} is the virtual IP that this change releases; {advice}"
+    elif stops_balancer and port == public_port(old) and new.load_balancer != "external":
+        yield f"endpoint: {port} is the port of the load balancer that this change stops; {advice}"
 
 
-def _released(coordinator: Coordinator, new: Cluster) -> set[str]:
+def _released_vips(coordinator: Coordinator, new: Cluster) -> set[str]:
     """Return the virtual IPs that are served now, and not with the settings `new`."""
-    served = {canonical(vip.address) for vip in coordinator.records.require_cluster().vips}
-    return served - {canonical(new.vip.address) if new.vip else ""}
+    released = {canonical(served.address) for served in coordinator.records.require_cluster().vips}
+    if new.vip:
+        released.discard(canonical(new.vip.address))
+    return released
 
 
 def warnings(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    """Name the hosts that cannot switch, and say what the new endpoint does not survive."""
+    """Warn about hosts that cannot switch, an endpoint that depends on one host, and released virtual IPs."""
     members = coordinator.hosts.members()
     new = requested(coordinator, arguments)
-    away = [host.name for host in members if not coordinator.sessions.session(host.name).connections]
-    why = "the agent is not connected; the node keeps the old API endpoint, which may stop working, until it is"
-    if new.endpoint != coordinator.records.require_cluster().cluster.endpoint:
-        why += "; a node that is off stops the operation at kube-proxy's rollout, so start or remove it first"
-    found = [f"{format_names(away)}: {why}"] if away else []
-    address = split_endpoint(new.endpoint)[0]
-    if host := next((member.name for member in members if member.address == address), ""):
-        unused = '; to use the virtual IP, set `endpoint: ""`' if new.vip else ""
-        if unused or len(coordinator.hosts.control_planes()) > 1:
-            found.append(f"the endpoint {new.endpoint} is unavailable whenever {host} is{unused}")
-    if new.load_balancer == "external" and (released := _released(coordinator, new)):
-        found.append(f"your load balancer must not forward to {format_names(sorted(released))}, which is released")
-    return tuple(found)
+    lines = []
+
+    disconnected = [host.name for host in members if not coordinator.sessions.session(host.name).connections]
+    if disconnected:
+        effect = "the agent is not connected; the node keeps the old API endpoint, which may stop working, until it is"
+        if new.endpoint != coordinator.records.require_cluster().cluster.endpoint:
+            effect += "; a node that is off stops the operation at kube-proxy's rollout, so start or remove it first"
+        lines.append(f"{format_names(disconnected)}: {effect}")
+
+    address, _ = split_endpoint(new.endpoint)
+    hosts_at_endpoint = [host.name for host in members if host.address == address]
+    if hosts_at_endpoint:
+        warning = f"the endpoint {new.endpoint} is unavailable whenever {hosts_at_endpoint[0]} is"
+        if new.vip:
+            lines.append(f'{warning}; to use the virtual IP, set `endpoint: ""`')
+        elif len(coordinator.hosts.control_planes()) > 1:
+            lines.append(warning)
+
+    if new.load_balancer == "external":
+        released = sorted(_released_vips(coordinator, new))
+        if released:
+            lines.append(f"your load balancer must not forward to {format_names(released)}, which is released")
+    return tuple(lines)
 
 
 async def consequences(arguments: LoadBalancerArguments, coordinator: Coordinator) -> list[Loss]:
     """Return the addresses and the port at which the API stops answering."""
     old = coordinator.records.require_cluster().cluster
     new = requested(coordinator, arguments)
-    gone = sorted(_released(coordinator, new))
+    closed = sorted(_released_vips(coordinator, new))
     if public_port(old) not in (public_port(new), API_PORT):
-        gone.append(f"port {public_port(old)}")
+        closed.append(f"port {public_port(old)}")
     return [
-        Loss("service", f"the API stops answering at {each}: kubeconfigs that use it stop working") for each in gone
+        Loss("service", f"the API stops answering at {address}: kubeconfigs that use it stop working")
+        for address in closed
     ]
 
 
 def requested(coordinator: Coordinator, arguments: LoadBalancerArguments) -> Cluster:
     """Return the cluster settings with the requested load balancer, virtual IP and endpoint. Idempotent."""
-    cluster = coordinator.records.require_cluster().cluster
+    old = coordinator.records.require_cluster().cluster
     balancer = kind_of(arguments.to)
-    changed = msgspec.structs.replace(
-        with_run_modes(cluster, {balancer: arguments.run_mode} if balancer else {}),
-        load_balancer=arguments.to,
-        vip=arguments.vip if arguments.changes_vip else cluster.vip,
-    )
-    address = arguments.endpoint or endpoint_after(cluster, changed, coordinator.hosts.control_planes())
-    return msgspec.structs.replace(changed, endpoint=host_port(*split_endpoint(address)))
+    new = with_run_modes(old, {balancer: arguments.run_mode} if balancer else {})
+    new = msgspec.structs.replace(new, load_balancer=arguments.to)
+    if arguments.changes_vip:
+        new = msgspec.structs.replace(new, vip=arguments.vip)
+    endpoint = arguments.endpoint or endpoint_after(old, new, coordinator.hosts.control_planes())
+    address, port = split_endpoint(endpoint)
+    return msgspec.structs.replace(new, endpoint=host_port(address, port))
 
 
 def title(arguments: LoadBalancerArguments) -> str:
-    old = arguments.previous_vip
-    new = arguments.vip
     if arguments.to != arguments.previous:
         return f"Change the load balancer from {arguments.previous} to {arguments.to}"
-    if new and new != old:
-        return f"Change the virtual IP {old.address}" if old else f"Add the virtual IP {new.address}"
-    return f"Remove the virtual IP {old.address}" if old and not new else "Reconfigure the API endpoint"
+    old_vip = arguments.previous_vip
+    new_vip = arguments.vip
+    if old_vip and new_vip and old_vip != new_vip:
+        return f"Change the virtual IP {old_vip.address}"
+    if new_vip and not old_vip:
+        return f"Add the virtual IP {new_vip.address}"
+    if old_vip and not new_vip:
+        return f"Remove the virtual IP {old_vip.address}"
+    return "Reconfigure the API endpoint"
 
 
 @dataclass(frozen=True)
@@ -259,30 +329,43 @@ class CheckAddresses(_EndpointPhase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         new = requested(coordinator, self.arguments)
-        found: list[preflight.HostCheck] = []
-        record = coordinator.records.require_cluster()
-        planes = coordinator.hosts.control_planes()
-        if away := [host.name for host in planes if not coordinator.sessions.session(host.name).connections]:
-            return Wait(f"the agent on {away[0]} to connect", POLL_INTERVAL_S)
+        served_vips = coordinator.records.require_cluster().vips
+        control_planes = coordinator.hosts.control_planes()
+        for host in control_planes:
+            if not coordinator.sessions.session(host.name).connections:
+                return Wait(f"the agent on {host.name} to connect", POLL_INTERVAL_S)
+
+        vip_checks = []
         if self.arguments.changes_vip and new.vip:
-            found = await preflight.of_virtual_ip(coordinator, new.vip)
-        if any(check.severity == "error" for _, check in found):
+            vip_checks = await preflight.of_virtual_ip(coordinator, new.vip)
+        if any(check.severity == "error" for _, check in vip_checks):
             hint = "nothing was changed; correct `vip` in cluster.yaml, and re-run the command"
-            raise Refused(f"cannot use the virtual IP: {preflight.report(found)}", hint)
-        address, port = split_endpoint(new.endpoint)
-        # What this operation is about to serve is left to CheckEndpoint.
-        later = [self.arguments.vip.address] if self.arguments.vip else []
+            raise Refused(f"cannot use the virtual IP: {preflight.report(vip_checks)}", hint)
+
+        # Addresses that this operation is about to serve may not answer yet. CheckEndpoint checks them later.
+        served_later = []
+        if self.arguments.vip:
+            served_later.append(self.arguments.vip.address)
+        _, port = split_endpoint(new.endpoint)
         if port == public_port(new):
-            later += [plane.address for plane in planes] + [vip.address for vip in record.vips]
-        try:
-            if (await _addresses(address)).isdisjoint(map(canonical, later)):
-                await _connect(coordinator, address, port, None)
-        except (OSError, TimeoutError) as error:
-            raise Refused(
-                f"cannot reach this cluster at {new.endpoint}: {describe(error)}",
-                f"nothing was changed; make it lead to the API servers without ending TLS, or {_FIX}",
-            ) from error
-        return Done(preflight.report(found))
+            served_later += [host.address for host in control_planes]
+            served_later += [served.address for served in served_vips]
+        await _require_reachable(coordinator, new.endpoint, exempt_addresses=served_later)
+        return Done(preflight.report(vip_checks))
+
+
+async def _require_reachable(coordinator: Coordinator, endpoint: str, exempt_addresses: Iterable[str]) -> None:
+    """Raise Refused unless the endpoint leads to this cluster, or resolves to one of `exempt_addresses`."""
+    name, port = split_endpoint(endpoint)
+    try:
+        resolved = await _addresses(name)
+        if resolved.isdisjoint(canonical(address) for address in exempt_addresses):
+            await _connect(coordinator, name, port, None)
+    except (OSError, TimeoutError) as error:
+        raise Refused(
+            f"cannot reach this cluster at {endpoint}: {describe(error)}",
+            f"nothing was changed; make it lead to the API servers without ending TLS, or {_FIX_HINT}",
+        ) from error
 
 
 @dataclass(frozen=True)
@@ -299,45 +382,71 @@ class AddEndpointSANs(_EndpointPhase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
         with coordinator.publisher.transaction():
-            for host in (member for member in coordinator.hosts.members() if not member.balancer):
-                kind: BalancerKind | Literal["none"] = kind_on(record, host) or "none"
-                modes: dict[str, RunMode] = {} if kind == "none" else {kind: record.cluster.component(kind).run_mode}
-                coordinator.publisher.update_host(host.name, balancer=kind, run_modes={**modes, **host.run_modes})
-        old, new = (
-            {split_endpoint(each.endpoint)[0], *((each.vip.address,) if each.vip else ())}
-            for each in (record.cluster, requested(coordinator, self.arguments))
-        )
-        names = old ^ new | ({LOOPBACK} if self.arguments.to == "local" else set())
-        if not names <= set(record.endpoint_sans):
-            coordinator.publisher.update_cluster(endpoint_sans=tuple(sorted(names.union(record.endpoint_sans))))
-        return await wait_for_sans(coordinator, names)
+            for host in coordinator.hosts.members():
+                if not host.balancer:
+                    _pin_current_balancer(coordinator, record, host)
+
+        old_addresses = _api_addresses(record.cluster)
+        new_addresses = _api_addresses(requested(coordinator, self.arguments))
+        sans = old_addresses.symmetric_difference(new_addresses)
+        if self.arguments.to == "local":
+            sans.add(LOOPBACK)
+        if not sans.issubset(record.endpoint_sans):
+            coordinator.publisher.update_cluster(endpoint_sans=tuple(sorted(sans.union(record.endpoint_sans))))
+        return await wait_for_sans(coordinator, sans)
+
+
+def _pin_current_balancer(coordinator: Coordinator, record: ClusterRecord, host: HostRecord) -> None:
+    """Write the host's load balancer and its run mode to the host's record, so that they stop following the cluster."""
+    kind = kind_on(record, host)
+    modes: dict[str, RunMode] = {}
+    if kind is not None:
+        modes[kind] = record.cluster.component(kind).run_mode
+    modes.update(host.run_modes)
+    coordinator.publisher.update_host(host.name, balancer=kind or "none", run_modes=modes)
+
+
+def _api_addresses(cluster: Cluster) -> set[str]:
+    """Return the address of the endpoint, and the virtual IP if there is one."""
+    endpoint_address, _ = split_endpoint(cluster.endpoint)
+    addresses = {endpoint_address}
+    if cluster.vip:
+        addresses.add(cluster.vip.address)
+    return addresses
 
 
 async def wait_for_sans(coordinator: Coordinator, names: Iterable[str]) -> Outcome:
     """Add `names` to the certificate SANs, and wait until every API server serves a certificate valid for them."""
     needed = sorted(set(names))
     cluster = coordinator.records.require_cluster().cluster
-    sans = (*cluster.cert_sans, *(name for name in needed if name not in cluster.cert_sans))
-    coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=sans))
-    hosts = coordinator.hosts.control_planes()
-    waits = [host_health.not_converged(coordinator, host.name) for host in hosts]
-    if any(waits):
-        return wait_for_all(waits, POLL_INTERVAL_S)
-    examples = [name.replace("*", "any") for name in needed]
-    return wait_for_all(
-        [await _check_san(coordinator, host.address, name) for host in hosts for name in examples], POLL_INTERVAL_S
+    missing = tuple(name for name in needed if name not in cluster.cert_sans)
+    coordinator.publisher.update_cluster(
+        cluster=msgspec.structs.replace(cluster, cert_sans=(*cluster.cert_sans, *missing))
     )
 
+    hosts = coordinator.hosts.control_planes()
+    host_blockers = [host_health.not_converged(coordinator, host.name) for host in hosts]
+    if any(host_blockers):
+        return wait_for_all(host_blockers, POLL_INTERVAL_S)
 
-async def _check_san(coordinator: Coordinator, address: str, name: str, port: int = API_PORT) -> str:
-    """Return "" if the API server at `address` serves a certificate for `name`, otherwise what to wait for."""
+    certificate_blockers = []
+    for host in hosts:
+        for name in needed:
+            # A client cannot ask for a wildcard, so ask for a name that it matches.
+            server_name = name.replace("*", "any")
+            certificate_blockers.append(await _check_san(coordinator, host.address, server_name))
+    return wait_for_all(certificate_blockers, POLL_INTERVAL_S)
+
+
+async def _check_san(coordinator: Coordinator, address: str, name: str, port: int = API_PORT) -> str | None:
+    """Return None if the API server at `address` serves a certificate for `name`, otherwise what to wait for."""
     try:
         await _connect(coordinator, address, port, name)
     except ssl.SSLCertVerificationError:
         return f"the API server at {address} to serve a certificate for {name}"
     except (OSError, TimeoutError) as error:
         raise Unavailable(f"cannot connect to the API server at {address}: {describe(error)}") from error
-    return ""
+    return None
 
 
 async def _connect(coordinator: Coordinator, address: str, port: int, name: str | None) -> None:
@@ -353,15 +462,17 @@ async def _connect(coordinator: Coordinator, address: str, port: int, name: str 
 async def _addresses(name: str) -> set[str]:
     """Return the IP addresses of a DNS name, or the address itself. Raises OSError or TimeoutError."""
     lookup = asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    return {canonical(str(each[4][0])) for each in await within(CONNECT_TIMEOUT_S, lookup)}
+    results = await within(CONNECT_TIMEOUT_S, lookup)
+    return {canonical(str(socket_address[0])) for *_, socket_address in results}
 
 
-def _serve(coordinator: Coordinator, cluster: Cluster, *more: VirtualIP) -> None:
-    """Record the settings. The hosts go on serving the virtual IPs that they have, and also serve `more`."""
-    served = dict.fromkeys((*coordinator.records.require_cluster().vips, *more))
-    coordinator.publisher.update_cluster(
-        cluster=cluster, other_vips=tuple(each for each in served if each != cluster.vip)
-    )
+def _record_and_keep_vips(coordinator: Coordinator, cluster: Cluster, added_vip: VirtualIP | None = None) -> None:
+    """Record the settings. The hosts go on serving the virtual IPs that they have, and also serve `added_vip`."""
+    served_vips = list(coordinator.records.require_cluster().vips)
+    if added_vip is not None:
+        served_vips.append(added_vip)
+    other_vips = tuple(served for served in dict.fromkeys(served_vips) if served != cluster.vip)
+    coordinator.publisher.update_cluster(cluster=cluster, other_vips=other_vips)
 
 
 @dataclass(frozen=True)
@@ -381,8 +492,9 @@ class ServeVirtualIP(_EndpointPhase):
             if not record.vips and not record.vip_keys:
                 key = VipKeyReference(1, coordinator.pki.ensure_vip_key(1))
                 coordinator.publisher.update_cluster(vip_keys=(key,), vip_rotated=coordinator.clock())
-            _serve(coordinator, record.cluster, *filter(None, (self.arguments.vip,)))
-        return _wait_for_hosts(coordinator, [host.name for host in coordinator.hosts.control_planes()], virtual_ip=True)
+            _record_and_keep_vips(coordinator, record.cluster, added_vip=self.arguments.vip)
+        control_planes = [host.name for host in coordinator.hosts.control_planes()]
+        return _wait_for_hosts(coordinator, control_planes, virtual_ip=True)
 
 
 @dataclass(frozen=True)
@@ -403,7 +515,7 @@ class CheckEndpoint(_EndpointPhase):
         new = requested(coordinator, self.arguments)
         address, port = split_endpoint(new.endpoint)
         try:
-            stale = await _addresses(address) & _released(coordinator, new)
+            stale = await _addresses(address) & _released_vips(coordinator, new)
         except OSError as error:
             raise Unavailable(f"cannot resolve {address}: {describe(error)}") from error
         if stale:
@@ -412,7 +524,8 @@ class CheckEndpoint(_EndpointPhase):
                 f"point it at {new.vip.address if new.vip else 'the control-plane hosts'}, wait until the old DNS "
                 f"record has expired, then run `kfctl operation resume {self.operation_id(coordinator)}`",
             )
-        return wait_for_all([await _check_san(coordinator, address, address, port)], POLL_INTERVAL_S)
+        blocker = await _check_san(coordinator, address, address, port)
+        return wait_for_all([blocker], POLL_INTERVAL_S)
 
 
 @dataclass(frozen=True)
@@ -438,15 +551,16 @@ class StartBalancers(BatchPhase):
 
 @dataclass(frozen=True)
 class SwitchEndpoint(_EndpointPhase):
-    """Record the new settings, which all that the hosts derive from them follows. The old endpoint keeps working."""
+    """Record the new settings, which makes the hosts use the new endpoint. The old endpoint keeps working."""
 
     name: ClassVar[str] = "switch-endpoint"
     title: ClassVar[str] = "Switch every kubelet to the new API endpoint"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        _serve(coordinator, requested(coordinator, self.arguments))
+        _record_and_keep_vips(coordinator, requested(coordinator, self.arguments))
         names = [host.name for host in coordinator.hosts.members()]
-        return _wait_for_hosts(coordinator, names, virtual_ip=bool(coordinator.records.require_cluster().other_vips))
+        has_other_vips = bool(coordinator.records.require_cluster().other_vips)
+        return _wait_for_hosts(coordinator, names, virtual_ip=has_other_vips)
 
 
 @dataclass(frozen=True)
@@ -463,6 +577,7 @@ class StopOldEndpoint(_EndpointPhase):
             coordinator.publisher.update_cluster(other_vips=())
             for host in hosts:
                 modes = {name: mode for name, mode in host.run_modes.items() if name not in BALANCERS}
+                # Without a load balancer in its record, the host follows the cluster settings again.
                 coordinator.publisher.update_host(host.name, balancer="", run_modes=modes)
         outcome = _wait_for_hosts(coordinator, [host.name for host in hosts], virtual_ip=arguments.changes_vip)
         if outcome is not DONE:
@@ -475,16 +590,17 @@ class StopOldEndpoint(_EndpointPhase):
 
 
 def _wait_for_hosts(coordinator: Coordinator, names: Iterable[str], *, virtual_ip: bool = False) -> Outcome:
-    """Wait until the hosts have converged and are healthy. A disconnected worker catches up when it reconnects."""
-
-    def waited_for(name: str) -> str | None:
-        disconnected = coordinator.sessions.session(name).connections <= 0
-        if disconnected and coordinator.records.require_host(name).role != CONTROL_PLANE:
-            return None
-        return host_health.settled_blocker(coordinator, name)
-
-    waits = [waited_for(name) for name in names]
-    return wait_for_all([vip.not_serving(coordinator)] if virtual_ip and not any(waits) else waits, POLL_INTERVAL_S)
+    """Wait until the hosts have converged and are healthy, and then, if `virtual_ip` is set, until it is served."""
+    blockers = []
+    for name in names:
+        is_disconnected = coordinator.sessions.session(name).connections <= 0
+        if is_disconnected and coordinator.records.require_host(name).role != CONTROL_PLANE:
+            # A disconnected worker catches up when it reconnects.
+            continue
+        blockers.append(host_health.settled_blocker(coordinator, name))
+    if virtual_ip and not any(blockers):
+        blockers.append(vip.not_serving(coordinator))
+    return wait_for_all(blockers, POLL_INTERVAL_S)
 
 
 OPERATION_TYPE: OperationType[LoadBalancerArguments] = OperationType(

@@ -25,15 +25,23 @@ from kubefort_coordinator.core.phases.restart import Restart, now
 def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArguments:
     """Choose the hosts and their order. Raises InvalidInput if no host runs the component."""
     coordinator.records.require_bootstrapped_cluster()
-    component = arguments.component
-    hosts = arguments.hosts
-    if not hosts:
-        running = {host.name: run_modes(coordinator.publisher.spec(host.name)) for host in coordinator.hosts.members()}
-        hosts = tuple(name for name, components in running.items() if component in components)
-        if not hosts:
-            known = dict.fromkeys(name for components in running.values() for name in components)
-            raise InvalidInput(f"no host runs {component}", f"choose from {', '.join(known)}; for pods, use kubectl")
+    hosts = arguments.hosts or _hosts_running(arguments.component, coordinator)
     return rollout.resolve(arguments, coordinator, hosts)
+
+
+def _hosts_running(component: str, coordinator: Coordinator) -> tuple[str, ...]:
+    """Return the hosts that run a component. Raises InvalidInput if there are none."""
+    hosts = []
+    all_components: list[str] = []
+    for host in coordinator.hosts.members():
+        components = run_modes(coordinator.publisher.spec(host.name))
+        all_components.extend(components)
+        if component in components:
+            hosts.append(host.name)
+    if not hosts:
+        choices = ", ".join(dict.fromkeys(all_components))
+        raise InvalidInput(f"no host runs {component}", f"choose from {choices}; for pods, use kubectl")
+    return tuple(hosts)
 
 
 def phases(arguments: RestartArguments, coordinator: Coordinator) -> tuple[Phase, ...]:

@@ -1,16 +1,22 @@
-"""The configure operation: change settings on a running cluster. The hosts get them in a rollout."""
+"""The configure operation: change the settings of a running cluster.
+
+    validate ─▶ give the hosts the new settings in a rollout ─▶ record the settings ─▶ update the Kubernetes
+objects
+
+Until the settings are recorded, each host that has them carries them in its own record (`HostRecord.settings` and
+`HostRecord.fields`). This module plans the operation. See `validation` for the checks and `host_settings` for the
+phases that change hosts.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 from functools import partial
-from typing import get_args
+from typing import Literal, get_args
 
 import msgspec
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import BALANCERS
-from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.operations.operation import ConfigureArguments, Loss
 from kubefort.model.settings.cluster import SETTINGS, Cluster, HostKubelet
 from kubefort.model.settings.rollout_defaults import GateName
@@ -27,19 +33,21 @@ from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import objects, writes
 from kubefort_coordinator.core.phases.kube_proxy import WaitForKubeProxy
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.nodes.labels import LabelNode
 from kubefort_coordinator.features.reconfigure import convert, restart
 from kubefort_coordinator.features.reconfigure.cert_sans import AddCertSANs, RemoveCertSANs
 from kubefort_coordinator.features.reconfigure.control_plane_taint import AdmitWorkloads, taint_writes
 from kubefort_coordinator.features.reconfigure.core_components import (
-    ADDONS,
+    CORE_COMPONENTS,
     RemoveCoreComponents,
     deletions,
     turned_off,
 )
 from kubefort_coordinator.features.reconfigure.effects import (
     affected_components,
+    components_on,
     requested,
     restarted_by,
     restarts_on_host,
@@ -55,225 +63,325 @@ from kubefort_coordinator.features.reconfigure.host_settings import (
 from kubefort_coordinator.features.reconfigure.tunnel import HoldTunnel, ReleaseTunnel
 from kubefort_coordinator.features.reconfigure.validation import check_settings
 
-ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
+RESTART_ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
+"""The order in which the components of one host restart."""
+MAX_NAMES_IN_TITLE = 20
 
 
 def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
-    """Order all hosts. Hosts on which an earlier change stopped go first, because they may be unhealthy.
-
-    A return to the recorded settings has no health checks between hosts: the bad ones may still be doing damage.
-    """
+    """Choose the order of the hosts. Those with an unfinished change go first, because they may be unhealthy."""
     members = coordinator.hosts.members()
-    cluster = coordinator.records.require_bootstrapped_cluster().cluster
-    unfinished = [host.name for host in members if host.settings or host.fields]
-    new = with_fields(with_settings(cluster, arguments.components), arguments.fields)
-    if unfinished and not arguments.kubelets and not restarted_by(cluster, new):
-        gate = msgspec.structs.replace(arguments.gate, settle_s=0.0, ignored=get_args(GateName))
-        arguments = msgspec.structs.replace(arguments, gate=gate)
+    recorded = coordinator.records.require_bootstrapped_cluster().cluster
+    unfinished = [host.name for host in members if _has_unfinished_change(host)]
+    new = with_fields(with_settings(recorded, arguments.components), arguments.fields)
+    restores_recorded_settings = bool(unfinished) and not arguments.kubelets and not restarted_by(recorded, new)
+    if restores_recorded_settings:
+        # Skip the health checks between hosts, because the bad settings may still be doing damage.
+        open_gate = msgspec.structs.replace(arguments.gate, settle_s=0.0, ignored=get_args(GateName))
+        arguments = msgspec.structs.replace(arguments, gate=open_gate)
     return rollout.resolve(arguments, coordinator, [host.name for host in members], first=unfinished)
+
+
+def _has_unfinished_change(host: HostRecord) -> bool:
+    """Return whether an earlier change has left the host with settings that differ from the recorded ones."""
+    return bool(host.settings or host.fields)
 
 
 def replan(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
     """Follow joins and removals, and drop the labels and kubelet settings of the removed hosts."""
     members = {host.name for host in coordinator.hosts.members()}
-    return msgspec.structs.replace(
-        rollout.replan(arguments, coordinator),
-        nodes={name: each for name, each in arguments.nodes.items() if name in members},
-        kubelets={name: each for name, each in arguments.kubelets.items() if name in members},
-    )
+    nodes = {name: change for name, change in arguments.nodes.items() if name in members}
+    kubelets = {name: kubelet for name, kubelet in arguments.kubelets.items() if name in members}
+    return msgspec.structs.replace(rollout.replan(arguments, coordinator), nodes=nodes, kubelets=kubelets)
 
 
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    """Record the settings only after the last gate, so that the recorded ones are known to work."""
-    arguments = msgspec.structs.replace(arguments, fields=_fields(arguments, "rollout"))  # `begin` records the others
-    components = arguments.components
-    modes = arguments.run_modes
-    fields = arguments.fields
-    record = RecordSettings(components=components, run_modes=modes, fields=fields, skipped=arguments.skipped)
-    at_once = _without_restart(arguments, coordinator)
-    proxy = WaitForKubeProxy(max_unavailable=arguments.max_unavailable)
+    """Return the phases of the operation, in order."""
+    arguments = _with_rollout_fields_only(arguments)
     is_repair = _is_repair(coordinator)
-    first = []
-    changes_hosts = components or fields or arguments.kubelets or arguments.nodes or arguments.cert_sans
-    if changes_hosts and _changes_configuration(arguments):
-        first.append(writes.TryWrites(writes=partial(_required_writes, arguments, coordinator, is_repair=is_repair)))
     return (
-        *first,
-        *((CheckBgp(arguments=arguments),) if fields.get("bgp") else ()),
-        *(LabelNode(name, each) for name, each in arguments.nodes.items()),
-        *((AddCertSANs(names=arguments.cert_sans),) if arguments.cert_sans else ()),
-        *((HoldTunnel(skipped=arguments.skipped, fields=fields),) if "bgp" in fields else ()),
-        *_rollout(arguments, coordinator, [host for host in arguments.hosts if host not in at_once]),
-        *((WriteFiles(hosts=tuple(at_once), fields=fields),) if at_once else ()),
-        *((RemoveCoreComponents(fields=fields),) if fields.keys() & {"kube_proxy", "dns"} else ()),
-        *((AdmitWorkloads(fields=fields),) if "control_plane_workloads" in fields else ()),
-        *((record,) if components or modes or fields else ()),
-        *((ReleaseTunnel(skipped=arguments.skipped),) if "bgp" in fields else ()),
-        *((RemoveCertSANs(names=arguments.removed_sans),) if arguments.removed_sans else ()),
-        *((ApplyObjects(is_repair=is_repair),) if _changes_configuration(arguments) else ()),
-        *((ApplyCoreComponents(is_repair=is_repair), proxy) if ADDONS & affected_components(arguments) else ()),
+        *_preparation_phases(arguments, coordinator, is_repair=is_repair),
+        *_host_phases(arguments, coordinator),
+        *_completion_phases(arguments, is_repair=is_repair),
     )
 
 
-def _changes_configuration(arguments: ConfigureArguments) -> bool:
-    """Return whether kubeadm's ConfigMaps may change. None of them describes the files."""
+def _preparation_phases(arguments: ConfigureArguments, coordinator: Coordinator, *, is_repair: bool) -> list[Phase]:
+    """Return the checks and changes that come before any host gets the new settings."""
+    fields = arguments.fields
+    planned: list[Phase] = []
+
+    changes_hosts = bool(arguments.components or fields or arguments.kubelets or arguments.nodes or arguments.cert_sans)
+    if changes_hosts and _may_change_kubeadm_config(arguments):
+        planned.append(writes.TryWrites(writes=partial(_required_writes, arguments, coordinator, is_repair=is_repair)))
+    if fields.get("bgp"):
+        planned.append(CheckBgp(arguments=arguments))
+
+    for name, change in arguments.nodes.items():
+        planned.append(LabelNode(name, change))
+    if arguments.cert_sans:
+        planned.append(AddCertSANs(names=arguments.cert_sans))
+    if "bgp" in fields:
+        planned.append(HoldTunnel(skipped=arguments.skipped, fields=fields))
+    return planned
+
+
+def _host_phases(arguments: ConfigureArguments, coordinator: Coordinator) -> list[Phase]:
+    """Return the phases that give the hosts the new settings. Hosts that only get files need no rollout."""
+    files_only_hosts = _hosts_that_only_get_files(arguments, coordinator)
+    excluded = set(files_only_hosts)
+    rollout_hosts = [name for name in arguments.hosts if name not in excluded]
+
+    planned = list(_rollout_phases(arguments, coordinator, rollout_hosts))
+    if files_only_hosts:
+        planned.append(WriteFiles(hosts=tuple(files_only_hosts), fields=arguments.fields))
+    return planned
+
+
+def _completion_phases(arguments: ConfigureArguments, *, is_repair: bool) -> list[Phase]:
+    """Return the phases that follow the rollout.
+
+    The settings are recorded only here, after the last health gate, so that the recorded ones are known to work.
+    """
+    fields = arguments.fields
+    planned: list[Phase] = []
+
+    if "kube_proxy" in fields or "dns" in fields:
+        planned.append(RemoveCoreComponents(fields=fields))
+    if "control_plane_workloads" in fields:
+        planned.append(AdmitWorkloads(fields=fields))
+    if arguments.components or arguments.run_modes or fields:
+        planned.append(
+            RecordSettings(
+                components=arguments.components, run_modes=arguments.run_modes, fields=fields, skipped=arguments.skipped
+            )
+        )
+
+    if "bgp" in fields:
+        planned.append(ReleaseTunnel(skipped=arguments.skipped))
+    if arguments.removed_sans:
+        planned.append(RemoveCertSANs(names=arguments.removed_sans))
+    if _may_change_kubeadm_config(arguments):
+        planned.append(ApplyObjects(is_repair=is_repair))
+    if _affects_core_components(arguments):
+        planned.append(ApplyCoreComponents(is_repair=is_repair))
+        planned.append(WaitForKubeProxy(max_unavailable=arguments.max_unavailable))
+    return planned
+
+
+def _rollout_phases(arguments: ConfigureArguments, coordinator: Coordinator, hosts: list[str]) -> tuple[Phase, ...]:
+    """Return the rollout over those of `hosts` that the change applies to."""
+    changing_hosts = [name for name in hosts if _applies_to_host(arguments, coordinator, name)]
+    batches = rollout.batches(arguments, coordinator, changing_hosts)
+    affected = affected_components(arguments)
+
+    before: list[Phase] = []
+    if batches and "etcd" in affected and len(coordinator.hosts.control_planes("etcd")) > 1:
+        before.append(RepairMembers(components=arguments.components, fields=arguments.fields))
+    return rollout.phases(
+        arguments,
+        coordinator,
+        partial(_batch_phases, arguments, coordinator),
+        order=batches,
+        restarts=affected,
+        affects_pods=bool(arguments.kubelets),
+        done=partial(_needs_no_restart, arguments, coordinator),
+        before=before,
+    )
+
+
+def _batch_phases(arguments: ConfigureArguments, coordinator: Coordinator, batch: rollout.Batch) -> list[Phase]:
+    """Return the phases that change one batch. If only component settings change, one component restarts at a time."""
+    components = arguments.components
+    if arguments.fields or arguments.kubelets:
+        return [Reconfigure(hosts=batch, fields=arguments.fields, components=components, kubelets=arguments.kubelets)]
+
+    restart_requests = coordinator.records.require_cluster().restarts
+    planned: list[Phase] = []
+    for component in RESTART_ORDER:
+        if component not in components:
+            continue
+        hosts = tuple(name for name in batch if component in components_on(coordinator, name))
+        if hosts:
+            planned.append(
+                RestartWithSettings(
+                    hosts=hosts,
+                    component=component,
+                    requested_at=restart_requests.get(component, ""),
+                    settings=components[component],
+                )
+            )
+    return planned
+
+
+def _applies_to_host(arguments: ConfigureArguments, coordinator: Coordinator, name: str) -> bool:
+    """Return whether the change includes cluster fields, the host's kubelet, or a component that the host runs."""
+    if arguments.fields or name in arguments.kubelets:
+        return True
+    return not components_on(coordinator, name).isdisjoint(arguments.components)
+
+
+def _needs_no_restart(arguments: ConfigureArguments, coordinator: Coordinator, name: str) -> bool:
+    """Return whether the host has the new settings already, or can take them without restarting a component."""
+    host = coordinator.records.require_host(name)
+    if name in arguments.kubelets and arguments.kubelets[name] != host.kubelet:
+        return False
+    return not restarts_on_host(coordinator, host, arguments.components, arguments.fields)
+
+
+def _hosts_that_only_get_files(arguments: ConfigureArguments, coordinator: Coordinator) -> list[str]:
+    """Return the hosts, in order, on which the change only writes files that none of their components uses."""
+    if arguments.fields.keys() != {"files"} or arguments.components:
+        return []
+    cluster = coordinator.records.require_cluster().cluster
+
+    def users_of_changed_files(settings: Cluster) -> set[str]:
+        return restarted_by(settings, with_fields(settings, arguments.fields))
+
+    cluster_wide_users = users_of_changed_files(cluster)
+    files_only_hosts = []
+    for name in arguments.hosts:
+        if name in arguments.skipped or name in arguments.kubelets:
+            continue
+        host = coordinator.records.require_host(name)
+        users = set(cluster_wide_users)
+        if _has_unfinished_change(host) or host.kubelet != HostKubelet():
+            # The host's settings differ from the cluster's, so other components may use the files there.
+            users |= users_of_changed_files(for_host(cluster_of(cluster, host), host.kubelet))
+        needs_restart = bool(users) and not users.isdisjoint(components_on(coordinator, name))
+        is_being_changed = host.attempt is not None
+        if not needs_restart and not is_being_changed:
+            files_only_hosts.append(name)
+    return files_only_hosts
+
+
+def _may_change_kubeadm_config(arguments: ConfigureArguments) -> bool:
+    """Return whether kubeadm's ConfigMaps may change. They describe every setting except `files`."""
     if arguments.components or arguments.run_modes or arguments.nodes or arguments.kubelets:
         return True
-    return bool(arguments.cert_sans or arguments.removed_sans) or arguments.fields.keys() != {"files"}
+    if arguments.cert_sans or arguments.removed_sans:
+        return True
+    return arguments.fields.keys() != {"files"}
+
+
+def _affects_core_components(arguments: ConfigureArguments) -> bool:
+    """Return whether the change affects kube-proxy or CoreDNS."""
+    return not CORE_COMPONENTS.isdisjoint(affected_components(arguments))
 
 
 def _is_repair(coordinator: Coordinator) -> bool:
     """Return whether an earlier change has stopped halfway, or a control-plane host is unhealthy."""
-    if any(host.settings or host.fields for host in coordinator.hosts.members()):
+    if any(_has_unfinished_change(host) for host in coordinator.hosts.members()):
         return True
     return any(host_health.health_blocker(coordinator, host.name) for host in coordinator.hosts.control_planes())
 
 
-def _object_writes(arguments: ConfigureArguments, coordinator: Coordinator) -> list[writes.Write]:
-    """Return the writes that follow from the settings, and that a repair can leave for later."""
-    changed = requested(arguments, coordinator.records.require_cluster().cluster)
-    if not coordinator.bundles.has(changed.kubernetes_version) or not coordinator.hosts.control_planes():
-        return []  # the objects cannot be built, which their phase reports
-    wanted = []
-    if _changes_configuration(arguments):
-        wanted += objects.configuration(coordinator, changed)
-    if ADDONS & affected_components(arguments):
-        wanted += objects.core_components(coordinator, changed)
-    return writes.of_objects(wanted)
+def _derived_writes(arguments: ConfigureArguments, coordinator: Coordinator) -> list[writes.Write]:
+    """Return the Kubernetes API writes that update the objects which Kubefort builds from the settings."""
+    new = requested(arguments, coordinator.records.require_cluster().cluster)
+    if not coordinator.bundles.has(new.kubernetes_version) or not coordinator.hosts.control_planes():
+        # The objects cannot be built. The phase that applies them reports this.
+        return []
+    changed_objects = []
+    if _may_change_kubeadm_config(arguments):
+        changed_objects += objects.configuration(coordinator, new)
+    if _affects_core_components(arguments):
+        changed_objects += objects.core_components(coordinator, new)
+    return writes.of_objects(changed_objects)
 
 
 def _requested_writes(arguments: ConfigureArguments, coordinator: Coordinator) -> list[writes.Write]:
-    """Return the writes that are themselves what the operator has asked for."""
-    requested = [labels.node_write(name, change) for name, change in arguments.nodes.items()]
-    requested += deletions(coordinator, arguments.fields)
+    """Return the Kubernetes API writes that the operator has asked for directly: labels, taints and deletions."""
+    planned = [labels.node_write(name, change) for name, change in arguments.nodes.items()]
+    planned += deletions(coordinator, arguments.fields)
     if "control_plane_workloads" in arguments.fields:
-        requested += taint_writes(coordinator, arguments.fields)
-    return requested
+        planned += taint_writes(coordinator, arguments.fields)
+    return planned
 
 
 def _required_writes(arguments: ConfigureArguments, coordinator: Coordinator, *, is_repair: bool) -> list[writes.Write]:
-    """Return the writes whose refusal keeps the operation from starting."""
+    """Return the writes that the Kubernetes API must accept before the operation starts. A repair requires none."""
     if is_repair:
         return []
-    return _requested_writes(arguments, coordinator) + _object_writes(arguments, coordinator)
+    return _requested_writes(arguments, coordinator) + _derived_writes(arguments, coordinator)
 
 
 async def live_warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> list[str]:
-    arguments = msgspec.structs.replace(arguments, fields=_fields(arguments, "rollout"))
-    requested, following = await asyncio.gather(
+    """Return warnings about the writes that the Kubernetes API would refuse."""
+    arguments = _with_rollout_fields_only(arguments)
+    requested_warnings, derived_warnings = await asyncio.gather(
         writes.plan_warnings(coordinator, _requested_writes(arguments, coordinator)),
-        writes.plan_warnings(coordinator, _object_writes(arguments, coordinator), is_repair=_is_repair(coordinator)),
+        writes.plan_warnings(coordinator, _derived_writes(arguments, coordinator), is_repair=_is_repair(coordinator)),
     )
-    return requested + following
+    return requested_warnings + derived_warnings
 
 
-def _rollout(arguments: ConfigureArguments, coordinator: Coordinator, hosts: list[str]) -> tuple[Phase, ...]:
-    components = arguments.components
-    fields = arguments.fields
-    kubelets = arguments.kubelets
-    requested_at = coordinator.records.require_cluster().restarts
-
-    def step(batch: rollout.Batch) -> Iterator[Phase]:
-        if fields or kubelets:
-            yield Reconfigure(hosts=batch, fields=fields, components=components, kubelets=kubelets)
-            return
-        for name in (name for name in ORDER if name in components):
-            if some := tuple(host for host in batch if name in run_modes(coordinator.publisher.spec(host))):
-                yield RestartWithSettings("", name, requested_at.get(name, ""), components[name], hosts=some)
-
-    def restarts_nothing(name: str) -> bool:
-        host = coordinator.records.require_host(name)
-        return kubelets.get(name, host.kubelet) == host.kubelet and not restarts_on_host(
-            coordinator, host, components, fields
-        )
-
-    def changes(name: str) -> bool:
-        return bool(
-            fields or name in kubelets or components.keys() & run_modes(coordinator.publisher.spec(name)).keys()
-        )
-
-    order = rollout.batches(arguments, coordinator, filter(changes, hosts))
-    repairs = order and "etcd" in affected_components(arguments) and len(coordinator.hosts.control_planes("etcd")) > 1
-    return rollout.phases(
-        arguments,
-        coordinator,
-        step,
-        order=order,
-        restarts=affected_components(arguments),
-        affects_pods=bool(kubelets),
-        done=restarts_nothing,
-        before=[RepairMembers(components=components, fields=fields)] if repairs else [],
-    )
+def _fields_that_change(arguments: ConfigureArguments, method: Literal["at-once", "rollout"]) -> dict[str, object]:
+    """Return the new values of the fields that change at once, or of those that change in a rollout."""
+    return {name: value for name, value in arguments.fields.items() if SETTINGS[name].change == method}
 
 
-def _fields(arguments: ConfigureArguments, change: str) -> dict[str, object]:
-    return {name: value for name, value in arguments.fields.items() if SETTINGS[name].change == change}
-
-
-def _without_restart(arguments: ConfigureArguments, coordinator: Coordinator) -> dict[str, None]:
-    """Return the hosts, in order, on which only files change that none of their components uses."""
-    if arguments.fields.keys() != {"files"} or arguments.components:
-        return {}
-    cluster = coordinator.records.require_cluster().cluster
-
-    def restarted(old: Cluster) -> set[str]:
-        return restarted_by(old, with_fields(old, arguments.fields))
-
-    common = restarted(cluster)
-    found = dict[str, None]()
-    for name in (name for name in arguments.hosts if name not in arguments.skipped):
-        host = coordinator.records.require_host(name)
-        names = common
-        if host.settings or host.fields or host.kubelet != HostKubelet():
-            names = common | restarted(for_host(cluster_of(cluster, host), host.kubelet))
-        restarts = names and names & run_modes(coordinator.publisher.spec(name)).keys()
-        if not restarts and host.attempt is None and name not in arguments.kubelets:
-            found[name] = None
-    return found
+def _with_rollout_fields_only(arguments: ConfigureArguments) -> ConfigureArguments:
+    """Return the arguments without the fields that change at once, which `begin` records."""
+    return msgspec.structs.replace(arguments, fields=_fields_that_change(arguments, "rollout"))
 
 
 def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
-    stored_files.require(coordinator, with_fields(coordinator.records.require_cluster().cluster, arguments.fields))
+    """Record the restart requests, and the fields that need no rollout. Fails if a file has not been uploaded."""
+    cluster = coordinator.records.require_cluster().cluster
+    stored_files.require(coordinator, with_fields(cluster, arguments.fields))
     restart.request_restart(coordinator, *arguments.components)
-    if fields := _fields(arguments, "at-once"):
-        coordinator.publisher.update_cluster(cluster=with_fields(coordinator.records.require_cluster().cluster, fields))
+    immediate_fields = _fields_that_change(arguments, "at-once")
+    if immediate_fields:
+        coordinator.publisher.update_cluster(cluster=with_fields(cluster, immediate_fields))
 
 
 def warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    rolls = arguments.components or arguments.kubelets or _fields(arguments, "rollout")
-    return rollout.warnings(arguments, coordinator) if rolls else ()
+    """Return the warnings about the rollout, if the change needs one."""
+    if arguments.components or arguments.kubelets or _fields_that_change(arguments, "rollout"):
+        return rollout.warnings(arguments, coordinator)
+    return ()
 
 
 async def consequences(arguments: ConfigureArguments, coordinator: Coordinator) -> list[Loss]:
-    """Return what the settings take away. Only the operator knows whether an add-on replaces kube-proxy or CoreDNS."""
+    """Return the services and data that the cluster loses with the new settings."""
     old = coordinator.records.require_cluster().cluster
     new = with_fields(old, arguments.fields)
-    uses = {"kube-proxy": "reach Services", "coredns": "resolve names"}
-    found = [
-        Loss("service", f"{name} is deleted: pods cannot {uses[name]} unless a replacement runs")
-        for name in turned_off(old, arguments.fields)
-    ]
-    if new.profile == "cis" != old.profile:
+    losses = []
+
+    # Only the operator knows whether an add-on replaces kube-proxy or CoreDNS.
+    purposes = {"kube-proxy": "reach Services", "coredns": "resolve names"}
+    for name in turned_off(old, arguments.fields):
+        losses.append(Loss("service", f"{name} is deleted: pods cannot {purposes[name]} unless a replacement runs"))
+
+    if new.profile == "cis" and old.profile != "cis":
         message = (
             "profile: cis rejects new privileged pods outside kube-system, including replacements of running pods; "
             "label each namespace that needs them with pod-security.kubernetes.io/enforce=privileged"
         )
-        found.append(Loss("service", message))
-    if (kept := new.etcd_snapshots.retention) < old.etcd_snapshots.retention:
-        found.append(Loss("data", f"etcd snapshots expire, except for the newest {kept} of each series"))
-    if evicting := [
-        name for name, each in arguments.nodes.items() if any(t.effect == "NoExecute" for t in each.taints)
-    ]:
-        found.append(Loss("service", f"a NoExecute taint deletes pods at once on {format_names(evicting)}"))
-    return found
+        losses.append(Loss("service", message))
+
+    retention = new.etcd_snapshots.retention
+    if retention < old.etcd_snapshots.retention:
+        losses.append(Loss("data", f"etcd snapshots expire, except for the newest {retention} of each series"))
+
+    evicting_nodes = []
+    for name, change in arguments.nodes.items():
+        if any(taint.effect == "NoExecute" for taint in change.taints):
+            evicting_nodes.append(name)
+    if evicting_nodes:
+        losses.append(Loss("service", f"a NoExecute taint deletes pods at once on {format_names(evicting_nodes)}"))
+    return losses
 
 
 def title(arguments: ConfigureArguments) -> str:
-    fields = (field.encode_name for field in msgspec.structs.fields(Cluster) if field.name in arguments.fields)
-    what = list(
-        dict.fromkeys((*arguments.components, *arguments.run_modes, *fields, *arguments.nodes, *arguments.kubelets))
-    )
-    return f"Reconfigure {format_names(what, 20) or 'the API servers'}"
+    """Return the title of the operation, which names the components, fields and hosts that change."""
+    yaml_keys = [field.encode_name for field in msgspec.structs.fields(Cluster) if field.name in arguments.fields]
+    names = [*arguments.components, *arguments.run_modes, *yaml_keys, *arguments.nodes, *arguments.kubelets]
+    unique_names = list(dict.fromkeys(names))
+    if not unique_names:
+        return "Reconfigure the API servers"
+    return f"Reconfigure {format_names(unique_names, MAX_NAMES_IN_TITLE)}"
 
 
 OPERATION_TYPE: OperationType[ConfigureArguments] = OperationType(

@@ -2,6 +2,9 @@
 
     "" ─▶ receive ─▶ send ─▶ the rollout ─▶ receive ─▶ ""
 
+These are the values of `ClusterRecord.tunnel`: with "" the hosts do not use the tunnel, with "receive" they accept
+packets from it, and with "send" they also route pod traffic through it.
+
 So the tunnel carries all traffic while only some hosts announce, and no host sends to one that has no device.
 """
 
@@ -21,24 +24,39 @@ from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 
 @dataclass(frozen=True)
 class _ChangeTunnel(Phase):
-    skipped: tuple[str, ...] = ()
-    _pending: list[str] = field(default_factory=list, init=False, compare=False, repr=False)
+    """The base of the phases that turn the tunnel on or off.
 
-    def advance(self, coordinator: Coordinator, start: TunnelUse, end: TunnelUse) -> Outcome:
+    Attributes:
+        skipped: The hosts not to wait for.
+        _unconfirmed_hosts: The hosts that have yet to confirm the current value of `ClusterRecord.tunnel`.
+    """
+
+    skipped: tuple[str, ...] = ()
+    _unconfirmed_hosts: list[str] = field(default_factory=list, init=False, compare=False, repr=False)
+
+    def advance(self, coordinator: Coordinator, *, start: TunnelUse, end: TunnelUse) -> Outcome:
         """Go from `start` to `end` by way of "receive". All hosts take each step before the next one."""
-        pending = self._pending
         if coordinator.records.require_cluster().tunnel == start:
             coordinator.publisher.update_cluster(tunnel="receive")
         while True:
-            if not pending:
-                pending.extend({host.name for host in coordinator.hosts.members()}.difference(self.skipped))
-            while pending:  # every status report runs this, so it must not look at all hosts
-                if wait := host_health.not_converged(coordinator, pending[-1]):
-                    return Wait(wait)
-                pending.pop()
+            if blocker := self._confirmation_blocker(coordinator):
+                return Wait(blocker)
             if coordinator.records.require_cluster().tunnel == end:
                 return DONE
             coordinator.publisher.update_cluster(tunnel=end)
+
+    def _confirmation_blocker(self, coordinator: Coordinator) -> str | None:
+        """Return what to wait for, or None once all hosts have taken the current step. The next call starts over."""
+        unconfirmed = self._unconfirmed_hosts
+        if not unconfirmed:
+            members = {host.name for host in coordinator.hosts.members()}
+            unconfirmed.extend(members.difference(self.skipped))
+        # Every status report runs this, so it stops at the first host that is not ready instead of checking all.
+        while unconfirmed:
+            if blocker := host_health.not_converged(coordinator, unconfirmed[-1]):
+                return blocker
+            unconfirmed.pop()
+        return None
 
 
 @dataclass(frozen=True)
@@ -53,7 +71,7 @@ class HoldTunnel(_ChangeTunnel):
         cluster = coordinator.records.require_cluster().cluster
         if cluster.announces_pods == with_fields(cluster, self.fields).announces_pods:
             return DONE
-        return self.advance(coordinator, "", "send")
+        return self.advance(coordinator, start="", end="send")
 
 
 @dataclass(frozen=True)
@@ -65,8 +83,11 @@ class ReleaseTunnel(_ChangeTunnel):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
-        behind = (cluster_of(record.cluster, coordinator.records.require_host(name)) for name in self.skipped)
-        is_mixed = any(each.announces_pods != record.cluster.announces_pods for each in behind)
-        if is_mixed or not (record.tunnel or self._pending):
+        for name in self.skipped:
+            host_settings = cluster_of(record.cluster, coordinator.records.require_host(name))
+            if host_settings.announces_pods != record.cluster.announces_pods:
+                return DONE
+        is_released = not record.tunnel and not self._unconfirmed_hosts
+        if is_released:
             return DONE
-        return self.advance(coordinator, "send", "")
+        return self.advance(coordinator, start="send", end="")

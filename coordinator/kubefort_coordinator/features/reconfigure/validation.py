@@ -23,48 +23,75 @@ from kubefort_coordinator.features.reconfigure.effects import (
 )
 
 
-def check_settings(arguments: ConfigureArguments, coordinator: Coordinator, version: str = "") -> None:
-    """Raise InvalidInput if the settings are invalid in `version` (default: now), and Refused if a host is paused."""
-    record = coordinator.records.require_bootstrapped_cluster()
-    for name, each in arguments.nodes.items():
-        labels.check(LabelArguments(name, each), coordinator)
+def check_settings(arguments: ConfigureArguments, coordinator: Coordinator, version: str | None = None) -> None:
+    """Raise InvalidInput if the new settings are invalid, and Refused if the hosts or the binaries cannot take them.
+
+    `version` is the Kubernetes version to check the settings for. It defaults to the one that the cluster runs.
+    """
+    old = coordinator.records.require_bootstrapped_cluster().cluster
+    for name, change in arguments.nodes.items():
+        labels.check(LabelArguments(name, change), coordinator)
     rollout.check(arguments, coordinator)
-    changed = requested(arguments, record.cluster)
-    changed = msgspec.structs.replace(changed, kubernetes_version=version or changed.kubernetes_version)
-    planes = [host.address for host in coordinator.hosts.control_planes()]
-    problems = [
-        str(each) for each in (*validate(changed), *address_problems(changed, planes)) if each.severity == "error"
-    ]
-    for host in coordinator.hosts.members() if not problems else ():
-        own = arguments.kubelets.get(host.name, host.kubelet)
-        errors = host_errors(changed, host.role, own) if own != HostKubelet() else []
-        errors = errors or list(
-            change_errors(for_host(record.cluster, host.kubelet), for_host(changed, own), host.address)
-        )
-        problems += [f"{host.name}: {error}" for error in errors] if not problems else []
-    if problems:
-        raise InvalidInput("; ".join(problems), "fix cluster.yaml and re-run the command")
+
+    new = requested(arguments, old)
+    if version:
+        new = msgspec.structs.replace(new, kubernetes_version=version)
+    errors = _cluster_errors(coordinator, new)
+    if not errors:
+        errors = _errors_of_first_invalid_host(arguments, coordinator, old, new)
+    if errors:
+        raise InvalidInput("; ".join(errors), "fix cluster.yaml and re-run the command")
+
     if "bgp" in arguments.fields:
-        bgp_peers.require(changed, coordinator.hosts.members(), arguments.nodes)
+        bgp_peers.require(new, coordinator.hosts.members(), arguments.nodes)
     if "container_runtime" in arguments.fields:
-        runtimes.require_source(coordinator, changed.container_runtime)
-    if unsupported := unknown(changed, changed.kubernetes_version):
+        runtimes.require_source(coordinator, new.container_runtime)
+
+    unsupported = unknown(new, new.kubernetes_version)
+    if unsupported:
         raise InvalidInput(
-            f"{changed.kubernetes_version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml"
+            f"{new.kubernetes_version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml"
         )
-    require_known_flags(msgspec.structs.replace(changed, components=arguments.components), coordinator.bundles)
-    _try_files(coordinator, record.cluster, changed)
+    only_changed_components = msgspec.structs.replace(new, components=arguments.components)
+    require_known_flags(only_changed_components, coordinator.bundles)
+    _require_accepted_config_files(coordinator, old, new)
 
 
-def _try_files(coordinator: Coordinator, old: Cluster, new: Cluster) -> None:
-    """Raise Refused if a binary rejects a configuration file that changes. Other files must not block a repair."""
-    stored = coordinator.pki.stored_file
-    name = file_probe.SCHEDULER
-    is_new = file_probe.of_scheduler(new, stored) not in (None, file_probe.of_scheduler(old, stored))
-    changes = msgspec.structs.replace(
-        new,
-        components={name: new.component(name)} if is_new else {},
-        kubelet={},
-        kube_proxy=new.kube_proxy if new.kube_proxy != old.kube_proxy else {},
-    )
-    try_flags(changes, coordinator.bundles, new.kubernetes_version, stored)
+def _cluster_errors(coordinator: Coordinator, new: Cluster) -> list[str]:
+    """Return the errors in the settings of the cluster as a whole."""
+    control_plane_addresses = [host.address for host in coordinator.hosts.control_planes()]
+    problems = [*validate(new), *address_problems(new, control_plane_addresses)]
+    return [str(problem) for problem in problems if problem.severity == "error"]
+
+
+def _errors_of_first_invalid_host(
+    arguments: ConfigureArguments, coordinator: Coordinator, old: Cluster, new: Cluster
+) -> list[str]:
+    """Return the errors of the first host that cannot go from the settings `old` to `new`, or [] if all can."""
+    for host in coordinator.hosts.members():
+        new_kubelet = arguments.kubelets.get(host.name, host.kubelet)
+        errors: list[str] = []
+        if new_kubelet != HostKubelet():
+            errors = host_errors(new, host.role, new_kubelet)
+        if not errors:
+            errors = list(change_errors(for_host(old, host.kubelet), for_host(new, new_kubelet), host.address))
+        if errors:
+            return [f"{host.name}: {error}" for error in errors]
+    return []
+
+
+def _require_accepted_config_files(coordinator: Coordinator, old: Cluster, new: Cluster) -> None:
+    """Raise Refused if the scheduler or kube-proxy rejects its new configuration file.
+
+    Files that do not change are left out, so that they cannot block a repair.
+    """
+    read_stored_file = coordinator.pki.stored_file
+    new_scheduler_config = file_probe.of_scheduler(new, read_stored_file)
+    old_scheduler_config = file_probe.of_scheduler(old, read_stored_file)
+    components = {}
+    if new_scheduler_config and new_scheduler_config != old_scheduler_config:
+        components[file_probe.SCHEDULER] = new.component(file_probe.SCHEDULER)
+    kube_proxy = new.kube_proxy if new.kube_proxy != old.kube_proxy else {}
+
+    only_changed_files = msgspec.structs.replace(new, components=components, kubelet={}, kube_proxy=kube_proxy)
+    try_flags(only_changed_files, coordinator.bundles, new.kubernetes_version, read_stored_file)
