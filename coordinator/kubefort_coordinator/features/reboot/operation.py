@@ -9,10 +9,10 @@ Repeating it after a resume therefore cannot reboot a host twice.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import ClassVar
 
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
@@ -48,18 +48,22 @@ from kubefort_coordinator.core.state.records.documents import OperationRecord, R
 
 UPDATE_TIMEOUT_S = 2 * 3600.0
 POWER_CYCLE_S = 120.0
+"""The time allowed for the power cycle that features.power.controller gives a host whose reboot hangs."""
+RESUME_WINDOW_S = 86400.0
+"""For how long after a reboot operation has stopped the same command continues it."""
 
 
 def phases(arguments: RebootArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     def is_done(name: str) -> bool:
         return coordinator.records.require_host(name).reboot.step == "done"
 
-    def drained() -> list[str]:
+    def hosts_to_drain() -> list[str]:
         return [name for name in arguments.hosts if not is_done(name)]
 
     before = []
-    if len(arguments.hosts) > 1:  # one host cannot be left halfway by a refused cordon
-        before.append(writes.TryWrites(drained=drained, settings=arguments.drain))
+    # A refused cordon can leave a rollout halfway only if it has several hosts.
+    if len(arguments.hosts) > 1:
+        before.append(writes.TryWrites(drained=hosts_to_drain, settings=arguments.drain))
     return rollout.phases(
         arguments,
         coordinator,
@@ -75,7 +79,8 @@ def phases(arguments: RebootArguments, coordinator: Coordinator) -> tuple[Phase,
 def resolve(arguments: RebootArguments, coordinator: Coordinator) -> RebootArguments:
     """Choose the hosts and their order. Leave out those that are known not to require a requested reboot."""
     coordinator.records.require_bootstrapped_cluster()
-    if arguments.all == bool(arguments.hosts):
+    names_hosts = bool(arguments.hosts)
+    if (arguments.all and names_hosts) or not (arguments.all or names_hosts):
         raise InvalidInput("expected either host names or --all", "run `kfctl nodes` to list the hosts")
     plan = rollout.resolve(arguments, coordinator)
     skipped = set(plan.skipped)
@@ -86,8 +91,12 @@ def resolve(arguments: RebootArguments, coordinator: Coordinator) -> RebootArgum
 
 
 def _may_require_reboot(coordinator: Coordinator, name: str) -> bool:
+    """Return False only if the host is connected and reports that it requires no reboot."""
     session = coordinator.sessions.session(name)
-    return session.status is None or not session.connections or session.status.reboot_required != ()
+    if session.status is None or not session.connections:
+        return True
+    reboot_reasons = session.status.reboot_required
+    return reboot_reasons is None or len(reboot_reasons) > 0
 
 
 def check(arguments: RebootArguments, coordinator: Coordinator) -> None:
@@ -99,50 +108,61 @@ def check(arguments: RebootArguments, coordinator: Coordinator) -> None:
 
 
 def _warnings(arguments: RebootArguments, coordinator: Coordinator) -> Iterator[str]:
+    """Yield a warning for each service that the cluster is too small to keep up during the reboots."""
     cluster = coordinator.records.require_cluster().cluster
-    planes = coordinator.hosts.control_planes()
+    control_planes = coordinator.hosts.control_planes()
     hosts = [coordinator.records.require_host(name) for name in arguments.hosts]
     if any(host.role == CONTROL_PLANE for host in hosts):
-        if len(planes) == 1:
-            yield f"{planes[0].name} is the only control-plane host: the API will be unavailable until it has booted"
-        elif len(planes) == 2 and not cluster.external_etcd:
+        if len(control_planes) == 1:
+            only_host = control_planes[0].name
+            yield f"{only_host} is the only control-plane host: the API will be unavailable until it has booted"
+        elif len(control_planes) == 2 and not cluster.external_etcd:
             yield "etcd has only two members and needs both: the API will be unavailable while either host reboots"
         elif cluster.vip is None and cluster.load_balancer != "external":
             yield f"the cluster has no virtual IP: {cluster.endpoint} will be unavailable while its host reboots"
     if len(coordinator.hosts.members()) == 1:
         yield "the cluster has only one node: its pods stop until it is back, whatever their PodDisruptionBudgets"
-    own = [host.name for host in hosts if host.address == coordinator.records.settings().address]
-    if own and coordinator.store_kind == "sqlite":
-        yield f"{own[0]} runs the only coordinator: the rollout continues, and kfctl works again, when it has booted"
+    coordinator_hosts = [host.name for host in hosts if host.address == coordinator.records.settings().address]
+    if coordinator_hosts and coordinator.store_kind == "sqlite":
+        name = coordinator_hosts[0]
+        yield f"{name} runs the only coordinator: the rollout continues, and kfctl works again, when it has booted"
     yield from rollout.warnings(arguments, coordinator)
 
 
 async def live_warnings(arguments: RebootArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
     resolved = resolve(arguments, coordinator)
-    hosts = tuple(name for batch in rollout.batches(resolved, coordinator) for name in batch)
-    drains = hooks.PlannedDrain(
+    hosts = tuple(chain.from_iterable(rollout.batches(resolved, coordinator)))
+    planned_drain = hooks.PlannedDrain(
         hosts, arguments.drain, maintenance=True, ends_pods=True, kind=OPERATION_TYPE.name, options=resolved
     )
-    return await feature.blockers(coordinator, drains)
+    return await feature.blockers(coordinator, planned_drain)
 
 
 def satisfied(arguments: RebootArguments, coordinator: Coordinator) -> bool:
-    """Return whether there is nothing to do. After a failure, a run without hosts lets the schedule continue."""
-    return not arguments.hosts and not suspends_schedule(
-        operation.state for operation in coordinator.records.operations()
-    )
+    """Return whether there is nothing to do.
+
+    A failed reboot suspends the schedule until another one succeeds, so a run without hosts is needed then.
+    """
+    if arguments.hosts:
+        return False
+    return not suspends_schedule(operation.state for operation in coordinator.records.operations())
 
 
 def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bool:
-    """Return whether repeating the command means "continue". Later, it must not skip the hosts that rebooted then."""
-    return stopped.state.status != "aborted" and abs(coordinator.clock() - stopped.state.ended) < 86400.0
+    """Return whether repeating the command continues the stopped operation, instead of starting a new one.
+
+    Only a recent operation is continued. A command much later must not skip the hosts that rebooted back then.
+    """
+    is_recent = abs(coordinator.clock() - stopped.state.ended) < RESUME_WINDOW_S
+    return stopped.state.status != "aborted" and is_recent
 
 
 def replan(arguments: RebootArguments, coordinator: Coordinator) -> RebootArguments:
     """Leave out the hosts that were removed. A scheduled reboot also follows a corrected cluster.yaml."""
     if arguments.scheduled:
         gate = gate_settings(coordinator.records.require_cluster().cluster.reboot_schedule)
-        ignored = dict.fromkeys((*arguments.gate.ignored_workloads, *gate.ignored_workloads))  # a resume may add some
+        # Keep the workloads that the arguments ignore, because a resume may have added some.
+        ignored = dict.fromkeys((*arguments.gate.ignored_workloads, *gate.ignored_workloads))
         arguments = replace(arguments, gate=replace(gate, ignored_workloads=tuple(ignored)))
     return rollout.without_removed(arguments, coordinator)
 
@@ -164,8 +184,10 @@ def ended(coordinator: Coordinator) -> None:
 
 
 def title(arguments: RebootArguments) -> str:
+    verb = "Update and reboot" if arguments.update else "Reboot"
     hosts = format_names(arguments.hosts) or "hosts"
-    return f"{'Update and reboot' if arguments.update else 'Reboot'} {hosts}{' if required' * arguments.if_required}"
+    condition = " if required" if arguments.if_required else ""
+    return f"{verb} {hosts}{condition}"
 
 
 OPERATION_TYPE: OperationType[RebootArguments] = OperationType(
@@ -186,11 +208,11 @@ OPERATION_TYPE: OperationType[RebootArguments] = OperationType(
 )
 
 
-class _Stuck(KubefortError):
+class _NeedsOperator(KubefortError):
     """A host needs an operator, so the rollout pauses."""
 
 
-def _status(coordinator: Coordinator, name: str) -> NodeStatus | None:
+def _current_status(coordinator: Coordinator, name: str) -> NodeStatus | None:
     """Return the host's status if it is connected and has seen its current spec."""
     status = coordinator.sessions.status_of(name)
     return status if status and status.observed_generation == coordinator.publisher.generation(name) else None
@@ -207,159 +229,239 @@ class RebootNodes(BatchPhase):
 
     @property
     def title(self) -> str:
-        update = self.arguments.update
+        verb = "Drain, update and reboot" if self.arguments.update else "Drain and reboot"
         condition = " if required" if self.arguments.if_required else ""
-        return f"Drain{', update' if update else ''} and reboot {format_names(self.hosts)}{condition}"
+        return f"{verb} {format_names(self.hosts)}{condition}"
 
     def unchanged(self, coordinator: Coordinator) -> tuple[str, ...]:
-        hosts = (host for host in map(coordinator.records.require_host, self.hosts) if host.reboot.step != "done")
-        return tuple(host.name for host in hosts if not (host.cordon and cordon.is_away(coordinator, host)))
+        names = []
+        for name in self.hosts:
+            host = coordinator.records.require_host(name)
+            if host.reboot.step == "done":
+                continue
+            is_out_of_service = host.cordon is not None and cordon.is_away(coordinator, host)
+            if not is_out_of_service:
+                names.append(name)
+        return tuple(names)
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         step = partial(self._step, coordinator)
         try:
             outcome = await wait_concurrently(self.hosts, step, self.finished, drain.POLL_INTERVAL_S)
-        except _Stuck as error:
-            id = self.operation_id(coordinator)
-            resume = f"then run `kfctl operation resume {id}`; no other host is rebooted until then"
+        except _NeedsOperator as error:
+            operation_id = self.operation_id(coordinator)
+            resume = f"then run `kfctl operation resume {operation_id}`; no other host is rebooted until then"
             return Pause(error.message, f"{error.hint}\n{resume}")
         if not isinstance(outcome, Done):
             return outcome
-        states = {name: coordinator.records.require_host(name).reboot for name in self.hosts}
-        unresolved = {name: state.unresolved for name, state in states.items() if state.boot_id and state.unresolved}
-        lines = [f"{name} still requires a reboot: {', '.join(why)}" for name, why in unresolved.items()]
-        return Done("\n".join(first_lines(lines)))
 
-    async def _step(self, coordinator: Coordinator, name: str) -> str:
-        steps = {
+        warnings = []
+        for name in self.hosts:
+            state = coordinator.records.require_host(name).reboot
+            has_rebooted = bool(state.boot_id)
+            if has_rebooted and state.unresolved:
+                warnings.append(f"{name} still requires a reboot: {', '.join(state.unresolved)}")
+        return Done("\n".join(first_lines(warnings)))
+
+    async def _step(self, coordinator: Coordinator, name: str) -> str | None:
+        """Take a host through as many steps as possible. Return what it waits for, or None when it is done.
+
+        Each handler also returns what the host waits for, or None after it has saved the host's next state.
+        """
+        handlers = {
             "pending": self._start,
             "updating": self._update,
             "updated": self._decide,
             "rebooting": self._reboot,
             "rebooted": self._finish,
         }
-        while (state := coordinator.records.require_host(name).reboot).step != "done":
-            if wait := await steps[state.step](coordinator, name, state):
+        while True:
+            state = coordinator.records.require_host(name).reboot
+            if state.step == "done":
+                return None
+            if wait := await handlers[state.step](coordinator, name, state):
                 return wait
-        return ""
 
-    async def _start(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
-        return _save(coordinator, name, replace(state, step="updating" if self.arguments.update else "updated"))
+    async def _start(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
+        _save_state(coordinator, name, replace(state, step="updating" if self.arguments.update else "updated"))
+        return None
 
-    async def _update(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+    async def _update(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
         """Update a drained host, because packages restart their services, including containerd and Docker."""
         if state.request is None:
             request = RebootSpec(coordinator.publisher.generation(name), "update")
-            return await self._request(coordinator, name, replace(state, request=request))
-        status = _status(coordinator, name)
+            return await self._drain_and_request(coordinator, name, replace(state, request=request))
+
+        status = _current_status(coordinator, name)
         hint = f"on {name}, see `journalctl -u kubefort-os-update` and repair the package manager"
-        if status and (failed := status.pending_with(reasons.PACKAGE_INSTALL_FAILED)):
-            raise _Stuck(f"cannot update {name}: {failed[0].message}", hint)
-        if status and status.converged:
-            coordinator.events.record(name, "PackagesUpdated", f"the packages of {name} were updated")
-            return _save(coordinator, name, replace(state, step="updated", request=None))
-        if status is None and coordinator.sessions.disconnected_for(name) > self.arguments.timeout_s:
-            raise _Stuck(f"the agent on {name} disconnected during the package update", hint)
+        if status is not None:
+            if failures := status.pending_with(reasons.PACKAGE_INSTALL_FAILED):
+                raise _NeedsOperator(f"cannot update {name}: {failures[0].message}", hint)
+            if status.converged:
+                coordinator.events.record(name, "PackagesUpdated", f"the packages of {name} were updated")
+                _save_state(coordinator, name, replace(state, step="updated", request=None))
+                return None
+        elif coordinator.sessions.disconnected_for(name) > self.arguments.timeout_s:
+            raise _NeedsOperator(f"the agent on {name} disconnected during the package update", hint)
+
         if coordinator.timers.elapsed("reboot", name) > UPDATE_TIMEOUT_S:
-            raise _Stuck(f"the package update on {name} has not finished after {UPDATE_TIMEOUT_S:.0f} s", hint)
+            message = f"the package update on {name} has not finished after {UPDATE_TIMEOUT_S:.0f} s"
+            raise _NeedsOperator(message, hint)
         return host_health.not_converged(coordinator, name) or f"the agent on {name} to connect"
 
-    async def _decide(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
-        status = _status(coordinator, name)
+    async def _decide(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
+        """Decide whether the host reboots, and if so record the boot that must end."""
+        status = _current_status(coordinator, name)
         if status is None or (self.arguments.if_required and status.reboot_required is None):
-            return self._limited(coordinator, name, f"the agent on {name} to report")
-        futile = self.arguments.scheduled and state.is_unresolved(status)
-        if self.arguments.if_required and (not status.reboot_required or futile):
-            return _save(coordinator, name, replace(state, step="rebooted"))
-        if not status.boot_id:
-            raise _Stuck(f"{name} does not report a boot ID", "run `kfctl self-upgrade` to upgrade its agent")
-        return _save(coordinator, name, replace(state, step="rebooting", boot_id=status.boot_id))
+            return self._wait_or_time_out(coordinator, name, f"the agent on {name} to report")
 
-    async def _reboot(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
-        status = _status(coordinator, name)
-        if status and status.boot_id not in ("", state.boot_id):
+        # The schedule does not reboot a host again for reasons that its last reboot did not remove.
+        is_futile = self.arguments.scheduled and state.is_unresolved(status)
+        needs_reboot = bool(status.reboot_required) and not is_futile
+        if self.arguments.if_required and not needs_reboot:
+            _save_state(coordinator, name, replace(state, step="rebooted"))
+            return None
+
+        if not status.boot_id:
+            raise _NeedsOperator(f"{name} does not report a boot ID", "run `kfctl self-upgrade` to upgrade its agent")
+        _save_state(coordinator, name, replace(state, step="rebooting", boot_id=status.boot_id))
+        return None
+
+    async def _reboot(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
+        """Ask the host to reboot, and wait until it reports another boot ID than `state.boot_id`."""
+        status = _current_status(coordinator, name)
+        if status is not None and status.boot_id and status.boot_id != state.boot_id:
             coordinator.events.record(name, "Rebooted", f"{name} rebooted into kernel {status.facts.kernel}")
-            return _save(coordinator, name, replace(state, step="rebooted", request=None))
+            _save_state(coordinator, name, replace(state, step="rebooted", request=None))
+            return None
         if state.request is not None and await _endangers_quorum(coordinator, name):
-            _save(coordinator, name, replace(state, request=None))
+            _save_state(coordinator, name, replace(state, request=None))
             return f"etcd to tolerate a reboot of {name}"
-        cycle_s = self.arguments.timeout_s + POWER_CYCLE_S  # see features.power.controller
+
+        # A power cycle ends a reboot that hangs. The host then gets the time for another boot.
+        power_cycle_s = self.arguments.timeout_s + POWER_CYCLE_S
         if status is None:
-            fencing = coordinator.records.require_cluster().cluster.fencing
-            is_cycled = fencing.enabled and coordinator.records.require_host(name).bmc is not None
-            return self._limited(coordinator, name, f"{name} to reboot and return", cycle_s if is_cycled else 0.0)
+            extra_s = power_cycle_s if _can_be_power_cycled(coordinator, name) else 0.0
+            return self._wait_or_time_out(coordinator, name, f"{name} to reboot and return", extra_s)
         if state.request is None:
             request = RebootSpec(coordinator.publisher.generation(name), "reboot", state.boot_id)
-            return await self._request(coordinator, name, replace(state, request=request))
-        if failed := status.pending_with(reasons.REBOOT_FAILED):
-            raise _Stuck(f"cannot reboot {name}: {failed[0].message}", f"on {name}, see `journalctl -u systemd-logind`")
-        # After a power cycle, the agent connects before its first report replaces the status of the old boot.
-        since_on_s = coordinator.clock() - coordinator.records.require_host(name).power.on_at
-        was_cycled = since_on_s < coordinator.timers.elapsed("reboot", name)
-        wait = host_health.not_converged(coordinator, name) or f"{name} to reboot"
-        return self._limited(coordinator, name, wait, cycle_s if was_cycled else 0.0)
+            return await self._drain_and_request(coordinator, name, replace(state, request=request))
+        if failures := status.pending_with(reasons.REBOOT_FAILED):
+            hint = f"on {name}, see `journalctl -u systemd-logind`"
+            raise _NeedsOperator(f"cannot reboot {name}: {failures[0].message}", hint)
 
-    async def _finish(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+        # After a power cycle, the agent connects before its first report replaces the status of the old boot.
+        extra_s = power_cycle_s if _was_powered_on_during_step(coordinator, name) else 0.0
+        wait = host_health.not_converged(coordinator, name) or f"{name} to reboot"
+        return self._wait_or_time_out(coordinator, name, wait, extra_s)
+
+    async def _finish(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
+        """Wait until the host is healthy, return it to service, and record why it still requires a reboot."""
         try:
             wait = await self._health_blocker(coordinator, name, state)
         except Unavailable as error:
             wait = error.message
-        status = _status(coordinator, name)
-        if wait or status is None or status.reboot_required is None:
-            return self._limited(coordinator, name, wait or f"the agent on {name} to report")
-        if uncordon_wait := await return_to_service(coordinator, name):
-            return uncordon_wait
-        unresolved = tuple(each for each in status.reboot_required if state.boot_id or each in state.unresolved)
-        return _save(coordinator, name, replace(state, step="done", unresolved=unresolved, ended=coordinator.clock()))
+        if wait:
+            return self._wait_or_time_out(coordinator, name, wait)
+        status = _current_status(coordinator, name)
+        if status is None or status.reboot_required is None:
+            return self._wait_or_time_out(coordinator, name, f"the agent on {name} to report")
+        if wait := await return_to_service(coordinator, name):
+            return wait
 
-    async def _health_blocker(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+        has_rebooted = bool(state.boot_id)
+        if has_rebooted:
+            unresolved = tuple(status.reboot_required)
+        else:
+            # Only a reboot shows that a reason is unresolved, so no new one is added.
+            unresolved = tuple(reason for reason in status.reboot_required if reason in state.unresolved)
+        _save_state(coordinator, name, replace(state, step="done", unresolved=unresolved, ended=coordinator.clock()))
+        return None
+
+    async def _health_blocker(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
+        """Return what to wait for until the node is healthy in its new boot, or None."""
         version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(name))
         if wait := await host_health.node_blocker(coordinator, name, version):
             return wait
         node = await coordinator.kubernetes().get("Node", name) or {}
+        node_boot_id = node.get("status", {}).get("nodeInfo", {}).get("bootID")
         # After a fast reboot, the node can still be Ready from the previous boot.
-        stale = state.boot_id and node.get("status", {}).get("nodeInfo", {}).get("bootID") == state.boot_id
-        return f"the kubelet on {name} to report the new boot" if stale else ""
+        if state.boot_id and node_boot_id == state.boot_id:
+            return f"the kubelet on {name} to report the new boot"
+        return None
 
-    async def _request(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
-        """Drain the host and then publish the request, but only to a connected agent."""
+    async def _drain_and_request(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
+        """Drain the host and then publish `state.request`, but only to a connected agent."""
         coordinator.hosts.require_unpaused(name)
         if not coordinator.sessions.session(name).connections:
-            return self._limited(coordinator, name, f"the agent on {name} to connect")
+            return self._wait_or_time_out(coordinator, name, f"the agent on {name} to connect")
         coordinator.timers.reset("reboot", name)
+        if wait := await self._drain(coordinator, name):
+            return wait
+
+        is_control_plane = coordinator.records.require_host(name).role == CONTROL_PLANE
+        if is_control_plane and "nodes" not in self.arguments.gate.ignored:
+            # The gate was passed before the drain and the update, which may have taken hours.
+            wait = host_health.other_control_plane_blocker(coordinator, name)
+            if wait:
+                return wait
+        _save_state(coordinator, name, state)
+        return None
+
+    async def _drain(self, coordinator: Coordinator, name: str) -> str | None:
+        """Evict the host's pods. Return what to wait for, or None once they are gone and their volumes detached."""
         settings = self.arguments.drain
-        if self.arguments.scheduled:  # read again, so that a resume follows a corrected cluster.yaml
+        if self.arguments.scheduled:
+            # Read the settings again, so that a resume follows a corrected cluster.yaml.
             settings = drain_settings(coordinator.records.require_cluster().cluster.reboot_schedule)
-        if await cordon.is_only_node(coordinator):  # it is not drained, but its shutdown ends the pods all the same
+        if await cordon.is_only_node(coordinator):
+            # The only node is not drained, but its shutdown ends the pods all the same.
             view = await read_pods_on(coordinator.kubernetes(), name)
             require_evictable(name, refusals_without_drain(view.pods, settings), settings)
-        wait = await drain.drain_host(coordinator, name, settings, ends_pods=True)
-        wait = wait or await detach.await_volumes(coordinator, name, settings)
-        if coordinator.records.require_host(name).role == CONTROL_PLANE and "nodes" not in self.arguments.gate.ignored:
-            # The gate was passed before the drain and the update, which may have taken hours.
-            wait = wait or host_health.other_control_plane_blocker(coordinator, name)
-        return wait or _save(coordinator, name, state)
+        if wait := await drain.drain_host(coordinator, name, settings, ends_pods=True):
+            return wait
+        return await detach.await_volumes(coordinator, name, settings)
 
-    def _limited(self, coordinator: Coordinator, name: str, wait: str, extra_s: float = 0.0) -> str:
-        """Return `wait`, or raise _Stuck if the host has been at its current step for too long."""
-        if coordinator.timers.elapsed("reboot", name) > (limit := self.arguments.timeout_s + extra_s):
-            raise _Stuck(
-                f"still waiting for {wait} after {limit:.0f} s",
+    def _wait_or_time_out(self, coordinator: Coordinator, name: str, wait: str, extra_s: float = 0.0) -> str:
+        """Return `wait`. Raise _NeedsOperator if the host's current step has outlasted the timeout plus `extra_s`."""
+        limit_s = self.arguments.timeout_s + extra_s
+        if coordinator.timers.elapsed("reboot", name) > limit_s:
+            raise _NeedsOperator(
+                f"still waiting for {wait} after {limit_s:.0f} s",
                 f"run `kfctl doctor`, and check the console of {name} if it is unreachable",
             )
         return wait
 
 
+def _can_be_power_cycled(coordinator: Coordinator, name: str) -> bool:
+    """Return whether the coordinator power cycles the host by itself if its reboot hangs."""
+    fencing = coordinator.records.require_cluster().cluster.fencing
+    return fencing.enabled and coordinator.records.require_host(name).bmc is not None
+
+
+def _was_powered_on_during_step(coordinator: Coordinator, name: str) -> bool:
+    """Return whether Kubefort has powered the host on since the current step of its reboot began."""
+    since_power_on_s = coordinator.clock() - coordinator.records.require_host(name).power.on_at
+    return since_power_on_s < coordinator.timers.elapsed("reboot", name)
+
+
 async def _endangers_quorum(coordinator: Coordinator, name: str) -> bool:
-    """Check again while a request is open: an inhibitor or a lost connection can delay the reboot for a long time."""
+    """Return whether etcd cannot spare the host's member now.
+
+    This is checked again while a request is open, because an inhibitor or a lost connection can delay the reboot for
+    a long time.
+    """
     host = coordinator.records.require_host(name)
-    with contextlib.suppress(Unavailable):  # as expected if the host has the only member
-        return host.etcd is not None and bool(await etcd_members.prepare_stop(coordinator, host))
-    return False
+    if host.etcd is None:
+        return False
+    try:
+        return bool(await etcd_members.prepare_stop(coordinator, host))
+    except Unavailable:
+        # This is expected if the host has the only member.
+        return False
 
 
-def _save(coordinator: Coordinator, name: str, state: RebootState) -> str:
-    """Move the host to another step. Return "", because there is nothing to wait for."""
+def _save_state(coordinator: Coordinator, name: str, state: RebootState) -> None:
+    """Store the host's new reboot state, and restart the timer of its current step."""
     coordinator.publisher.update_host(name, reboot=state)
     coordinator.timers.reset("reboot", name)
-    return ""

@@ -11,7 +11,7 @@ from datetime import datetime
 from kubefort.kubeadm.upgrades import max_unavailable_count
 from kubefort.model.operations.reboot import RebootArguments, gate_settings, suspends_schedule
 from kubefort.model.settings import windows
-from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE, RebootSchedule
 
 from kubefort_coordinator.core.checks import clocks, health_gates, host_health
 from kubefort_coordinator.core.context import Coordinator
@@ -25,33 +25,50 @@ async def due(coordinator: Coordinator) -> RebootArguments | None:
     Raises Unavailable.
     """
     record = coordinator.records.cluster()
-    if record is None or not record.bootstrapped or (record.upgrade is not None and not record.upgrade.done):
+    if record is None or not record.bootstrapped:
         return None
+    if record.upgrade is not None and not record.upgrade.done:
+        return None
+
     schedule = record.cluster.reboot_schedule
-    opened = windows.opened(map(windows.parse, schedule.windows), datetime.fromtimestamp(coordinator.clock()))
-    if opened is None:
+    now = datetime.fromtimestamp(coordinator.clock())
+    window_start = windows.opened(map(windows.parse, schedule.windows), now)
+    if window_start is None:
         return None
     operations = [operation.state for operation in coordinator.records.operations()]
     if any(operation.status == "running" for operation in operations) or suspends_schedule(operations):
         return None
-    members = sorted(coordinator.hosts.members(), key=lambda host: host.reboot.ended)  # a window may be too short
-    waiting = [
-        host.name
-        for host in members
-        if host.reboot.ended < opened.timestamp() and (schedule.update or _needs_reboot(coordinator, host))
-    ]
-    if not waiting or clocks.compare(coordinator).differ or not await _is_healthy(coordinator, members):
+
+    # The hosts that were handled longest ago go first, because a window may be too short for all.
+    members = sorted(coordinator.hosts.members(), key=lambda host: host.reboot.ended)
+    waiting = []
+    for host in members:
+        was_handled_in_window = host.reboot.ended >= window_start.timestamp()
+        if not was_handled_in_window and (schedule.update or _needs_reboot(coordinator, host)):
+            waiting.append(host.name)
+    if not waiting or clocks.compare(coordinator).differ:
         return None
+    if not await _is_healthy(coordinator, members):
+        return None
+    return _next_batch(coordinator, schedule, members, waiting)
+
+
+def _next_batch(
+    coordinator: Coordinator, schedule: RebootSchedule, members: list[HostRecord], waiting: list[str]
+) -> RebootArguments:
+    """Return the arguments for the first of the `waiting` hosts: one control-plane host, or a batch of workers."""
     hosts = rollout_order(coordinator, waiting)
     workers = {host.name for host in members if host.role != CONTROL_PLANE}
-    size = max_unavailable_count(str(schedule.max_unavailable), len(workers)) if hosts[0] in workers else 1
+    batch_size = 1
+    if hosts[0] in workers:
+        batch_size = max_unavailable_count(str(schedule.max_unavailable), len(workers))
     return RebootArguments(
-        hosts=hosts[:size],
+        hosts=hosts[:batch_size],
         if_required=True,
         update=schedule.update,
         scheduled=True,
         timeout_s=schedule.reboot_timeout_minutes * 60.0,
-        max_unavailable=str(size),
+        max_unavailable=str(batch_size),
         gate=gate_settings(schedule),
     )
 
@@ -63,10 +80,15 @@ def _needs_reboot(coordinator: Coordinator, host: HostRecord) -> bool:
 
 
 async def _is_healthy(coordinator: Coordinator, members: list[HostRecord]) -> bool:
-    if any(
-        coordinator.hosts.is_paused(host.name) or host_health.health_blocker(coordinator, host.name) for host in members
-    ):
-        return False
-    ignored = coordinator.records.require_cluster().cluster.reboot_schedule.ignore_gates
-    checks = (check for name, check in health_gates.CONDITIONS.items() if name not in ignored)
-    return not any([await check(coordinator, HealthBaseline()) for check in checks])
+    """Return whether every host is healthy and unpaused, and the gates that the schedule does not ignore pass."""
+    for host in members:
+        if coordinator.hosts.is_paused(host.name) or host_health.health_blocker(coordinator, host.name):
+            return False
+
+    ignored_gates = coordinator.records.require_cluster().cluster.reboot_schedule.ignore_gates
+    blockers = []
+    for name, check in health_gates.CONDITIONS.items():
+        if name not in ignored_gates:
+            # An empty baseline tolerates no existing problem.
+            blockers.append(await check(coordinator, HealthBaseline()))
+    return not any(blockers)

@@ -10,7 +10,7 @@ from typing import ClassVar
 import kubefort
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.hosts.reasons import SELF_UPGRADE_ROLLED_BACK
-from kubefort.model.hosts.spec import SelfUpgradeSpec
+from kubefort.model.hosts.spec import Artifact, SelfUpgradeSpec
 from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.operation import SelfUpgradeArguments
 from kubefort.model.settings.cluster import CONTROL_PLANE
@@ -39,78 +39,111 @@ from kubefort_coordinator.features.replication.store_phases import LeaveEtcd
 from kubefort_coordinator.features.self_upgrade import packages
 from kubefort_coordinator.features.self_upgrade.packages import stored_packages
 
+MIN_ROLLBACK_TIMEOUT_S = 10
+MAX_ROLLBACK_TIMEOUT_S = 900
+
 
 def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    first = _coordinator_host(arguments, coordinator)
-    others = rollout.batches(arguments, coordinator, (name for name in arguments.hosts if name not in first))
-    work = rollout.phases(
-        arguments,
-        coordinator,
-        lambda batch: [InstallPackages("", arguments.version, arguments.rollback_timeout_s, hosts=batch)],
-        order=[*((name,) for name in first), *others],
-        before=[
-            AddPackages(version=arguments.version, directories=arguments.directories),
-            StagePackages(arguments=arguments),
-        ],
-    )
-    planes = any(coordinator.records.require_host(name).role == CONTROL_PLANE for name in arguments.hosts)
-    # An older coordinator may be unable to read what a newer one writes.
-    return with_single_coordinator(coordinator, *work) if planes else work
+    """Return a rollout that upgrades the coordinator's host first, on its own."""
+
+    def step(batch: rollout.Batch) -> list[Phase]:
+        return [
+            InstallPackages(hosts=batch, version=arguments.version, rollback_timeout_s=arguments.rollback_timeout_s)
+        ]
+
+    coordinator_hosts = _coordinator_hosts(arguments, coordinator)
+    other_hosts = [name for name in arguments.hosts if name not in coordinator_hosts]
+    batches: list[rollout.Batch] = [(name,) for name in coordinator_hosts]
+    batches += rollout.batches(arguments, coordinator, other_hosts)
+    preparation = [
+        AddPackages(version=arguments.version, directories=arguments.directories),
+        StagePackages(arguments=arguments),
+    ]
+    planned = rollout.phases(arguments, coordinator, step, order=batches, before=preparation)
+
+    if any(coordinator.records.require_host(name).role == CONTROL_PLANE for name in arguments.hosts):
+        # Run with a single coordinator, because an older one may be unable to read what a newer one writes.
+        return alone(coordinator, *planned)
+    return planned
 
 
-def _coordinator_host(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]:
-    """Return the coordinator's host if the upgrade includes it."""
+def _coordinator_hosts(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]:
+    """Return the hosts of the upgrade that have this coordinator's address. Normally that is one host, or none."""
     address = coordinator.records.settings().address
-    hosts = map(coordinator.records.require_host, arguments.hosts)
-    return [host.name for host in hosts if address in (host.address, *host.facts.addresses)]
+    hosts = [coordinator.records.require_host(name) for name in arguments.hosts]
+    return [host.name for host in hosts if address == host.address or address in host.facts.addresses]
 
 
 def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
     """Raise an error if the new or rollback packages are missing, or the coordinator would not be upgraded."""
     coordinator.records.require_bootstrapped_cluster()
     rollout.check(arguments, coordinator)
-    if not 10 <= arguments.rollback_timeout_s <= 900:
+    if not MIN_ROLLBACK_TIMEOUT_S <= arguments.rollback_timeout_s <= MAX_ROLLBACK_TIMEOUT_S:
         raise InvalidInput(
             f"--rollback-timeout is out of range: {arguments.rollback_timeout_s} s", "use a value between 10s and 15m"
         )
-    if not _coordinator_host(arguments, coordinator) and arguments.version != kubefort.__version__:
+    if not _coordinator_hosts(arguments, coordinator) and arguments.version != kubefort.__version__:
         raise Refused(
             f"the coordinator runs {kubefort.__version__} and must be upgraded first, but its host is not included",
             f"include that host; if it is not in the cluster, install the {arguments.version} packages on it manually",
         )
-    keys = coordinator.records.require_cluster().cluster.trusted_keys
-    available = dict(packages.read(Path(directory), keys) for directory in arguments.directories)
+    _require_packages(arguments, coordinator)
+
+
+def _require_packages(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
+    """Raise Refused unless every host has packages of the new version, and of its current one for a rollback."""
+    trusted_keys = coordinator.records.require_cluster().cluster.trusted_keys
+    packages_by_version = {}
+    for directory in arguments.directories:
+        version, release_packages = packages.read(Path(directory), trusted_keys)
+        packages_by_version[version] = release_packages
+
     for name in arguments.hosts:
-        machine = coordinator.records.require_host(name).facts.architecture
-        for version in filter(None, (arguments.version, coordinator.sessions.version_of(name))):
-            if version not in available:
-                available[version] = stored_packages(coordinator).of(version, keys)
-            packages.for_host(available[version], version, name, machine)
+        architecture = coordinator.records.require_host(name).facts.architecture
+        for version in (arguments.version, coordinator.sessions.version_of(name)):
+            if not version:
+                # The agent has not reported its version.
+                continue
+            if version not in packages_by_version:
+                packages_by_version[version] = stored_packages(coordinator).of(version, trusted_keys)
+            packages.require_for_host(packages_by_version[version], version, name, architecture)
 
 
 def ended(coordinator: Coordinator) -> None:
     """Clear the errors, which have been reported, so that the next operation retries, and drop staged packages."""
     rollout.ended(coordinator)
     for host in coordinator.hosts.members():
-        under_way = host.self_upgrade if _is_installing(host) else None
-        coordinator.publisher.update_host(host.name, self_upgrade=under_way, self_upgrade_error="")
+        installation = host.self_upgrade if _is_installing(host) else None
+        coordinator.publisher.update_host(host.name, self_upgrade=installation, self_upgrade_error="")
 
 
 def _is_installing(host: HostRecord) -> bool:
     return host.self_upgrade is not None and not host.self_upgrade.staged
 
 
-def _staged(coordinator: Coordinator, name: str, version: str, rollback_timeout_s: int) -> SelfUpgradeSpec:
-    """Return a host's self-upgrade from the version that it runs. Keep the staged one if it has the same packages."""
+def _staged_spec(coordinator: Coordinator, name: str, version: str, rollback_timeout_s: int) -> SelfUpgradeSpec:
+    """Return the spec that makes a host download its packages. If its current spec differs only in ID, return that."""
     host = coordinator.records.require_host(name)
-    keys = coordinator.records.require_cluster().cluster.trusted_keys
-    new, former = (
-        packages.for_host(stored_packages(coordinator).of(each, keys), each, name, host.facts.architecture)
-        for each in (version, coordinator.sessions.version_of(name))
+    trusted_keys = coordinator.records.require_cluster().cluster.trusted_keys
+
+    def packages_of(package_version: str) -> tuple[Artifact, ...]:
+        available = stored_packages(coordinator).of(package_version, trusted_keys)
+        return packages.require_for_host(available, package_version, name, host.facts.architecture)
+
+    new_packages = packages_of(version)
+    rollback_packages = packages_of(coordinator.sessions.version_of(name))
+    wanted = SelfUpgradeSpec(
+        id=coordinator.publisher.generation(name),
+        version=version,
+        packages=new_packages,
+        rollback_packages=rollback_packages,
+        rollback_timeout_s=rollback_timeout_s,
+        staged=True,
     )
-    wanted = SelfUpgradeSpec(coordinator.publisher.generation(name), version, new, former, rollback_timeout_s, True)
-    held = host.self_upgrade
-    return held if held is not None and replace(wanted, id=held.id) == held else wanted
+    current = host.self_upgrade
+    if current is not None and replace(wanted, id=current.id) == current:
+        return current
+    return wanted
 
 
 OPERATION_TYPE: OperationType[SelfUpgradeArguments] = OperationType(
@@ -138,9 +171,11 @@ class AddPackages(Phase):
     title: ClassVar[str] = "Verify and store the packages"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        used = {coordinator.sessions.version_of(host.name) for host in coordinator.hosts.members()}
-        if all(used):
-            await asyncio.to_thread(stored_packages(coordinator).prune, {self.version, *used})
+        running_versions = {coordinator.sessions.version_of(host.name) for host in coordinator.hosts.members()}
+        # A host that has not reported its version may need any of the stored ones for a rollback.
+        all_have_reported = all(running_versions)
+        if all_have_reported:
+            await asyncio.to_thread(stored_packages(coordinator).prune, {self.version, *running_versions})
         for directory in self.directories:
             keys = coordinator.records.require_cluster().cluster.trusted_keys
             await asyncio.to_thread(stored_packages(coordinator).add, Path(directory), keys)
@@ -160,13 +195,17 @@ class StagePackages(Phase):
         included = set(self.arguments.hosts) - set(self.arguments.skipped)
 
         def stage(name: str) -> None:
-            staged = _staged(coordinator, name, version, self.arguments.rollback_timeout_s)
+            staged = _staged_spec(coordinator, name, version, self.arguments.rollback_timeout_s)
             coordinator.publisher.update_host(name, self_upgrade=staged)
 
-        workers = (host for host in coordinator.hosts.members() if host.role != CONTROL_PLANE and host.name in included)
-        idle = (host.name for host in workers if host.self_upgrade is None)
-        due = [name for name in idle if coordinator.sessions.version_of(name) not in ("", version)]
-        await in_batches(coordinator, due, stage)
+        outdated_workers = []
+        for host in coordinator.hosts.members():
+            if host.role == CONTROL_PLANE or host.name not in included or host.self_upgrade is not None:
+                continue
+            running_version = coordinator.sessions.version_of(host.name)
+            if running_version and running_version != version:
+                outdated_workers.append(host.name)
+        await in_batches(coordinator, outdated_workers, stage)
         return DONE
 
 
@@ -187,24 +226,31 @@ class InstallPackages(BatchPhase):
         return wait_for_all([self._upgrade_host(coordinator, name) for name in self.hosts])
 
     def _upgrade_host(self, coordinator: Coordinator, name: str) -> str | None:
+        """Start the installation once that is safe. Return what to wait for, or None when the host is upgraded."""
         host = coordinator.records.require_host(name)
-        wait = host_health.health_blocker(coordinator, name)
+        health_blocker = host_health.health_blocker(coordinator, name)
         if host.self_upgrade_error:
             raise KubefortError(
                 f"{name} {host.self_upgrade_error}",
                 f"run `journalctl -u kubefort-self-upgrade -u kubefort-agent` on {name} to find the cause, "
                 "then re-run the command",
             )
+        if health_blocker:
+            return health_blocker
+
         if not _is_installing(host):
-            if wait or coordinator.sessions.version_of(name) == self.version:
-                return wait
+            if coordinator.sessions.version_of(name) == self.version:
+                return None
             coordinator.hosts.require_unpaused(name)
-            members = etcd_repair.reported(coordinator)  # the new agent may reconfigure and restart etcd
-            if name in members and (blocker := stop_blocker(tuple(members.values()), members[name].id)):
-                return f"etcd to tolerate stopping a member ({blocker})"
-            staged = _staged(coordinator, name, self.version, self.rollback_timeout_s)
+            # The new agent may reconfigure and restart etcd.
+            members = etcd_repair.reported(coordinator)
+            if name in members:
+                quorum_blocker = stop_blocker(tuple(members.values()), members[name].id)
+                if quorum_blocker:
+                    return f"etcd to tolerate stopping a member ({quorum_blocker})"
+            staged = _staged_spec(coordinator, name, self.version, self.rollback_timeout_s)
             coordinator.publisher.update_host(name, self_upgrade=replace(staged, staged=False))
-        return wait or f"{name} to be healthy on {self.version}"
+        return f"{name} to be healthy on {self.version}"
 
 
 def record_result(coordinator: Coordinator, name: str, status: NodeStatus) -> None:
@@ -213,12 +259,10 @@ def record_result(coordinator: Coordinator, name: str, status: NodeStatus) -> No
     This also happens if the operation was aborted.
     """
     host = coordinator.records.host(name)
-    if (
-        host is None
-        or host.self_upgrade is None
-        or host.self_upgrade.staged
-        or status.observed_generation < coordinator.publisher.spec(name).generation
-    ):
+    if host is None or host.self_upgrade is None or host.self_upgrade.staged:
+        return
+    is_outdated_report = status.observed_generation < coordinator.publisher.spec(name).generation
+    if is_outdated_report:
         return
     vip_unresponsive = host in vip.candidates(coordinator) and vip.reported(coordinator, name) is None
     if rolled_back := status.pending_with(SELF_UPGRADE_ROLLED_BACK):

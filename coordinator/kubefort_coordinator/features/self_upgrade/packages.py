@@ -18,7 +18,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 
 INDEX = "index.json"
-_DEBIAN = {"x86_64": "amd64", "aarch64": "arm64"}
+_DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def read(directory: Path, keys: Sequence[str] = ()) -> tuple[str, tuple[Artifact, ...]]:
@@ -27,16 +27,16 @@ def read(directory: Path, keys: Sequence[str] = ()) -> tuple[str, tuple[Artifact
     return release.version, release.packages
 
 
-def for_host(available: Iterable[Artifact], version: str, host: str, machine: str) -> tuple[Artifact, ...]:
+def require_for_host(available: Iterable[Artifact], version: str, host: str, architecture: str) -> tuple[Artifact, ...]:
     """Return the .deb and the .rpm for a host's architecture (`uname -m`). Raises Refused if there is neither."""
-    endings = (f"_{_DEBIAN.get(machine, machine)}.deb", f".{machine}.rpm")
-    found = tuple(each for each in available if each.name.endswith(endings))
-    if not found:
+    endings = (f"_{_DEBIAN_ARCHITECTURES.get(architecture, architecture)}.deb", f".{architecture}.rpm")
+    matching = tuple(package for package in available if package.name.endswith(endings))
+    if not matching:
         raise Refused(
             f"the coordinator has no package of Kubefort {version} for {host} (expected *{' or *'.join(endings)})",
             f"{HINT}, including that file: pass --packages DIR",
         )
-    return found
+    return matching
 
 
 class PackageStore:
@@ -51,21 +51,21 @@ class PackageStore:
         Raises InvalidInput if a checksum is wrong, and Refused if there are `keys` and none of them signed the release.
         """
         release = read_release(source, keys)
-        fresh = self._directory / ".new"
+        staging = self._directory / ".new"
         target = self._directory / release.version
-        shutil.rmtree(fresh, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
         require_disk_space(
             self._directory, sum(package.size for package in release.packages), f"Kubefort {release.version}"
         )
         try:
-            files.make_directory(fresh, 0o700)
-            for each in release.packages:
-                release.verify_package(each, fresh / each.name)
+            files.make_directory(staging, 0o700)
+            for package in release.packages:
+                release.verify_package(package, staging / package.name)
             files.make_directory(target, 0o700)
-            for each in release.packages:
-                os.replace(fresh / each.name, target / each.sha256)
+            for package in release.packages:
+                os.replace(staging / package.name, target / package.sha256)
         finally:
-            shutil.rmtree(fresh, ignore_errors=True)
+            shutil.rmtree(staging, ignore_errors=True)
         release.sums.write(target)
         files.write(target / INDEX, document.encode(release.packages), 0o600)
 

@@ -50,7 +50,7 @@ class _TimedPhase(Phase):
         """Return the title, and by how many seconds after the request the phase ends."""
         if self.is_skipped(countdown):
             return f"{self.title} (there are none)"
-        return f"{self.title} (by {self.limit(countdown) - _requested(countdown):.0f} s)"
+        return f"{self.title} (by {self.limit(countdown) - _requested_at(countdown):.0f} s)"
 
 
 @dataclass(frozen=True)
@@ -64,14 +64,24 @@ class AnnounceShutdown(_TimedPhase):
     title: ClassVar[str] = "Tell every host the deadline"
 
     def limit(self, countdown: Countdown) -> float:
-        return _requested(countdown) + min(ANSWER_S, (countdown.limit("prepare") - _requested(countdown)) / 3)
+        requested_at = _requested_at(countdown)
+        # Leave at least two thirds of the preparation time for the snapshot.
+        preparation_s = countdown.limit("prepare") - requested_at
+        return requested_at + min(ANSWER_S, preparation_s / 3)
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if behind := _behind(coordinator, "prepare"):
-            return _wait_for(behind)
-        answers = [found for host in coordinator.records.hosts() if (found := _progress(coordinator, host.name))]
+        if unfinished := _unfinished_hosts(coordinator, "prepare"):
+            return _wait_for(unfinished)
+
+        answers = []
+        for host in coordinator.records.hosts():
+            if progress := _reported_progress(coordinator, host.name):
+                answers.append(progress)
         if answers:
-            coordinator.shutdown.skip(skippable(set(TIERS).intersection(*(answer.empty_tiers for answer in answers))))
+            empty_on_all_hosts = set(TIERS)
+            for answer in answers:
+                empty_on_all_hosts.intersection_update(answer.empty_tiers)
+            coordinator.shutdown.skip(skippable(empty_on_all_hosts))
         return DONE
 
 
@@ -89,7 +99,8 @@ class SaveFinalSnapshot(_TimedPhase):
         orders = coordinator.shutdown
         if orders.leaderless:
             return Done("no snapshot, because no coordinator is the leader")
-        if orders.countdown is not None and orders.countdown.step == "prepare":  # else an earlier leader was past this
+        # At any later step, an earlier leader has already passed this phase.
+        if orders.countdown is not None and orders.countdown.step == "prepare":
             coordinator.records.require_bootstrapped_cluster()
             await snapshots.create(coordinator, series=retention.BEFORE_SHUTDOWN)
         return DONE
@@ -117,10 +128,11 @@ class TakeStep(_TimedPhase):
         countdown = coordinator.shutdown.countdown
         if countdown is not None and not has_reached(countdown.step, self.step):
             coordinator.shutdown.order(self.step)
-        behind = _behind(coordinator, self.step)
-        if self.step == "power-off":  # no later step needs them, and this coordinator is about to stop
-            behind = [name for name in behind if coordinator.sessions.session(name).connections]
-        return _wait_for(behind)
+        unfinished = _unfinished_hosts(coordinator, self.step)
+        if self.step == "power-off":
+            # Do not wait for disconnected hosts: no later step needs them, and this coordinator is about to stop.
+            unfinished = [name for name in unfinished if coordinator.sessions.session(name).connections]
+        return _wait_for(unfinished)
 
 
 PHASES: tuple[_TimedPhase, ...] = (
@@ -137,35 +149,44 @@ PHASES: tuple[_TimedPhase, ...] = (
 
 
 def plan(coordinator: Coordinator, countdown: Countdown) -> OperationState:
-    """Return a shutdown that has not begun."""
-    phases = tuple(
-        replace(state, title=phase.timed_title(countdown))
-        for phase, state in zip(PHASES, journal.of_phases(PHASES), strict=True)
-    )
-    hosts = [host.name for host in coordinator.records.hosts()]
-    sessions = coordinator.sessions
-    warnings = [
-        f"operation {operation.state.id} ({operation.state.title}) is interrupted, and continues after power-on"
-        for operation in coordinator.records.operations()
-        if operation.state.status == "running"
-    ]
-    if absent := [name for name in hosts if sessions.disconnected_for(name) > _answer_timeout(coordinator)]:
+    """Return the state of a shutdown that has not begun: its phases with their time limits, and its warnings."""
+    phases = []
+    for phase, state in zip(PHASES, journal.of_phases(PHASES), strict=True):
+        phases.append(replace(state, title=phase.timed_title(countdown)))
+
+    warnings = []
+    for operation in coordinator.records.operations():
+        running = operation.state
+        if running.status == "running":
+            warnings.append(f"operation {running.id} ({running.title}) is interrupted, and continues after power-on")
+    timeout_s = _answer_timeout(coordinator)
+    names = [host.name for host in coordinator.records.hosts()]
+    absent = [name for name in names if coordinator.sessions.disconnected_for(name) > timeout_s]
+    if absent:
         warnings.append(f"not connected, and not stopped unless that changes: {format_names(absent)}")
-    title = "Shut down the cluster"
-    now = coordinator.clock()
-    return OperationState("shutdown", "shutdown", title, "running", phases, now, warnings=tuple(first_lines(warnings)))
+
+    return OperationState(
+        id="shutdown",
+        kind="shutdown",
+        title="Shut down the cluster",
+        status="running",
+        phases=tuple(phases),
+        created=coordinator.clock(),
+        warnings=tuple(first_lines(warnings)),
+    )
 
 
 async def watch(coordinator: Coordinator) -> AsyncIterator[OperationState]:
     """Yield the state of the shutdown that has begun whenever it changes, until its last phase has ended."""
-    last = None
-    while last is None or last.status == "running":
-        seen = coordinator.changed.count
+    last_state = None
+    while last_state is None or last_state.status == "running":
+        change_count = coordinator.changed.count
         state = coordinator.shutdown.state
-        if state is not None and state != last:
-            yield (last := state)
+        if state is not None and state != last_state:
+            last_state = state
+            yield state
         else:
-            await coordinator.changed.wait(seen)
+            await coordinator.changed.wait(change_count)
 
 
 class ShutdownSequence(Controller):
@@ -182,8 +203,10 @@ class ShutdownSequence(Controller):
         if orders.countdown is None:
             return
         await _carry_out(coordinator, orders.countdown)
-        heard = {host.name for host in coordinator.records.hosts() if _progress(coordinator, host.name)}
-        while not _is_over(coordinator, heard):  # noqa: ASYNC110 - a deadline passes without an event
+        informed_hosts = {
+            host.name for host in coordinator.records.hosts() if _reported_progress(coordinator, host.name)
+        }
+        while not _is_over(coordinator, informed_hosts):  # noqa: ASYNC110 - a deadline passes without an event
             await asyncio.sleep(POLL_INTERVAL_S)
         orders.end()
 
@@ -193,67 +216,88 @@ class ShutdownSequence(Controller):
 
 
 async def _carry_out(coordinator: Coordinator, countdown: Countdown) -> None:
+    """Run the phases in order, and keep `coordinator.shutdown.state` up to date for those who watch."""
     orders = coordinator.shutdown
     orders.state = replace(plan(coordinator, countdown), requested_by=orders.requested_by)
+    requester = orders.requested_by or "an earlier leader"
+    left_s = countdown.deadline - coordinator.monotonic()
+    message = f"{requester} began a shutdown of the cluster; {left_s:.0f} s are left"
     with contextlib.suppress(KubefortError):
-        who, left = orders.requested_by or "an earlier leader", countdown.deadline - coordinator.monotonic()
-        coordinator.events.record(
-            "", "ClusterShutdown", f"{who} began a shutdown of the cluster; {left:.0f} s are left"
-        )
+        coordinator.events.record("", "ClusterShutdown", message)
+
     for index, phase in enumerate(PHASES):
-        countdown = orders.countdown or countdown  # empty tiers and an earlier deadline change the times
-        for later in range(index, len(PHASES)):
-            _update(coordinator, later, title=PHASES[later].timed_title(countdown))
+        # Empty tiers and an earlier deadline change the countdown, and with it the times in the remaining titles.
+        countdown = orders.countdown or countdown
+        for remaining_index in range(index, len(PHASES)):
+            _update_phase(coordinator, remaining_index, title=PHASES[remaining_index].timed_title(countdown))
         if phase.is_skipped(countdown):
-            _update(coordinator, index, status="done")
+            _update_phase(coordinator, index, status="done")
             continue
+
         LOG.info(phase.title)
-        _update(coordinator, index, status="running", started=coordinator.clock())
-        warnings = printable_lines(await _within_limit(coordinator, index))
+        _update_phase(coordinator, index, status="running", started=coordinator.clock())
+        warnings = printable_lines(await _run_phase(coordinator, index))
         if warnings:
             LOG.warning("a phase of the shutdown is incomplete", phase=phase.title, reason=warnings)
-        _update(coordinator, index, status="done", ended=coordinator.clock(), waiting_for="", warnings=warnings)
-    orders.state = replace(orders.state, status="succeeded", ended=coordinator.clock(), warnings=_problems(coordinator))
+        _update_phase(coordinator, index, status="done", ended=coordinator.clock(), waiting_for="", warnings=warnings)
+
+    orders.state = replace(
+        orders.state, status="succeeded", ended=coordinator.clock(), warnings=_final_warnings(coordinator)
+    )
     coordinator.changed.notify()
 
 
-async def _within_limit(coordinator: Coordinator, index: int) -> str:
-    """Run a phase until it ends or its time is up, and return its warnings. The limit can move forward meanwhile."""
+async def _run_phase(coordinator: Coordinator, index: int) -> str:
+    """Run a phase until it ends or its time is up, and return the text of its warnings. It never fails."""
     phase = PHASES[index]
     orders = coordinator.shutdown
-    waiting = "it to finish"
+    waiting_for = "it to finish"
 
-    async def until_done() -> str:
-        nonlocal waiting
+    async def run_until_done() -> str:
+        nonlocal waiting_for
         try:
-            while isinstance(outcome := await phase.run(coordinator), Wait):
-                _update(coordinator, index, waiting_for=(waiting := outcome.what))
+            outcome = await phase.run(coordinator)
+            while isinstance(outcome, Wait):
+                waiting_for = outcome.what
+                _update_phase(coordinator, index, waiting_for=waiting_for)
                 await asyncio.sleep(POLL_INTERVAL_S)
+                outcome = await phase.run(coordinator)
         except KubefortError as error:
             return f"an error: {error.message}"
-        except Exception as error:  # the power goes all the same
+        except Exception as error:
+            # Even a bug must not stop the shutdown, because the power fails all the same.
             LOG.exception("unexpected exception in a phase of the shutdown")
             return f"an error: {describe_bug(error)}"
         return outcome.warnings if isinstance(outcome, Done) else ""
 
-    task = asyncio.create_task(until_done())
+    task = asyncio.create_task(run_until_done())
     try:
-        while not (await asyncio.wait({task}, timeout=POLL_INTERVAL_S))[0]:
+        while True:
+            finished, _ = await asyncio.wait({task}, timeout=POLL_INTERVAL_S)
+            if finished:
+                return task.result()
+            # Read the limit each time, because the deadline can be brought forward.
             if orders.countdown is None or coordinator.monotonic() >= phase.limit(orders.countdown):
-                return f"no time left to wait for {waiting}"
-        return task.result()
+                return f"no time left to wait for {waiting_for}"
     finally:
-        task.cancel()  # without waiting for it: it may hang in its cleanup too
+        # Do not wait for the task, because it may hang in its cleanup too.
+        task.cancel()
 
 
-def _update(coordinator: Coordinator, index: int, **changes: object) -> None:
+def _update_phase(coordinator: Coordinator, index: int, **changes: object) -> None:
+    """Set fields of one phase in the state of the shutdown, and notify those who watch if that changes it."""
     state = coordinator.shutdown.state
-    if state is not None and (phase := replace(state.phases[index], **changes)) != state.phases[index]:
-        coordinator.shutdown.state = replace(state, phases=(*state.phases[:index], phase, *state.phases[index + 1 :]))
+    if state is None:
+        return
+    phases = list(state.phases)
+    phases[index] = replace(phases[index], **changes)
+    if phases[index] != state.phases[index]:
+        coordinator.shutdown.state = replace(state, phases=tuple(phases))
         coordinator.changed.notify()
 
 
-def _requested(countdown: Countdown) -> float:
+def _requested_at(countdown: Countdown) -> float:
+    """Return when the shutdown was requested, in monotonic seconds."""
     return countdown.deadline - countdown.total_s
 
 
@@ -261,54 +305,72 @@ def _answer_timeout(coordinator: Coordinator) -> float:
     return LEADERLESS_ANSWER_S if coordinator.shutdown.leaderless else ANSWER_S
 
 
-def _progress(coordinator: Coordinator, name: str) -> ShutdownStatus | None:
+def _reported_progress(coordinator: Coordinator, name: str) -> ShutdownStatus | None:
+    """Return how far a host has got with the shutdown, or None if its last report does not mention one."""
     status = coordinator.sessions.session(name).status
     return status.shutdown if status else None
 
 
-def _behind(coordinator: Coordinator, step: Step) -> list[str]:
+def _unfinished_hosts(coordinator: Coordinator, step: Step) -> list[str]:
     """Return the hosts that have not finished a step but still may.
 
     A host that has heard of the shutdown counts even if it is silent now. It follows the schedule, and its
     applications may need the others.
     """
     sessions = coordinator.sessions
-    timeout = _answer_timeout(coordinator)
+    timeout_s = _answer_timeout(coordinator)
     countdown = coordinator.shutdown.countdown
-    elapsed = coordinator.monotonic() - _requested(countdown) if countdown else 0.0
+    since_request_s = coordinator.monotonic() - _requested_at(countdown) if countdown else 0.0
 
-    def is_behind(name: str) -> bool:
-        if (progress := _progress(coordinator, name)) is not None:
+    def is_unfinished(name: str) -> bool:
+        progress = _reported_progress(coordinator, name)
+        if progress is not None:
             return not has_reached(progress.done, step)
-        return (elapsed if sessions.session(name).connections else sessions.disconnected_for(name)) < timeout
+        # The host has not answered yet. Wait for it only for a limited time.
+        if sessions.session(name).connections:
+            return since_request_s < timeout_s
+        return sessions.disconnected_for(name) < timeout_s
 
-    return [host.name for host in coordinator.records.hosts() if is_behind(host.name)]
+    return [host.name for host in coordinator.records.hosts() if is_unfinished(host.name)]
 
 
 def _wait_for(names: list[str]) -> Outcome:
     return Wait(format_names(names)) if names else DONE
 
 
-def _problems(coordinator: Coordinator) -> tuple[str, ...]:
+def _final_warnings(coordinator: Coordinator) -> tuple[str, ...]:
     """Return the hosts that have not confirmed the last step, and what went wrong on the others."""
-    found = {name: _progress(coordinator, name) for name in sorted(host.name for host in coordinator.records.hosts())}
+    never_answered = []
+    stopped_answering = []
+    host_warnings = []
+    for name in sorted(host.name for host in coordinator.records.hosts()):
+        progress = _reported_progress(coordinator, name)
+        if progress is None:
+            never_answered.append(name)
+            continue
+        if progress.done != "power-off":
+            stopped_answering.append(name)
+        host_warnings += [f"{name}: {warning}" for warning in progress.warnings]
+
     lines = []
-    if unaware := [name for name, progress in found.items() if progress is None]:
-        lines.append(f"did not answer, and may still be running: {format_names(unaware)}")
-    if silent := [name for name, progress in found.items() if progress and progress.done != "power-off"]:
-        lines.append(f"stopped answering, and will power off by the deadline: {format_names(silent)}")
-    lines += [f"{name}: {warning}" for name, progress in found.items() if progress for warning in progress.warnings]
-    return tuple(first_lines(lines))
+    if never_answered:
+        lines.append(f"did not answer, and may still be running: {format_names(never_answered)}")
+    if stopped_answering:
+        lines.append(f"stopped answering, and will power off by the deadline: {format_names(stopped_answering)}")
+    return tuple(first_lines(lines + host_warnings))
 
 
-def _is_over(coordinator: Coordinator, heard: set[str]) -> bool:
-    """Return whether a host that has `heard` is back in a new boot, or any host runs as usual after the deadline."""
+def _is_over(coordinator: Coordinator, informed_hosts: set[str]) -> bool:
+    """Return whether the cluster runs again, which a host shows by a current report that mentions no shutdown.
+
+    Before the deadline, only the `informed_hosts` count: they had heard of the shutdown, so they have booted since.
+    """
     countdown = coordinator.shutdown.countdown
-    is_late = countdown is None or coordinator.monotonic() > countdown.deadline
-    sessions = (
-        coordinator.sessions.session(host.name) for host in coordinator.records.hosts() if is_late or host.name in heard
-    )
-    return any(
-        session.connections and session.is_current and session.status and not session.status.shutdown
-        for session in sessions
-    )
+    is_past_deadline = countdown is None or coordinator.monotonic() > countdown.deadline
+    for host in coordinator.records.hosts():
+        if not is_past_deadline and host.name not in informed_hosts:
+            continue
+        session = coordinator.sessions.session(host.name)
+        if session.connections and session.is_current and session.status and not session.status.shutdown:
+            return True
+    return False

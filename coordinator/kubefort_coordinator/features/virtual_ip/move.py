@@ -16,6 +16,8 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 
+POLL_INTERVAL_S = 1.0
+
 
 @dataclass(frozen=True)
 class MoveVirtualIP(Phase):
@@ -29,16 +31,24 @@ class MoveVirtualIP(Phase):
         return f"Move the virtual IP to {self.host or 'the next eligible host'}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        target = self.host or coordinator.records.require_cluster().vip_holder or vip.successor(coordinator)
+        target = self._target(coordinator)
         if not target:
             raise Refused("no other host is eligible for the virtual IP", "run `kfctl vip status` to see why")
-        held = vip.holders(coordinator)
-        if held == [target]:
+        holders = vip.holders(coordinator)
+        if holders == [target]:
             return DONE
         coordinator.publisher.update_cluster(vip_holder=target)
-        if target in held:
-            return Wait(f"{' and '.join(each for each in held if each != target)} to release the virtual IP", 1.0)
-        return Wait(vip.blocker(coordinator, target) or f"{target} to take the virtual IP", 1.0)
+        if target in holders:
+            old_holders = [name for name in holders if name != target]
+            return Wait(f"{' and '.join(old_holders)} to release the virtual IP", POLL_INTERVAL_S)
+        blocker = vip.blocker(coordinator, target)
+        return Wait(blocker or f"{target} to take the virtual IP", POLL_INTERVAL_S)
+
+    def _target(self, coordinator: Coordinator) -> str | None:
+        """Return the requested host, or else the one that an earlier run has chosen, or else the next eligible one."""
+        if self.host:
+            return self.host
+        return coordinator.records.require_cluster().vip_holder or vip.successor(coordinator)
 
 
 def phases(arguments: VipMoveArguments, _: Coordinator) -> tuple[Phase, ...]:
@@ -60,9 +70,9 @@ def check(arguments: VipMoveArguments, coordinator: Coordinator) -> None:
     host = coordinator.records.require_host(arguments.host)
     if host.role != CONTROL_PLANE or not reaches(host, "node"):
         raise Refused(f"{host.name} is not a control-plane host of the cluster", "run `kfctl nodes` to list the hosts")
-    why = vip.blocker(coordinator, host.name)
-    if why and vip.holders(coordinator) != [host.name]:
-        raise Refused(f"{host.name} cannot take the virtual IP: {why}", "run `kfctl vip status` for details")
+    blocker = vip.blocker(coordinator, host.name)
+    if blocker and vip.holders(coordinator) != [host.name]:
+        raise Refused(f"{host.name} cannot take the virtual IP: {blocker}", "run `kfctl vip status` for details")
 
 
 def require_virtual_ip(coordinator: Coordinator) -> None:

@@ -1,4 +1,9 @@
-"""The operation that rotates the keys of the VRRP and Service advertisements, or enables VRRP authentication."""
+"""The operation that rotates the keys of the VRRP and Service advertisements, or enables VRRP authentication.
+
+    accept the new key ─▶ sign with the new key ─▶ drop the old key
+
+All hosts finish each step before the next one begins, so that no host rejects the advertisements of another.
+"""
 
 from __future__ import annotations
 
@@ -38,17 +43,23 @@ class AcceptNewKey(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
-        keys = record.vip_keys
-        sent = vip.send_key(record.vip_keys, record.vip_send_key)
-        if not keys:
+        vrrp_keys = record.vip_keys
+        signing_id = vip.send_key(vrrp_keys, record.vip_send_key)
+        if not vrrp_keys:
             key = VipKeyReference(1, coordinator.pki.ensure_vip_key(1))
             coordinator.publisher.update_cluster(vip_keys=(key,), vip_send_key=key.id, vip_auth="receive-only")
-        elif keys[-1].id == sent and record.vip_auth != "receive-only":
-            id = vip.free_key_id(keys)
-            key = VipKeyReference(id, coordinator.pki.ensure_vip_key(id))
-            coordinator.publisher.update_cluster(vip_keys=(*keys, key), vip_send_key=sent)
-        newest = coordinator.records.require_cluster().vip_keys[-1].id
-        return _wait_for_candidates(coordinator, lambda status: newest in status.auth_key_ids, f"accept key {newest}")
+        else:
+            # An earlier run of this phase may have added a key that no host signs with yet.
+            has_unused_key = vrrp_keys[-1].id != signing_id or record.vip_auth == "receive-only"
+            if not has_unused_key:
+                new_id = vip.free_key_id(vrrp_keys)
+                key = VipKeyReference(new_id, coordinator.pki.ensure_vip_key(new_id))
+                coordinator.publisher.update_cluster(vip_keys=(*vrrp_keys, key), vip_send_key=signing_id)
+
+        newest_id = coordinator.records.require_cluster().vip_keys[-1].id
+        return _wait_for_candidates(
+            coordinator, lambda status: newest_id in status.auth_key_ids, f"accept key {newest_id}"
+        )
 
 
 @dataclass(frozen=True)
@@ -93,18 +104,20 @@ class DropOldKeys(Phase):
         return outcome
 
 
-def _wait_for_candidates(coordinator: Coordinator, ready: Callable[[VipStatus], bool], what: str) -> Outcome:
-    """Wait until `ready` is true for every host that can hold the virtual IP. `what` completes "waiting for X to"."""
+def _wait_for_candidates(coordinator: Coordinator, is_ready: Callable[[VipStatus], bool], action: str) -> Outcome:
+    """Wait until every host that can hold the virtual IP `is_ready`. `action` completes "waiting for HOST to ..."."""
 
-    def waited_for(name: str) -> str:
+    def blocker_of(name: str) -> str | None:
         if wait := not_converged(coordinator, name):
             return wait
         status = vip.reported(coordinator, name)
         if status is None:
             return f"kubefort-vip on {name} to respond"
-        return "" if ready(status) else f"kubefort-vip on {name} to {what}"
+        if not is_ready(status):
+            return f"kubefort-vip on {name} to {action}"
+        return None
 
-    return wait_for_all([waited_for(candidate.name) for candidate in vip.candidates(coordinator)])
+    return wait_for_all([blocker_of(candidate.name) for candidate in vip.candidates(coordinator)])
 
 
 @dataclass(frozen=True)
@@ -117,11 +130,13 @@ class AcceptServiceKey(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
-        if not (keys := record.service_keys).other:
-            version = in_term(keys.signing, record.term) + 1
-            coordinator.pki.ensure_service_key(version)
-            coordinator.publisher.update_cluster(service_keys=replace(keys, other=version, exposed=False))
-        return _applied(coordinator)
+        versions = record.service_keys
+        is_rotating = bool(versions.other)
+        if not is_rotating:
+            new_version = in_term(versions.signing, record.term) + 1
+            coordinator.pki.ensure_service_key(new_version)
+            coordinator.publisher.update_cluster(service_keys=replace(versions, other=new_version, exposed=False))
+        return _wait_for_service_keys(coordinator)
 
 
 @dataclass(frozen=True)
@@ -133,10 +148,12 @@ class SendServiceKey(Phase):
     deadline: ClassVar[float] = 300.0
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        keys = coordinator.records.require_cluster().service_keys
-        if keys.other > keys.signing:
-            coordinator.publisher.update_cluster(service_keys=replace(keys, signing=keys.other, other=keys.signing))
-        return _applied(coordinator)
+        versions = coordinator.records.require_cluster().service_keys
+        if versions.other > versions.signing:
+            coordinator.publisher.update_cluster(
+                service_keys=replace(versions, signing=versions.other, other=versions.signing)
+            )
+        return _wait_for_service_keys(coordinator)
 
 
 @dataclass(frozen=True)
@@ -148,20 +165,23 @@ class DropServiceKey(Phase):
     deadline: ClassVar[float] = 300.0
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        keys = coordinator.records.require_cluster().service_keys
-        if keys.other:
-            coordinator.publisher.update_cluster(service_keys=replace(keys, other=0, rotated=coordinator.clock()))
-            coordinator.pki.prune_service_keys(keys.signing)
-        return _applied(coordinator)
+        versions = coordinator.records.require_cluster().service_keys
+        if versions.other:
+            coordinator.publisher.update_cluster(service_keys=replace(versions, other=0, rotated=coordinator.clock()))
+            coordinator.pki.prune_service_keys(versions.signing)
+        return _wait_for_service_keys(coordinator)
 
 
-def _applied(coordinator: Coordinator) -> Outcome:
-    keys = coordinator.records.require_cluster().service_keys
-    wanted = key_id(keys.signing), {key_id(each) for each in (keys.signing, keys.other) if each}
+def _wait_for_service_keys(coordinator: Coordinator) -> Outcome:
+    """Wait until the hosts with Service addresses sign with the recorded key, and accept exactly the recorded ones."""
+    versions = coordinator.records.require_cluster().service_keys
+    signing_id = key_id(versions.signing)
+    accepted_ids = {key_id(version) for version in (versions.signing, versions.other) if version}
     waits = []
     for host in participants(coordinator):
         status = reported(coordinator, host.name)
-        if status is None or (status.send_key_id, set(status.key_ids)) != wanted:
+        has_keys = status is not None and status.send_key_id == signing_id and set(status.key_ids) == accepted_ids
+        if not has_keys:
             coordinator.hosts.require_unpaused(host.name)
             waits.append(f"kubefort-vip on {host.name} to load the keys for Service addresses")
     return wait_for_all(waits)
@@ -169,11 +189,13 @@ def _applied(coordinator: Coordinator) -> Outcome:
 
 def phases(_: VipRotateKeyArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     record = coordinator.records.require_cluster()
-    cluster = record.cluster
-    return (
-        *((AcceptNewKey(), SendNewKey(), DropOldKeys()) if cluster.vip and not record.announces_vip else ()),
-        *((AcceptServiceKey(), SendServiceKey(), DropServiceKey()) if cluster.service_load_balancer else ()),
-    )
+    planned: list[Phase] = []
+    uses_vrrp = record.cluster.vip is not None and not record.announces_vip
+    if uses_vrrp:
+        planned += [AcceptNewKey(), SendNewKey(), DropOldKeys()]
+    if record.cluster.service_load_balancer:
+        planned += [AcceptServiceKey(), SendServiceKey(), DropServiceKey()]
+    return tuple(planned)
 
 
 def check(_: VipRotateKeyArguments, coordinator: Coordinator) -> None:
@@ -199,23 +221,33 @@ OPERATION_TYPE: OperationType[VipRotateKeyArguments] = OperationType(
 
 
 def rotation_due(coordinator: Coordinator) -> bool:
-    """Return whether a VRRP key is due, no operation is running, and all hosts of the virtual IP are ready.
+    """Return whether a key is due for rotation, no operation is running, and all hosts that use keys are ready.
 
-    One operation rotates the keys of the virtual IP and of the Service addresses, so it always needs those hosts.
+    One operation rotates both the VRRP key and the key of the Service addresses. So if the cluster uses VRRP, the
+    hosts
+    of the virtual IP must be ready whichever key is due.
     """
     record = coordinator.records.cluster()
-    services = keys.rotation_due(coordinator, ROTATE_AFTER_S)
-    if record is None or record.cluster.vip is None or record.announces_vip or not record.bootstrapped:
-        return services
-    if not services and record.vip_keys and coordinator.clock() - record.vip_rotated < ROTATE_AFTER_S:
+    service_key_is_due = keys.rotation_due(coordinator, ROTATE_AFTER_S)
+    if record is None or not record.bootstrapped or record.cluster.vip is None or record.announces_vip:
+        # The cluster does not use VRRP.
+        return service_key_is_due
+
+    vrrp_key_is_due = not record.vip_keys or coordinator.clock() - record.vip_rotated >= ROTATE_AFTER_S
+    if not (service_key_is_due or vrrp_key_is_due):
         return False
     if coordinator.hosts.are_busy():
         return False
+
     hosts = [candidate.name for candidate in vip.candidates(coordinator)]
-    if any(coordinator.hosts.is_paused(name) for name in hosts):
+    if not hosts:
         return False
-    settled = not any(not_converged(coordinator, name) for name in hosts)
-    return bool(hosts) and settled and all(vip.reported(coordinator, name) for name in hosts)
+    for name in hosts:
+        if coordinator.hosts.is_paused(name) or not_converged(coordinator, name):
+            return False
+        if vip.reported(coordinator, name) is None:
+            return False
+    return True
 
 
 async def due(coordinator: Coordinator) -> Document | None:
