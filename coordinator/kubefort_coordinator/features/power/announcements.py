@@ -23,10 +23,13 @@ def record(coordinator: Coordinator, name: str, kind: Literal["shutdown", "reboo
 
 async def record_own(coordinator: Coordinator, address: str) -> None:
     """Store the shutdown of a stopping leader's own host. Its agent stops at the same time, and finds no leader."""
-    host = next((each for each in coordinator.records.control_plane_hosts() if each.address == address), None)
+    local_hosts = [host for host in coordinator.records.control_plane_hosts() if host.address == address]
+    if not local_hosts or local_hosts[0].bmc is None:
+        return
     with contextlib.suppress(KubefortError):
-        if host is not None and host.bmc is not None and (kind := await shutdown.under_way()):
-            record(coordinator, host.name, kind)
+        kind = await shutdown.under_way()
+        if kind:
+            record(coordinator, local_hosts[0].name, kind)
 
 
 def clear(coordinator: Coordinator, name: str) -> None:

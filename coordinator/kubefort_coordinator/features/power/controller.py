@@ -9,6 +9,7 @@ from math import inf
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.access import AuditEntry
+from kubefort.model.operations.operation import OperationState
 from kubefort.model.operations.power_record import FenceArguments, PowerArguments
 from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.system import log
@@ -19,8 +20,15 @@ from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.power import evidence
-from kubefort_coordinator.features.power.decision import FENCE_WAIT_S, SETTLE_S, Action, MissingHostEvidence, decide
-from kubefort_coordinator.features.power.evidence import Census, Checks
+from kubefort_coordinator.features.power.decision import (
+    FENCE_WAIT_S,
+    INCOMPLETE_EVIDENCE,
+    SETTLE_S,
+    Action,
+    MissingHostEvidence,
+    decide,
+)
+from kubefort_coordinator.features.power.evidence import Census, SlowChecks
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.features.power.memory import Absence, PowerMemory
 
@@ -34,17 +42,31 @@ AT_ONCE = 8
 """The most hosts that are examined at the same time. At most twice as many are being switched."""
 RETRY_S = 60.0
 MAX_RETRY_S = 3600.0
+MAX_DOUBLINGS = 10
 BOOTS_KEPT = 5
+"""How many boot IDs of other hosts are stored with a power-on; see PowerRecord.running_boots."""
+EXPECTED_ABSENCES = ("SwitchedOff", "Paused", "InOperation", "Rebooting", "Booting")
+"""The reasons for a refusal that need no warning."""
 
 
 @dataclass
 class _Watch:
-    """The last checks of a host, when they ended, and when to look at the host again, in monotonic seconds."""
+    """The state of the examinations of one missing host. Times are in monotonic seconds.
+
+    Attributes:
+        checks: The results of the last slow checks.
+        checked_at: When those ended, or None if there are none.
+        due_at: When to examine the host again. The default is at once, before all others.
+    """
 
     absence: Absence
-    checks: Checks = field(default_factory=Checks)
-    checked: float = -inf
-    due: float = -inf
+    checks: SlowChecks = field(default_factory=SlowChecks)
+    checked_at: float | None = None
+    due_at: float = -inf
+
+    def discard_checks(self) -> None:
+        self.checks = SlowChecks()
+        self.checked_at = None
 
 
 class MissingHosts(Controller):
@@ -55,205 +77,302 @@ class MissingHosts(Controller):
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         super().__init__(coordinator, runner)
-        self._seen = -1
+        self._change_count = -1
         self._is_watching = False
-        self._unseen: set[str] | None = None
+        self._never_reported: set[str] | None = None
         self._watches: dict[str, _Watch] = {}
+        # The first call starts the timer from which MissingHostEvidence.leading_s is read.
         coordinator.timers.elapsed("serving", "")
 
     async def check(self) -> None:
         """Examine the hosts that are due. Each has its own task, so that a silent BMC delays no other host."""
-        self._seen = self._coordinator.changed.count
-        self._is_watching, due = self._due()
+        self._change_count = self._coordinator.changed.count
+        absent = self._absent_hosts()
+        self._forget_all_except(absent)
+        due: list[str] = []
+        if absent:
+            switching = self._hosts_being_switched()
+            self._start_watches(absent, switching)
+            due = self._choose_due_hosts(absent, switching)
+        self._is_watching = bool(absent)
+
         self.keep_only(self._watches)
-        if names := [name for name in due if name not in self.tasks][: AT_ONCE - len(self.tasks)]:
+        waiting = [name for name in due if name not in self.tasks]
+        free_slots = AT_ONCE - len(self.tasks)
+        starting = waiting[:free_slots]
+        if starting:
             hosts = evidence.census(self._coordinator)
-            for name in names:
+            for name in starting:
                 self.start(name, partial(self._examine, name, hosts))
 
     async def idle(self) -> None:
         if not self._is_watching:
-            await self._coordinator.changed.wait(self._seen)
+            await self._coordinator.changed.wait(self._change_count)
 
     def forget(self) -> None:
         """Discard the probes and readings. An examination that is under way then ends without acting."""
         self._watches.clear()
 
-    def _due(self) -> tuple[bool, list[str]]:
-        """Return whether any host is watched, and a few hosts to examine, first those that have waited longest."""
-        coordinator = self._coordinator
-        absent = self._absent()
+    def _forget_all_except(self, absent: dict[str, HostRecord]) -> None:
+        """Discard what is known about the hosts that are no longer absent."""
+        memory = self._coordinator.memory(PowerMemory)
         for name in self._watches.keys() - absent.keys():
             self._withdraw_failure(name)
-        for known in (
-            self._watches,
-            coordinator.memory(PowerMemory).absences,
-            coordinator.memory(PowerMemory).fence_refusals,
-        ):
-            for name in known.keys() - absent.keys():
-                del known[name]
-        if not absent:
-            return False, []
-        running = coordinator.records.running()
-        switching = {name for each in running if each.state.kind in (POWER, FENCE) for name in each.hosts}
-        for name in filter(coordinator.sessions.is_overdue, absent):
+        for by_host in (self._watches, memory.absences, memory.fence_refusals):
+            for name in by_host.keys() - absent.keys():
+                del by_host[name]
+
+    def _hosts_being_switched(self) -> set[str]:
+        """Return the hosts of the running power and fence operations."""
+        names: set[str] = set()
+        for operation in self._coordinator.records.running():
+            if operation.state.kind in (POWER, FENCE):
+                names.update(operation.hosts)
+        return names
+
+    def _start_watches(self, absent: dict[str, HostRecord], switching: set[str]) -> None:
+        """Start over with each overdue host whose absence is new, or whose checks a power operation makes outdated."""
+        coordinator = self._coordinator
+        for name in absent:
+            if not coordinator.sessions.is_overdue(name):
+                continue
             absence = evidence.absence_of(coordinator, name)
             watch = self._watches.get(name)
-            if watch is None or watch.absence is not absence or name in switching:
-                self._watches[name] = _Watch(absence)
-                coordinator.memory(PowerMemory).fence_refusals.pop(name, None)
-        due = list[str]()
-        now = coordinator.monotonic()
-        for name, watch in sorted(self._watches.items(), key=lambda each: each[1].due):
-            if watch.due > now or len(due) + len(switching) >= 2 * AT_ONCE:
+            is_new_absence = watch is None or watch.absence is not absence
+            if is_new_absence or name in switching:
+                self._restart_watch(name, absence)
+
+    def _restart_watch(self, name: str, absence: Absence) -> None:
+        self._watches[name] = _Watch(absence)
+        self._coordinator.memory(PowerMemory).fence_refusals.pop(name, None)
+
+    def _choose_due_hosts(self, absent: dict[str, HostRecord], switching: set[str]) -> list[str]:
+        """Return a few hosts to examine, first those that have waited longest. Postpone the hosts that are exempt."""
+        now = self._coordinator.monotonic()
+        max_due = 2 * AT_ONCE - len(switching)
+        due: list[str] = []
+        for name in sorted(self._watches, key=lambda name: self._watches[name].due_at):
+            watch = self._watches[name]
+            if watch.due_at > now or len(due) >= max_due:
                 break
             if name in switching:
                 continue
-            if refusal := evidence.excuse(coordinator, absent[name]):
-                self._watches[name] = _Watch(watch.absence, due=now + SLOW_POLL_INTERVAL_S)
-                self._refuse(name, refusal)
+            if refusal := evidence.exemption(self._coordinator, absent[name]):
+                self._watches[name] = _Watch(watch.absence, due_at=now + SLOW_POLL_INTERVAL_S)
+                self._record_refusal(name, refusal)
             else:
                 due.append(name)
-        return True, due
+        return due
 
-    def _absent(self) -> dict[str, HostRecord]:
-        """Return the disconnected hosts to watch. Only the first call looks at all hosts."""
+    def _absent_hosts(self) -> dict[str, HostRecord]:
+        """Return the disconnected hosts that have joined and have a BMC, by name, or none if fencing is disabled."""
         records = self._coordinator.records
         sessions = self._coordinator.sessions
         record = records.cluster()
         if record is None or not record.bootstrapped or not record.cluster.fencing.enabled:
             return {}
-        unseen = (host.name for host in records.hosts()) if self._unseen is None else self._unseen
-        self._unseen = {name for name in unseen if records.host(name) and not sessions.session(name).reports}
-        hosts = filter(None, map(records.host, self._unseen | sessions.troubled))
-        return {host.name: host for host in hosts if host.bmc and host.joined and not self._is_connected(host.name)}
+
+        # Only the first call looks at all hosts. Afterwards, an absent host has either never reported or is troubled.
+        if self._never_reported is None:
+            self._never_reported = {host.name for host in records.hosts()}
+        self._never_reported = {
+            name for name in self._never_reported if records.host(name) and not sessions.session(name).reports
+        }
+
+        absent = {}
+        for name in self._never_reported | sessions.troubled:
+            host = records.host(name)
+            if host is not None and host.bmc and host.joined and not self._is_connected(name):
+                absent[name] = host
+        return absent
 
     def _is_connected(self, name: str) -> bool:
         return bool(self._coordinator.sessions.session(name).connections)
 
     def _withdraw_failure(self, name: str) -> None:
         """Stop reporting a failed attempt on a host that is back. Its event stays."""
-        last = evidence.latest(self._coordinator, name, POWER, FENCE)
-        if last and last.arguments.get("unattended") and last.state.status == "failed" and self._is_connected(name):
-            with contextlib.suppress(Unavailable):  # this coordinator is losing its lease
-                self._runner.abort(last.state.id)
+        operation = evidence.latest_operation(self._coordinator, name, POWER, FENCE)
+        if operation is None or not operation.arguments.get("unattended"):
+            return
+        if operation.state.status == "failed" and self._is_connected(name):
+            # Unavailable means that this coordinator is losing its lease.
+            with contextlib.suppress(Unavailable):
+                self._runner.abort(operation.state.id)
 
     async def _examine(self, name: str, hosts: Census) -> None:
+        """Collect the evidence about a missing host, and act on it. An error postpones the next examination."""
         coordinator = self._coordinator
         watch = self._watches.get(name)
-        if watch is None or (host := coordinator.records.host(name)) is None:
+        host = coordinator.records.host(name)
+        if watch is None or host is None:
             return
-        watch.due = coordinator.monotonic()
+        watch.due_at = coordinator.monotonic()
         try:
-            found = await self._collect(host, hosts, watch)
-            # An operator or the host itself may have acted in the meantime.
-            if self._watches.get(name) is not watch or coordinator.records.host(name) != host:
-                return
-            if self._is_connected(name) or evidence.excuse(coordinator, host):
-                return
-            decision = decide(found)
-            refusal = decision if isinstance(decision, PowerRefusal) else self._act(host, decision, found, hosts)
-            if refusal is not None:
-                self._refuse(name, refusal)
-                if refusal.reason not in ("NoEvidence", "JustElected") or found.missing_s > FENCE_WAIT_S:
-                    watch.due = coordinator.monotonic() + SLOW_POLL_INTERVAL_S
+            facts = await self._collect(host, hosts, watch)
+            if self._is_still_applicable(host, watch):
+                self._decide_and_act(host, facts, hosts, watch)
         except KubefortError as error:
-            watch.due = coordinator.monotonic() + SLOW_POLL_INTERVAL_S
+            watch.due_at = coordinator.monotonic() + SLOW_POLL_INTERVAL_S
             LOG.warning("cannot examine a missing host", host=name, error=error.message)
         except Exception:
-            watch.checks = Checks()
-            watch.checked = -inf
-            watch.due = coordinator.monotonic() + RETRY_S
+            watch.discard_checks()
+            watch.due_at = coordinator.monotonic() + RETRY_S
             raise
 
-    async def _collect(self, host: HostRecord, hosts: Census, watch: _Watch) -> MissingHostEvidence:
-        """Ask only for what can change the decision, so that an outage of many hosts costs about one call a second."""
+    def _is_still_applicable(self, host: HostRecord, watch: _Watch) -> bool:
+        """Return whether neither an operator nor the host itself has acted while the evidence was collected."""
         coordinator = self._coordinator
-        found = evidence.weigh(coordinator, host, hosts, "", watch.checks)
-        too_many = len(found.missing) > found.max_missing
-        interval = max(CHECK_INTERVAL_S, len(found.missing))
-        if not too_many:
-            ready = await evidence.read_node(coordinator, host.name)
-            found = evidence.weigh(coordinator, host, hosts, ready, watch.checks)
-        quiet_s = found.lease_still_s if found.ready else found.missing_s
-        if quiet_s < CHECK_INTERVAL_S:
-            watch.checks = Checks()
-            watch.checked = -inf
-        elif coordinator.monotonic() - watch.checked >= interval:
-            watch.checks = await evidence.check(coordinator, host, bmc_only=too_many)
-            watch.checked = coordinator.monotonic()
-        return evidence.weigh(coordinator, host, hosts, found.ready, watch.checks)
+        if self._watches.get(host.name) is not watch or coordinator.records.host(host.name) != host:
+            return False
+        return not self._is_connected(host.name) and evidence.exemption(coordinator, host) is None
 
-    def _act(self, host: HostRecord, action: Action, found: MissingHostEvidence, hosts: Census) -> PowerRefusal | None:
+    def _decide_and_act(self, host: HostRecord, facts: MissingHostEvidence, hosts: Census, watch: _Watch) -> None:
+        """Carry out the decision about a host, or record the refusal."""
+        decision = decide(facts)
+        refusal = decision if isinstance(decision, PowerRefusal) else self._act(host, decision, facts, hosts)
+        if refusal is None:
+            return
+        self._record_refusal(host.name, refusal)
+        # Keep polling quickly only while the evidence for an early fence may still arrive.
+        expects_evidence = refusal.reason in INCOMPLETE_EVIDENCE and facts.missing_s <= FENCE_WAIT_S
+        if not expects_evidence:
+            watch.due_at = self._coordinator.monotonic() + SLOW_POLL_INTERVAL_S
+
+    async def _collect(self, host: HostRecord, hosts: Census, watch: _Watch) -> MissingHostEvidence:
+        """Return the evidence about a host, after repeating the slow checks if they are due.
+
+        This asks only for what can change the decision, so that an outage of many hosts costs about one call a second.
+        """
+        coordinator = self._coordinator
+        facts = evidence.weigh(coordinator, host, hosts, ready=None, checks=watch.checks)
+        # With too many missing hosts none is fenced, so only the BMC matters.
+        too_many_missing = len(facts.missing) > facts.max_missing
+        # The interval grows by one second for each missing host.
+        check_interval_s = max(CHECK_INTERVAL_S, len(facts.missing))
+        ready = None
+        if not too_many_missing:
+            ready = await evidence.read_node(coordinator, host.name)
+            facts = evidence.weigh(coordinator, host, hosts, ready, watch.checks)
+
+        # The lease tells best for how long the host has been silent, if it could be read.
+        silent_s = facts.lease_still_s if ready else facts.missing_s
+        checks_are_due = watch.checked_at is None or coordinator.monotonic() - watch.checked_at >= check_interval_s
+        if silent_s < CHECK_INTERVAL_S:
+            watch.discard_checks()
+        elif checks_are_due:
+            watch.checks = await evidence.check(coordinator, host, bmc_only=too_many_missing)
+            watch.checked_at = coordinator.monotonic()
+        return evidence.weigh(coordinator, host, hosts, ready, watch.checks)
+
+    def _act(self, host: HostRecord, action: Action, facts: MissingHostEvidence, hosts: Census) -> PowerRefusal | None:
+        """Start the operation for an action. Return None if it has started, or else why the host is left as it is."""
         coordinator = self._coordinator
         name = host.name
         if action == "hold":
-            held = replace(host.power, held_off=True, off_at=host.power.off_at or coordinator.clock())
-            coordinator.publisher.update_host(name, power=held)
+            off_at = host.power.off_at or coordinator.clock()
+            coordinator.publisher.update_host(name, power=replace(host.power, held_off=True, off_at=off_at))
             return evidence.held_off(name)
-        if refusal := self._after_failure(name):
+        if refusal := self._retry_refusal(name):
             return refusal
+
         absence = evidence.absence_of(coordinator, name)
-        absence.attempts = absence.attempts + 1
+        absence.attempts += 1
         absence.attempted_at = coordinator.monotonic()
-        fences = action in ("fence", "fence-and-hold")
-        kind, arguments = (
-            (FENCE, FenceArguments(name, unattended=True, power_on=action == "fence"))
-            if fences
-            else (POWER, PowerArguments(name, "cycle" if action == "cycle" else "on", unattended=True))
-        )
         try:
-            state = self._runner.begin(kind, arguments, replace_failed=True, requested_by="scheduler")
+            state = self._begin_operation(name, action)
         except KubefortError as error:
             return PowerRefusal("AttemptFailed", error.message, error.hint)
+
         record = coordinator.records.require_host(name).power
-        powered_on_at = record.powered_on_at if found.spent else 0.0
-        record = replace(record, powered_on_at=powered_on_at, running_boots=hosts.boots[:BOOTS_KEPT])
-        coordinator.publisher.update_host(name, power=record)
+        if not facts.power_on_used:
+            # An earlier power-on no longer counts against the host.
+            record = replace(record, powered_on_at=0.0)
+        coordinator.publisher.update_host(name, power=replace(record, running_boots=hosts.boots[:BOOTS_KEPT]))
         absence.bmc_returned = False
         absence.power = None
-        self._watches[name] = _Watch(absence)
-        coordinator.memory(PowerMemory).fence_refusals.pop(name, None)
-        why = "its BMC says that it is off" if found.is_off else "its reboot hangs"
-        why = f"its agent, its kubelet and the probes are silent ({found.witnesses})" if fences else why
-        coordinator.events.record(name, "HostLost", f"started {state.id} ({state.title}): {why}", warning=True)
-        details = {"kind": kind, "operation": state.id, "title": state.title}
-        entry = AuditEntry(coordinator.clock(), "scheduler", "StartOperation", "succeeded", "", details)
-        coordinator.audit.record(entry)
+        self._restart_watch(name, absence)
+        self._report_start(state, facts)
         return None
 
-    def _after_failure(self, name: str) -> PowerRefusal | None:
-        """Wait longer after each attempt that failed. What an operator has stopped stays stopped."""
+    def _begin_operation(self, name: str, action: Action) -> OperationState:
+        """Start the unattended fence, power cycle or power-on of a host."""
+        arguments: FenceArguments | PowerArguments
+        if action in ("fence", "fence-and-hold"):
+            kind = FENCE
+            arguments = FenceArguments(name, unattended=True, power_on=action == "fence")
+        else:
+            kind = POWER
+            arguments = PowerArguments(name, "cycle" if action == "cycle" else "on", unattended=True)
+        return self._runner.begin(kind, arguments, replace_failed=True, requested_by="scheduler")
+
+    def _report_start(self, state: OperationState, facts: MissingHostEvidence) -> None:
+        """Record an event and an audit entry for an unattended operation that has started."""
+        coordinator = self._coordinator
+        if state.kind == FENCE:
+            reason = f"its agent, its kubelet and the probes are silent ({facts.witnesses})"
+        elif facts.is_off:
+            reason = "its BMC says that it is off"
+        else:
+            reason = "its reboot hangs"
+        coordinator.events.record(facts.host, "HostLost", f"started {state.id} ({state.title}): {reason}", warning=True)
+        details = {"kind": state.kind, "operation": state.id, "title": state.title}
+        coordinator.audit.record(
+            AuditEntry(coordinator.clock(), "scheduler", "StartOperation", "succeeded", "", details)
+        )
+
+    def _retry_refusal(self, name: str) -> PowerRefusal | None:
+        """Return why no further operation starts on the host now, or None.
+
+        The delay doubles after each attempt that failed. What an operator has stopped stays stopped.
+        """
         coordinator = self._coordinator
         absence = evidence.absence_of(coordinator, name)
-        last = evidence.latest(coordinator, name, POWER, FENCE)
-        vanished = evidence.vanished_at(coordinator, name)
-        is_marked = coordinator.records.require_host(name).power.off_at  # until the host is seen again
-        state = last.state if last and (last.state.ended > vanished if vanished else is_marked) else None
+        state = self._last_operation_of_absence(name)
         if state and state.status in ("aborted", "paused"):
             hint = f"run `kfctl node power on {name}`, or `kfctl node fence {name}`"
             return PowerRefusal("InOperation", f"operation {state.id} ({state.title}) was {state.status}", hint)
-        if state and state.status == "succeeded" and state.id != absence.succeeded:
+        if state and state.status == "succeeded" and state.id != absence.last_success_id:
             absence.attempts = 0
-            absence.succeeded = state.id
-        pause = min(MAX_RETRY_S, RETRY_S * 2 ** min(absence.attempts - 1, 10)) if absence.attempts else 0.0
-        if coordinator.monotonic() - absence.attempted_at >= pause:
+            absence.last_success_id = state.id
+
+        if absence.attempts == 0 or absence.attempted_at is None:
             return None
+        doublings = min(absence.attempts - 1, MAX_DOUBLINGS)
+        delay_s = min(MAX_RETRY_S, RETRY_S * 2**doublings)
+        if coordinator.monotonic() - absence.attempted_at >= delay_s:
+            return None
+
         if state and state.status == "failed":
             return PowerRefusal("AttemptFailed", f"operation {state.id} failed: {state.error}", state.hint)
-        return coordinator.memory(PowerMemory).fence_refusals.get(name) or PowerRefusal(
-            "AttemptFailed", "the last attempt failed"
-        )
+        last_refusal = coordinator.memory(PowerMemory).fence_refusals.get(name)
+        return last_refusal or PowerRefusal("AttemptFailed", "the last attempt failed")
 
-    def _refuse(self, name: str, refusal: PowerRefusal) -> None:
-        """Keep the refusal for the views. Record each reason once, but none that an ordinary restart or fence has."""
+    def _last_operation_of_absence(self, name: str) -> OperationState | None:
+        """Return the host's last power or fence operation, unless the host has been seen since that ended."""
         coordinator = self._coordinator
-        absence = evidence.absence_of(self._coordinator, name)
+        operation = evidence.latest_operation(coordinator, name, POWER, FENCE)
+        if operation is None:
+            return None
+        vanished = evidence.vanished_at(coordinator, name)
+        if vanished:
+            is_during_absence = operation.state.ended > vanished
+        else:
+            # It is not known when the host vanished, but `off_at` stays set until the host is seen again.
+            is_during_absence = bool(coordinator.records.require_host(name).power.off_at)
+        return operation.state if is_during_absence else None
+
+    def _record_refusal(self, name: str, refusal: PowerRefusal) -> None:
+        """Keep the refusal for the views, and record an event the first time that its reason lasts."""
+        coordinator = self._coordinator
+        absence = evidence.absence_of(coordinator, name)
         coordinator.memory(PowerMemory).fence_refusals[name] = refusal
-        quiet_s = FENCE_WAIT_S if refusal.reason in ("NoEvidence", "JustElected") else SETTLE_S
-        if refusal.reason not in absence.reported and coordinator.monotonic() - absence.since >= quiet_s:
-            expected = refusal.reason in ("SwitchedOff", "Paused", "InOperation", "Rebooting", "Booting")
-            message = f"{name} is missing and is left as it is ({refusal.reason}): {refusal.message}"
-            with contextlib.suppress(Unavailable):  # this coordinator is losing its lease
-                coordinator.events.record(name, "FencingRefused", message, warning=not expected)
-            absence.reported.add(refusal.reason)
+
+        # An ordinary restart or fence also causes refusals at first. Those get no event.
+        grace_s = FENCE_WAIT_S if refusal.reason in INCOMPLETE_EVIDENCE else SETTLE_S
+        if refusal.reason in absence.reported or coordinator.monotonic() - absence.since < grace_s:
+            return
+        message = f"{name} is missing and is left as it is ({refusal.reason}): {refusal.message}"
+        # Unavailable means that this coordinator is losing its lease.
+        with contextlib.suppress(Unavailable):
+            coordinator.events.record(name, "FencingRefused", message, warning=refusal.reason not in EXPECTED_ABSENCES)
+        absence.reported.add(refusal.reason)

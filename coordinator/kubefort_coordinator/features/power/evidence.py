@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from dataclasses import dataclass, replace
 from datetime import datetime
-from math import inf
 
 import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
@@ -20,7 +19,13 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch as power
-from kubefort_coordinator.features.power.decision import LEASE_STILL_S, SETTLE_S, MissingHostEvidence, decide
+from kubefort_coordinator.features.power.decision import (
+    INCOMPLETE_EVIDENCE,
+    LEASE_STILL_S,
+    SETTLE_S,
+    MissingHostEvidence,
+    decide,
+)
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.features.power.memory import Absence, PowerMemory
 
@@ -48,32 +53,42 @@ class Census:
 
 
 def census(coordinator: Coordinator) -> Census:
-    """Look at every host once."""
+    """Count the connected and the missing hosts, and collect the boots of the connected ones."""
     missing = []
-    boots = list[str]()
+    boot_ids: list[str] = []
     connected = 0
     last_boot = 0.0
-    own = coordinator.records.settings().address
+    coordinator_address = coordinator.records.settings().address
     for host in coordinator.hosts.members():
         session = coordinator.sessions.session(host.name)
         if not session.connections:
-            missing += [] if host.power.off_by or host.power.announced == "shutdown" else [host]
+            is_off_on_purpose = bool(host.power.off_by) or host.power.announced == "shutdown"
+            if not is_off_on_purpose:
+                missing.append(host)
             continue
+
         connected += 1
-        if (status := session.status) and status.boot_id:
-            boots.insert(0 if host.address == own else len(boots), status.boot_id)
-            if status.booted:
-                last_boot = max(last_boot, session.last_seen - max(0.0, status.facts.time - status.booted))
-    return Census(tuple(missing), connected, tuple(boots), last_boot)
+        status = session.status
+        if status is None or not status.boot_id:
+            continue
+        if host.address == coordinator_address:
+            boot_ids.insert(0, status.boot_id)
+        else:
+            boot_ids.append(status.boot_id)
+        if status.booted:
+            # The uptime converts the time of the boot from the host's clock to the coordinator's.
+            uptime_s = max(0.0, status.facts.time - status.booted)
+            last_boot = max(last_boot, session.last_seen - uptime_s)
+    return Census(missing=tuple(missing), connected=connected, boots=tuple(boot_ids), last_boot=last_boot)
 
 
 def absence_of(coordinator: Coordinator, name: str) -> Absence:
-    """Return the current absence of a disconnected host."""
+    """Return what has been observed since the host last disconnected. The first call after that starts the record."""
+    absences = coordinator.memory(PowerMemory).absences
     disconnected_at = coordinator.sessions.session(name).disconnected_at
-    known = coordinator.memory(PowerMemory).absences.get(name)
-    if known is None or known.disconnected_at != disconnected_at:
-        known = coordinator.memory(PowerMemory).absences[name] = Absence(disconnected_at, coordinator.monotonic())
-    return known
+    if name not in absences or absences[name].disconnected_at != disconnected_at:
+        absences[name] = Absence(disconnected_at, since=coordinator.monotonic())
+    return absences[name]
 
 
 def vanished_at(coordinator: Coordinator, name: str) -> float:
@@ -81,12 +96,12 @@ def vanished_at(coordinator: Coordinator, name: str) -> float:
     return coordinator.sessions.session(name).last_seen or absence_of(coordinator, name).renewed
 
 
-def latest(coordinator: Coordinator, name: str, *kinds: str) -> OperationRecord | None:
+def latest_operation(coordinator: Coordinator, name: str, *kinds: str) -> OperationRecord | None:
     """Return the newest operation of one of these kinds that affects a host."""
-    operations = reversed(coordinator.records.operations())
-    return next(
-        (operation for operation in operations if operation.state.kind in kinds and name in operation.hosts), None
-    )
+    for operation in reversed(coordinator.records.operations()):
+        if operation.state.kind in kinds and name in operation.hosts:
+            return operation
+    return None
 
 
 def switched_off(host: HostRecord, since: float) -> PowerRefusal | None:
@@ -112,7 +127,7 @@ def held_off(name: str) -> PowerRefusal:
     return PowerRefusal("HeldOff", "it failed again after it was powered on, or someone may have switched it off", hint)
 
 
-def excuse(coordinator: Coordinator, host: HostRecord) -> PowerRefusal | None:
+def exemption(coordinator: Coordinator, host: HostRecord) -> PowerRefusal | None:
     """Return why a missing host is left alone whatever the evidence says, or None."""
     if coordinator.records.is_unconfirmed():
         message = "the coordinator was restored from a backup, and no operator has confirmed that"
@@ -121,185 +136,322 @@ def excuse(coordinator: Coordinator, host: HostRecord) -> PowerRefusal | None:
         return PowerRefusal(
             "OwnHost", "it runs this coordinator", f"on {host.name}, run `systemctl status kubefort-agent`"
         )
-    # Work on the hardware often takes longer than the pause.
-    if refusal := switched_off(host, min(coordinator.clock(), vanished_at(coordinator, host.name) or inf)):
+    # A pause that was in force when the host vanished still counts: work on the hardware often takes longer.
+    pause_counts_from = coordinator.clock()
+    if vanished := vanished_at(coordinator, host.name):
+        pause_counts_from = min(pause_counts_from, vanished)
+    if refusal := switched_off(host, since=pause_counts_from):
         return refusal
     if host.power.held_off and host.power.fence and host.power.fence.pods_gone:
         return held_off(host.name)
-    if host.leaving or host.left_behind:
-        return PowerRefusal("InOperation", "it is being reset" if host.leaving else "the cluster has left its network")
-    busy = latest(coordinator, host.name, *_TAKES_HOST_AWAY)
-    if busy and busy.state.status == "running":
-        return PowerRefusal("InOperation", f"operation {busy.state.id} ({busy.state.title}) is changing it")
-    reboot = latest(coordinator, host.name, "reboot") if host.reboot.step == "updating" else None
-    if reboot and reboot.state.status != "aborted":
-        hint = f"check its console; if no update is running, run `kfctl operation abort {reboot.state.id}`"
-        return PowerRefusal("InOperation", f"operation {reboot.state.id} is updating its packages", hint)
+    return _operation_refusal(coordinator, host)
+
+
+def _operation_refusal(coordinator: Coordinator, host: HostRecord) -> PowerRefusal | None:
+    """Return a refusal if an operation explains the host's absence, or would be harmed by a power cut."""
+    if host.leaving:
+        return PowerRefusal("InOperation", "it is being reset")
+    if host.left_behind:
+        return PowerRefusal("InOperation", "the cluster has left its network")
+    operation = latest_operation(coordinator, host.name, *_TAKES_HOST_AWAY)
+    if operation and operation.state.status == "running":
+        return PowerRefusal("InOperation", f"operation {operation.state.id} ({operation.state.title}) is changing it")
+    if host.reboot.step == "updating":
+        reboot = latest_operation(coordinator, host.name, "reboot")
+        if reboot and reboot.state.status != "aborted":
+            hint = f"check its console; if no update is running, run `kfctl operation abort {reboot.state.id}`"
+            return PowerRefusal("InOperation", f"operation {reboot.state.id} is updating its packages", hint)
     return None
 
 
 @dataclass(frozen=True)
-class Checks:
-    """The results of the checks that take seconds. See Evidence."""
+class SlowChecks:
+    """The results of the checks that take seconds. The defaults mean "not checked". See MissingHostEvidence."""
 
     testimony: witnesses.Testimony | None = None
     power: PowerReading | None = None
-    quorum: str | None = None
+    quorum_checked: bool = False
+    quorum_blocker: str | None = None
 
 
-async def check(coordinator: Coordinator, host: HostRecord, *, bmc_only: bool = False) -> Checks:
+async def check(coordinator: Coordinator, host: HostRecord, *, bmc_only: bool = False) -> SlowChecks:
     """Read the host's BMC and, at the same time, have it probed and ask etcd."""
     if bmc_only:
-        return Checks(power=await _read_bmc(coordinator, host))
-    asked = witnesses.probe(coordinator, host), _read_bmc(coordinator, host), _quorum_blocker(coordinator, host)
-    testimony, reading, blocker = await asyncio.gather(*asked)
+        return SlowChecks(power=await _read_bmc(coordinator, host))
+    testimony, reading, quorum_blocker = await asyncio.gather(
+        witnesses.probe(coordinator, host), _read_bmc(coordinator, host), _quorum_blocker(coordinator, host)
+    )
     if testimony.life == "alive":
         absence_of(coordinator, host.name).alive_at = coordinator.monotonic()
-    return Checks(testimony, reading, blocker)
+    return SlowChecks(testimony=testimony, power=reading, quorum_checked=True, quorum_blocker=quorum_blocker)
 
 
 async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
+    """Read the host's BMC, and note in the host's Absence what the reading says about a power loss or a boot."""
     absence = absence_of(coordinator, host.name)
-    reading = power.refused_login(coordinator, host) or await power.read(coordinator, host)
-    if reading.failure not in ("", "unreachable"):  # as from a BMC that is still starting
+    reading = power.refused_login(coordinator, host)
+    if reading is None:
+        reading = await power.read(coordinator, host)
+    is_unreachable = reading.failure == "unreachable"
+    if reading.failure and not is_unreachable:
+        # Any other failure says nothing about the power. It can come from a BMC that is still starting.
         return reading
-    before = absence.power
+
+    previous = absence.power
     absence.power = reading
-    if before and before.failure and not reading.failure:
+    was_unreachable = previous is not None and previous.failure == "unreachable"
+    was_off = previous is not None and previous.host_state == "off"
+    is_on = reading.host_state == "on"
+
+    if was_unreachable and not is_unreachable:
         absence.bmc_returned = True
-    if reading.failure or reading.host_state == "on":
-        absence.lost_power = bool(reading.failure)
-    # Without this, a host that has had its power-on would be held off while it boots after a power loss.
-    restarts = before and (before.host_state == "off" or (before.failure and host.power.powered_on_at))
-    if restarts and reading.host_state == "on":
+    if is_unreachable:
+        absence.lost_power = True
+    elif is_on:
+        absence.lost_power = False
+
+    # A host that has had its one power-on would otherwise be held off while it boots after a power loss.
+    boots_after_power_loss = was_unreachable and bool(host.power.powered_on_at)
+    if is_on and (was_off or boots_after_power_loss):
         absence.powered_at = coordinator.monotonic()
         absence.bmc_returned = False
     return reading
 
 
-async def _quorum_blocker(coordinator: Coordinator, host: HostRecord) -> str:
-    """Return why etcd has no quorum without the host, or "". Its own member is not asked, which would time out."""
+async def _quorum_blocker(coordinator: Coordinator, host: HostRecord) -> str | None:
+    """Return why etcd has no quorum without the host, or None. The host's member is not asked: that would time out."""
     if host.etcd is None:
-        return ""
-    others = [plane for plane in coordinator.hosts.control_planes("etcd") if plane.name != host.name]
-    if not others:
+        return None
+    other_hosts = [member for member in coordinator.hosts.control_planes("etcd") if member.name != host.name]
+    if not other_hosts:
         return "it has the only etcd member"
     try:
-        async with coordinator.etcd(*others) as etcd:
-            voters = [
-                member for member in await etcd_members.list_members(etcd, coordinator.records) if not member.is_learner
-            ]
-            own = etcd_members.member_of(voters, host)
-            health = await etcd_members.member_health(etcd, [voter for voter in voters if voter is not own])
+        async with coordinator.etcd(*other_hosts) as etcd:
+            members = await etcd_members.list_members(etcd, coordinator.records)
+            voters = [member for member in members if not member.is_learner]
+            host_member = etcd_members.member_of(voters, host)
+            other_voters = [voter for voter in voters if voter is not host_member]
+            health = await etcd_members.member_health(etcd, other_voters)
     except KubefortError as error:
         return f"the other etcd members do not answer ({error.message})"
-    healthy = sum(each.healthy for each in health)
+
+    healthy = sum(member.healthy for member in health)
     needed = quorum(len(voters))
-    return "" if healthy >= needed else f"{healthy} other etcd members are healthy, and quorum needs {needed}"
+    if healthy < needed:
+        return f"{healthy} other etcd members are healthy, and quorum needs {needed}"
+    return None
 
 
-async def read_node(coordinator: Coordinator, name: str) -> str:
-    """Note the node's lease, and return the status of its Ready condition, or "" if either cannot be read."""
+async def read_node(coordinator: Coordinator, name: str) -> str | None:
+    """Note the node's lease, and return the status of its Ready condition, or None if either cannot be read."""
     kubernetes = coordinator.kubernetes()
     absence = absence_of(coordinator, name)
     try:
         node = await kubernetes.get("Node", name)
         lease = await kubernetes.get("Lease", name, "kube-node-lease", "coordination.k8s.io/v1")
     except KubefortError:
-        return ""
-    if node is None or not (renewed := (lease or {}).get("spec", {}).get("renewTime")):
-        return ""
-    if renewed != absence.lease:
-        absence.lease_changed = bool(absence.lease)
-        absence.lease = renewed
-        absence.lease_at = coordinator.monotonic()
+        return None
+    if node is None or lease is None:
+        return None
+    renew_time = lease.get("spec", {}).get("renewTime")
+    if not renew_time:
+        return None
+
+    if renew_time != absence.lease:
+        absence.lease_changed = absence.lease is not None
+        absence.lease = renew_time
+        absence.lease_seen_at = coordinator.monotonic()
         with contextlib.suppress(ValueError):
-            absence.renewed = datetime.fromisoformat(renewed).timestamp()
+            absence.renewed = datetime.fromisoformat(renew_time).timestamp()
+
     conditions = node.get("status", {}).get("conditions") or ()
-    return next((str(condition.get("status")) for condition in conditions if condition.get("type") == "Ready"), "")
+    for condition in conditions:
+        if condition.get("type") == "Ready":
+            return str(condition.get("status"))
+    return None
 
 
-def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str, checks: Checks) -> MissingHostEvidence:
-    """Combine what has been observed with the records. `ready` is from `read_node`."""
+def weigh(
+    coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str | None, checks: SlowChecks
+) -> MissingHostEvidence:
+    """Combine what has been observed with the records. `ready` is the result of `read_node`."""
     cluster = coordinator.records.require_cluster().cluster
     absence = absence_of(coordinator, host.name)
     now = coordinator.monotonic()
-    wall = coordinator.clock()
     record = host.power
-    vanished = vanished_at(coordinator, host.name)
-    on_at = record.on_at
-    if vanished > record.powered_on_at or not (checks.power and checks.power.host_state == "off"):
-        on_at = max(on_at, record.powered_on_at)  # a BMC can obey although its answer is lost
     boot_timeout_s = cluster.reboot_schedule.reboot_timeout_minutes * 60.0
-    # If another host has booted since this one vanished, both may have lost power, and this one is only slower.
-    # Boots count for one timeout after the first, or a host that keeps rebooting would protect this one forever.
-    if absence.first_boot <= vanished < hosts.last_boot:
-        absence.first_boot = hosts.last_boot
-    last_boot = min(hosts.last_boot, absence.first_boot + boot_timeout_s)
-    starts = [wall - each for each in (on_at, last_boot) if each > vanished]
-    all_were_down = bool(record.running_boots and hosts.boots) and set(record.running_boots).isdisjoint(hosts.boots)
-    was_powered_on = wall - LAPSE_S < record.powered_on_at <= on_at
-    lost_power = absence.bmc_returned and vanished > on_at  # a fault can also reset the BMC at every power-on
-    in_outage = (
-        now - coordinator.memory(PowerMemory).outage_at < OUTAGE_S
-        and not coordinator.sessions.session(host.name).last_seen
-        and host.paused_until <= vanished  # it may have been switched off during a pause that has expired
-    )
-    had_no_power = in_outage if absence.lost_power is None else absence.lost_power
-    timeout_s = None
-    if on_at <= vanished:  # otherwise a power cycle has ended the reboot
-        timeout_s = boot_timeout_s if record.announced == "reboot" else None
-        timeout_s = _requested_reboot(coordinator, host, vanished) or timeout_s
-    still_s = now - absence.lease_at if absence.lease else 0.0
+    on_at = _last_power_on(coordinator, host, checks.power)
+    reboot_timeout_s = _reboot_timeout(coordinator, host, on_at, boot_timeout_s)
+
+    missing = hosts.missing
+    if reboot_timeout_s:
+        # The hosts that reboot together with this one are expected to be away.
+        missing = tuple(missing_host for missing_host in missing if not _reboots_with(missing_host, host))
+    lease_still_s = now - absence.lease_seen_at if absence.lease else 0.0
+
     evidence = MissingHostEvidence(
         host=host.name,
         missing_s=now - absence.since,
         leading_s=coordinator.timers.elapsed("serving", ""),
-        missing=tuple(each.name for each in hosts.missing if not (timeout_s and _in_same_batch(each, host))),
+        missing=tuple(missing_host.name for missing_host in missing),
         max_missing=cluster.fencing.max_missing,
         connected=hosts.connected,
         boot_timeout_s=boot_timeout_s,
-        quorum=checks.quorum,
+        quorum_checked=checks.quorum_checked,
+        quorum_blocker=checks.quorum_blocker,
         ready=ready,
-        lease_still_s=still_s,
-        lease_renewed=absence.lease_changed and still_s < LEASE_STILL_S,
+        lease_still_s=lease_still_s,
+        lease_renewed=absence.lease_changed and lease_still_s < LEASE_STILL_S,
         power=checks.power,
-        started_s=min(now - absence.powered_at, *starts, inf),
-        spent=record.held_off or (was_powered_on and not all_were_down and not lost_power),
-        may_start=not record.held_off and (had_no_power or _was_switched_off(coordinator, host)),
+        started_s=_since_possible_boot(coordinator, host, hosts, on_at, boot_timeout_s),
+        power_on_used=_has_used_power_on(coordinator, host, hosts, on_at),
+        has_reason_to_be_off=_has_reason_to_be_off(coordinator, host),
         was_on=absence.lost_power is False or record.held_off,
         pods_remain=record.fence is not None and not record.fence.pods_gone,
-        reboot_timeout_s=timeout_s,
+        reboot_timeout_s=reboot_timeout_s,
     )
-    found = checks.testimony
-    if now - absence.alive_at < SETTLE_S and not (found and found.life == "alive"):  # as an overloaded host does
+    return _with_probe_result(evidence, checks.testimony, absence, now)
+
+
+def _with_probe_result(
+    evidence: MissingHostEvidence, testimony: witnesses.Testimony | None, absence: Absence, now: float
+) -> MissingHostEvidence:
+    """Add what the probes found. A recent answer still counts, because an overloaded host answers only some."""
+    answers_now = testimony is not None and testimony.life == "alive"
+    answered_recently = absence.alive_at is not None and now - absence.alive_at < SETTLE_S
+    if answered_recently and not answers_now:
         return replace(evidence, life="alive", witnesses=f"less than {SETTLE_S:.0f} s ago")
-    return replace(evidence, life=found.life, witnesses=str(found)) if found else evidence
+    if testimony is None:
+        return evidence
+    return replace(evidence, life=testimony.life, witnesses=str(testimony))
+
+
+def _last_power_on(coordinator: Coordinator, host: HostRecord, reading: PowerReading | None) -> float:
+    """Return when Kubefort last powered the host on, in seconds since 1970, or 0 if it never did.
+
+    `on_at` is stored after the BMC has answered, and `powered_on_at` before an unattended attempt. A BMC can obey
+    although its answer is lost, so the attempt counts too, unless the host is off and has not been heard of since.
+    """
+    record = host.power
+    was_heard_since_attempt = vanished_at(coordinator, host.name) > record.powered_on_at
+    is_off = reading is not None and reading.host_state == "off"
+    if is_off and not was_heard_since_attempt:
+        return record.on_at
+    return max(record.on_at, record.powered_on_at)
+
+
+def _since_possible_boot(
+    coordinator: Coordinator, host: HostRecord, hosts: Census, on_at: float, boot_timeout_s: float
+) -> float | None:
+    """Return the seconds since the latest sign that the missing host has begun to boot, or None if there is none.
+
+    `on_at` is the result of `_last_power_on`. Notes the first boot of another host in the host's Absence.
+    """
+    absence = absence_of(coordinator, host.name)
+    vanished = vanished_at(coordinator, host.name)
+
+    # If another host has booted since this one vanished, both may have lost power, and this one is only slower.
+    has_noted_a_boot = absence.first_boot > vanished
+    if hosts.last_boot > vanished and not has_noted_a_boot:
+        absence.first_boot = hosts.last_boot
+    # Boots count for one timeout after the first, or a host that keeps rebooting would protect this one forever.
+    other_host_booted_at = min(hosts.last_boot, absence.first_boot + boot_timeout_s)
+
+    ages_s = []
+    for started_at in (on_at, other_host_booted_at):
+        if started_at > vanished:
+            ages_s.append(coordinator.clock() - started_at)
+    if absence.powered_at is not None:
+        ages_s.append(coordinator.monotonic() - absence.powered_at)
+    return min(ages_s, default=None)
+
+
+def _has_used_power_on(coordinator: Coordinator, host: HostRecord, hosts: Census, on_at: float) -> bool:
+    """Return whether the host has had its one unattended power-on. `on_at` is the result of `_last_power_on`."""
+    record = host.power
+    if record.held_off:
+        return True
+    attempt_is_recent = record.powered_on_at > coordinator.clock() - LAPSE_S
+    attempt_took_effect = record.powered_on_at <= on_at
+    if not (attempt_is_recent and attempt_took_effect):
+        return False
+
+    # A loss of power is not the host's fault, so the host gets another power-on after it.
+    has_boots_to_compare = bool(record.running_boots) and bool(hosts.boots)
+    cluster_was_down = has_boots_to_compare and set(record.running_boots).isdisjoint(hosts.boots)
+    # The host must have run in between, because a fault can also reset the BMC at every power-on.
+    ran_since_power_on = vanished_at(coordinator, host.name) > on_at
+    host_lost_power = absence_of(coordinator, host.name).bmc_returned and ran_since_power_on
+    return not cluster_was_down and not host_lost_power
+
+
+def _has_reason_to_be_off(coordinator: Coordinator, host: HostRecord) -> bool:
+    """Return whether the host lost power or Kubefort switched it off. A host that is held off never counts."""
+    if host.power.held_off:
+        return False
+    lost_power = absence_of(coordinator, host.name).lost_power
+    if lost_power is None:
+        # The BMC has shown nothing either way.
+        lost_power = _vanished_in_outage(coordinator, host)
+    return lost_power or _was_switched_off(coordinator, host)
+
+
+def _vanished_in_outage(coordinator: Coordinator, host: HostRecord) -> bool:
+    """Return whether the coordinator's host has recently had an outage, and this host has not connected since."""
+    outage_at = coordinator.memory(PowerMemory).outage_at
+    if outage_at is None or coordinator.monotonic() - outage_at >= OUTAGE_S:
+        return False
+    if coordinator.sessions.session(host.name).last_seen:
+        return False
+    # An operator may have switched the host off during a pause, even if that has expired by now.
+    return host.paused_until <= vanished_at(coordinator, host.name)
 
 
 def _was_switched_off(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether the operation that last asked for the host to be off has seen it off, or is still running."""
     record = host.power
-    states = (
-        operation.state
-        for operation in coordinator.records.operations()
-        if host.name in operation.hosts and record.off_at
-    )
-    return any(
-        state.created <= record.off_at <= (state.ended or inf)
-        for state in states
-        if state.id == record.switched_by or (state.status == "running" and state.kind in (POWER, FENCE))
-    )
+    if not record.off_at:
+        return False
+    for operation in coordinator.records.operations():
+        state = operation.state
+        if host.name not in operation.hosts:
+            continue
+        has_seen_it_off = state.id == record.switched_by
+        is_switching = state.status == "running" and state.kind in (POWER, FENCE)
+        # `ended` is 0 while the operation runs.
+        made_the_request = state.created <= record.off_at and (not state.ended or record.off_at <= state.ended)
+        if made_the_request and (has_seen_it_off or is_switching):
+            return True
+    return False
 
 
-def _in_same_batch(other: HostRecord, host: HostRecord) -> bool:
-    return other.name != host.name and other.reboot.step == host.reboot.step == "rebooting"
+def _reboots_with(other_host: HostRecord, host: HostRecord) -> bool:
+    """Return whether a reboot operation is rebooting two different hosts at the same time."""
+    return other_host.name != host.name and other_host.reboot.step == "rebooting" and host.reboot.step == "rebooting"
 
 
-def _requested_reboot(coordinator: Coordinator, host: HostRecord, vanished: float) -> float | None:
+def _reboot_timeout(coordinator: Coordinator, host: HostRecord, on_at: float, boot_timeout_s: float) -> float | None:
+    """Return the time that the host has for the reboot in which it vanished, or None if it is not in one."""
+    vanished = vanished_at(coordinator, host.name)
+    if on_at > vanished:
+        # A power cycle has ended the reboot.
+        return None
+    if timeout_s := _timeout_of_reboot_operation(coordinator, host, vanished):
+        return timeout_s
+    if host.power.announced == "reboot":
+        return boot_timeout_s
+    return None
+
+
+def _timeout_of_reboot_operation(coordinator: Coordinator, host: HostRecord, vanished: float) -> float | None:
     """Return the timeout of the reboot operation during which the host vanished, or None."""
-    reboot = latest(coordinator, host.name, "reboot") if host.reboot.step == "rebooting" else None
-    if reboot is None or (reboot.state.status != "running" and vanished > reboot.state.ended + SETTLE_S):
+    if host.reboot.step != "rebooting":
+        return None
+    reboot = latest_operation(coordinator, host.name, "reboot")
+    if reboot is None:
+        return None
+    vanished_after_operation = reboot.state.status != "running" and vanished > reboot.state.ended + SETTLE_S
+    if vanished_after_operation:
         return None
     return msgspec.convert(reboot.arguments, RebootArguments).timeout_s
 
@@ -308,7 +460,7 @@ def require_allowed(coordinator: Coordinator, host: HostRecord, verb: str) -> No
     """Raise Refused if the settings or the host's record no longer allow an unattended operation to switch it."""
     if not coordinator.records.require_cluster().cluster.fencing.enabled:
         raise Refused(f"cannot {verb} {host.name}: fencing.enabled is no longer set")
-    if refusal := excuse(coordinator, host):
+    if refusal := exemption(coordinator, host):
         raise Refused(f"cannot {verb} {host.name}: {refusal.message}", refusal.hint)
 
 
@@ -326,12 +478,17 @@ async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = Fal
     if coordinator.sessions.session(name).connections:
         raise Refused(f"cannot {verb} {name}: its agent has connected")
     evidence = weigh(coordinator, host, census(coordinator), ready, checks)
-    if cycle:  # the timeout has passed already, possibly under another leader
-        evidence = replace(evidence, reboot_timeout_s=evidence.reboot_timeout_s and 0.0)
+    if cycle and evidence.reboot_timeout_s is not None:
+        # The timeout has passed already, possibly under another leader.
+        evidence = replace(evidence, reboot_timeout_s=0.0)
     decision = decide(evidence, switch_off=True)
     if isinstance(decision, PowerRefusal):
-        error = Unavailable if decision.reason in ("JustElected", "NoEvidence") else Refused
-        raise error(f"cannot {verb} {name}: {decision.message}", decision.hint)
-    if decision == "hold" or cycle == (decision in ("fence", "fence-and-hold")):
+        message = f"cannot {verb} {name}: {decision.message}"
+        if decision.reason in INCOMPLETE_EVIDENCE:
+            raise Unavailable(message, decision.hint)
+        raise Refused(message, decision.hint)
+
+    expected_actions = ("cycle", "power-on") if cycle else ("fence", "fence-and-hold")
+    if decision not in expected_actions:
         raise Refused(f"cannot {verb} {name}: the reason for its absence has changed")
     return evidence

@@ -47,7 +47,8 @@ class Power(Feature):
         match event:
             case hooks.HostConnected(host):
                 announcements.clear(coordinator, host)
-            case hooks.HostReported(host, first=True):  # so that a host cannot cause a write with each report
+            case hooks.HostReported(host, first=True):
+                # Only the first report counts, so that a host cannot cause a write with each one.
                 switch.record_uuid(coordinator, host)
                 outage.record_boot(coordinator, host)
             case hooks.HostStops(host, kind):
@@ -57,7 +58,12 @@ class Power(Feature):
                 outage.BOOT_TABLE.delete(coordinator.records, host)
 
     def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
-        return {host.name: {"power": power} for host in hosts if (power := view.of_host(coordinator, host)) is not None}
+        descriptions = {}
+        for host in hosts:
+            power = view.of_host(coordinator, host)
+            if power is not None:
+                descriptions[host.name] = {"power": power}
+        return descriptions
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         return await coordinator.memory(view.BmcCheck).problems(coordinator, hosts)

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.addresses import host_port
@@ -14,6 +14,7 @@ from kubefort.model.settings.power import PowerReading
 from kubefort.system import reachability
 
 from kubefort_coordinator.core.checks import etcd_members
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, quorum, without_quorum
 from kubefort_coordinator.core.clients.kubernetes import out_of_service, volumes
 from kubefort_coordinator.core.clients.kubernetes.drain import full_name
@@ -28,14 +29,17 @@ FENCE = "node-fence"
 """The kinds of operation that switch a host."""
 NEEDS = Needs("power", exclusive=("host/power",), yields_to=None, waits=Time.SECONDS)
 """Any other operation may be waiting for one of these, so they conflict only with each other."""
+ETCD_CLIENT_PORT = 2379
 IN_FLIGHT_S = 2.0
 """A report that arrives this soon after a host was switched off may have been sent before."""
 
 
 def operation_on(coordinator: Coordinator, name: str) -> OperationRecord | None:
     """Return the running operation that switches or fences this host. There is at most one."""
-    running = coordinator.records.running()
-    return next((each for each in running if each.state.kind in (POWER, FENCE) and name in each.hosts), None)
+    for operation in coordinator.records.running():
+        if operation.state.kind in (POWER, FENCE) and name in operation.hosts:
+            return operation
+    return None
 
 
 def has_reported(coordinator: Coordinator, name: str, since: float) -> bool:
@@ -45,14 +49,13 @@ def has_reported(coordinator: Coordinator, name: str, since: float) -> bool:
 
 def require_other_host(coordinator: Coordinator, host: HostRecord) -> None:
     """Raise Refused if this coordinator runs on the host. Nothing would confirm "off", or switch it on again."""
-    if host.address == coordinator.records.settings().address:
-        handover = (
-            f"run `systemctl restart kubefort-coordinator` on {host.name} until `kfctl status` names another leader"
-        )
-        raise Refused(
-            f"cannot power off {host.name}: it runs the coordinator, which could not finish the operation",
-            handover if coordinator.store_kind == "etcd" else f"run `kfctl node reboot {host.name}`, or use its BMC",
-        )
+    if host.address != coordinator.records.settings().address:
+        return
+    if coordinator.store_kind == "etcd":
+        hint = f"run `systemctl restart kubefort-coordinator` on {host.name} until `kfctl status` names another leader"
+    else:
+        hint = f"run `kfctl node reboot {host.name}`, or use its BMC"
+    raise Refused(f"cannot power off {host.name}: it runs the coordinator, which could not finish the operation", hint)
 
 
 async def require_reading(
@@ -60,44 +63,77 @@ async def require_reading(
 ) -> PowerReading:
     """Read the BMC. Raises Refused if it could not switch the host. `power.switch` checks the identity again."""
     reading = await switch.read(coordinator, host)
-    if reading.failure or not (reading.trusted or (purpose != "off" and reading.identity == "unknown")):
-        what = "read the power state of" if purpose == "status" else f"power {purpose}"
-        raise Refused(f"cannot {what} {host.name}: {reading.message}", switch.HINTS[reading.failure or "identity"])
+    # Only cutting the power requires proof that the BMC belongs to this host.
+    is_identity_acceptable = reading.trusted or (purpose != "off" and reading.identity == "unknown")
+    if reading.failure or not is_identity_acceptable:
+        verb = "read the power state of" if purpose == "status" else f"power {purpose}"
+        raise Refused(f"cannot {verb} {host.name}: {reading.message}", switch.HINTS[reading.failure or "identity"])
     return reading
 
 
-async def etcd_health(coordinator: Coordinator, host: HostRecord) -> tuple[dict[str, MemberHealth], bool]:
-    """Return the health of the etcd members by host name, and whether the host's own member responds at all."""
-    hosts = coordinator.hosts.control_planes("etcd")
-    found = dict[str, MemberHealth]()
-    responds = False
-    if host.etcd is not None:
-        async with coordinator.etcd() as etcd:
-            with contextlib.suppress(KubefortError):  # there is no list without quorum
-                members = await etcd_members.list_members(etcd, coordinator.records)
-                names = {etcd_members.member_of(members, each): each.name for each in hosts}
-                health = await etcd_members.member_health(etcd, members)
-                found = {names.get(each, view.name): view for each, view in zip(members, health, strict=True)}
-            if host.name in found and not without_quorum(list(found.values())):
-                return found, found[host.name].healthy
-            with contextlib.suppress(KubefortError):
-                responds = bool(await etcd.status(f"https://{host_port(host.address, 2379)}"))
-    return found, responds
+class EtcdBeforePowerOff(NamedTuple):
+    """The state of etcd before a host is switched off.
+
+    Attributes:
+        members: The health of the members by host name. Empty if etcd did not list them, or the host has no member.
+        host_responds: Whether the member on that host responds at all.
+    """
+
+    members: dict[str, MemberHealth]
+    host_responds: bool
 
 
-def require_quorum_without(
-    coordinator: Coordinator, host: HostRecord, health: dict[str, MemberHealth], responds: bool
-) -> None:
+async def etcd_health(coordinator: Coordinator, host: HostRecord) -> EtcdBeforePowerOff:
+    """Ask etcd for the health of its members, if the host has one of them."""
+    if host.etcd is None:
+        return EtcdBeforePowerOff({}, host_responds=False)
+    etcd_hosts = coordinator.hosts.control_planes("etcd")
+    async with coordinator.etcd() as etcd:
+        members = await _member_health_by_host(coordinator, etcd, etcd_hosts)
+        if host.name in members and not without_quorum(list(members.values())):
+            return EtcdBeforePowerOff(members, host_responds=members[host.name].healthy)
+
+        # Without a quorum no member is healthy, so ask the host's member directly whether it runs.
+        host_responds = False
+        with contextlib.suppress(KubefortError):
+            host_responds = bool(await etcd.status(f"https://{host_port(host.address, ETCD_CLIENT_PORT)}"))
+        return EtcdBeforePowerOff(members, host_responds)
+
+
+async def _member_health_by_host(
+    coordinator: Coordinator, etcd: EtcdClient, hosts: list[HostRecord]
+) -> dict[str, MemberHealth]:
+    """Return the health of each member, by the name of its host if it has one. Without a quorum, there is no list."""
+    try:
+        members = await etcd_members.list_members(etcd, coordinator.records)
+        health = await etcd_members.member_health(etcd, members)
+    except KubefortError:
+        return {}
+    host_names = {etcd_members.member_of(members, host): host.name for host in hosts}
+    by_host = {}
+    for member, member_health in zip(members, health, strict=True):
+        by_host[host_names.get(member, member_health.name)] = member_health
+    return by_host
+
+
+def require_quorum_without(coordinator: Coordinator, host: HostRecord, etcd: EtcdBeforePowerOff) -> None:
     """Raise Refused if etcd needs the member on a host. One that is already dead takes nothing from quorum.
 
-    Members that are about to be switched off or rebooted count as lost. Store `off_at` before the next await.
+    Members that are about to be switched off or rebooted count as lost. So that this holds for the host itself, the
+    caller must store its `off_at` before the next await.
     """
-    if host.etcd is None or not (responds or coordinator.sessions.session(host.name).connections):
+    is_running = etcd.host_responds or coordinator.sessions.session(host.name).connections > 0
+    if host.etcd is None or not is_running:
         return
-    planes = coordinator.hosts.control_planes("etcd")
-    lost = {host.name, *(plane.name for plane in planes if plane.power.off_at or plane.reboot.request)}
-    rest = [replace(view, healthy=view.healthy and name not in lost) for name, view in health.items()]
-    if blocker := without_quorum(rest) if rest else "etcd did not list its members":
+
+    lost = {host.name}
+    for member_host in coordinator.hosts.control_planes("etcd"):
+        if member_host.power.off_at or member_host.reboot.request:
+            lost.add(member_host.name)
+    afterwards = [replace(health, healthy=False) if name in lost else health for name, health in etcd.members.items()]
+
+    blocker = without_quorum(afterwards) if afterwards else "etcd did not list its members"
+    if blocker:
         raise Refused(
             f"cannot power off {host.name}: without it, {blocker}",
             "run `kfctl doctor` and repair the other etcd members first, or pass --force to accept an outage",
@@ -109,8 +145,8 @@ async def transfer_leadership(coordinator: Coordinator, host: HostRecord, health
     if host.name in health and health[host.name].healthy:
         with contextlib.suppress(KubefortError):
             async with coordinator.etcd() as etcd:
-                if own := etcd_members.member_of(await etcd.members(), host):
-                    await etcd_members.transfer_leadership(coordinator, etcd, own, list(health.values()))
+                if member := etcd_members.member_of(await etcd.members(), host):
+                    await etcd_members.transfer_leadership(coordinator, etcd, member, list(health.values()))
 
 
 def warnings(coordinator: Coordinator, host: HostRecord) -> Iterator[str]:
@@ -122,8 +158,8 @@ def warnings(coordinator: Coordinator, host: HostRecord) -> Iterator[str]:
             yield f"etcd has no fault tolerance while {host.name} is off"
 
 
-async def not_off(coordinator: Coordinator, host: HostRecord, confirmed_at: float = 0.0) -> str:
-    """Return why the host does not count as off right now, or "".
+async def not_off(coordinator: Coordinator, host: HostRecord, confirmed_at: float | None = None) -> str | None:
+    """Return why the host does not count as off right now, or None if it does.
 
     Its BMC must say so, unless an operator did at `confirmed_at`. Neither is believed against a sign of life.
     """
@@ -132,25 +168,39 @@ async def not_off(coordinator: Coordinator, host: HostRecord, confirmed_at: floa
         return "its BMC reports that it is on"
     if responds:
         return f"{host.address} responds to connections"
-    if not confirmed_at:
-        return "" if reading.host_state == "off" else reading.message or "its BMC reports no power state"
+    if confirmed_at is None:
+        if reading.host_state == "off":
+            return None
+        return reading.message or "its BMC reports no power state"
+
+    # No BMC backs the operator's word, so look for further signs of life.
     if coordinator.sessions.session(host.name).connections:
         return "its agent is connected"
-    if (testimony := await witnesses.probe(coordinator, host)).life == "alive":
+    testimony = await witnesses.probe(coordinator, host)
+    if testimony.life == "alive":
         return f"it responds to other hosts ({testimony})"
-    return "its agent has reported since the confirmation" if has_reported(coordinator, host.name, confirmed_at) else ""
+    if has_reported(coordinator, host.name, confirmed_at):
+        return "its agent has reported since the confirmation"
+    return None
 
 
-async def left_on_node(coordinator: Coordinator, name: str) -> str:
-    """Return a pod or a volume that a fenced node must still lose, or "". Raises Unavailable."""
+async def left_on_node(coordinator: Coordinator, name: str) -> str | None:
+    """Describe a pod or a volume that a fenced node must still lose, or return None. Raises Unavailable."""
     kubernetes = coordinator.kubernetes()
-    taint = out_of_service.taint_of(await kubernetes.get("Node", name) or {})
-    going, staying = await out_of_service.pods(kubernetes, name, taint or out_of_service.TAINT)
-    if going:
-        return f"pod {full_name(going[0])}"
-    attached = (await volumes.attached(kubernetes)).get(name, set())
-    attached -= await volumes.bound_to(kubernetes, staying if attached else ())
-    return f"the attachment of PersistentVolume {min(attached)}" if attached else ""
+    node = await kubernetes.get("Node", name) or {}
+    taint = out_of_service.taint_of(node) or out_of_service.TAINT
+    pods_to_delete, tolerating_pods = await out_of_service.pods(kubernetes, name, taint)
+    if pods_to_delete:
+        return f"pod {full_name(pods_to_delete[0])}"
+
+    attached_by_node = await volumes.attached(kubernetes)
+    attached = attached_by_node.get(name, set())
+    if attached:
+        # The volumes of the pods that tolerate the taint stay attached.
+        attached -= await volumes.bound_to(kubernetes, tolerating_pods)
+    if attached:
+        return f"the attachment of PersistentVolume {min(attached)}"
+    return None
 
 
 def still_fencing(name: str, why: str) -> Refused:

@@ -37,6 +37,7 @@ from kubefort_coordinator.features.power.evidence import switched_off
 
 LOG = log.get("election")
 INTERVAL_S = 20.0
+LEADER_CHECK_TIMEOUT_S = 1.0
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 NO_OUTAGE = "no-outage"
 """A file that exists while etcd lacks its quorum for another reason than an outage, so that a reboot proves none."""
@@ -57,81 +58,115 @@ class ReplicaAccess(Protocol):
 
 @dataclass
 class LostQuorum:
-    """Reads the BMCs of the etcd members while this coordinator cannot take part in an election."""
+    """Reads the BMCs of the etcd members while this coordinator cannot take part in an election.
+
+    Attributes:
+        _next_attempt_at: When to read the BMCs next, in monotonic seconds, or None while etcd works.
+        _has_worked: Whether etcd has worked since this coordinator started.
+        _lost_power: Host → whether a loss of power would explain why it is off.
+        _kept_off: The hosts that were seen off without such a reason. An operator may have switched them off.
+        _next_login: Host → when its BMC, which refused the login, may be asked again, in monotonic seconds.
+    """
 
     directory: Path
-    _due: float | None = None
+    _next_attempt_at: float | None = None
     _has_worked: bool = False
-    _lost_power: dict[str, bool] = field(default_factory=dict)  # host → whether that would explain why it is off
-    _kept_off: set[str] = field(default_factory=set)  # the hosts that were seen off without such a reason
+    _lost_power: dict[str, bool] = field(default_factory=dict)
+    _kept_off: set[str] = field(default_factory=set)
     _next_login: dict[str, float] = field(default_factory=dict)
 
     def reset(self) -> None:
         """Note that etcd works."""
-        if self._due is not None or not self._has_worked:
+        if self._next_attempt_at is not None or not self._has_worked:
             with contextlib.suppress(OSError):
                 (self.directory / NO_OUTAGE).unlink()
-        self._due = None
+        self._next_attempt_at = None
         self._has_worked = True
         self._lost_power = {}
         self._kept_off = set()
 
     async def power_on_if_due(self, replica: ReplicaAccess) -> None:
         """Power on the members that are off, if an attempt is due. The replica must be closed afterwards."""
-        self._due = self._due or time.monotonic() + INTERVAL_S
-        if time.monotonic() < self._due:
+        if self._next_attempt_at is None:
+            self._next_attempt_at = time.monotonic() + INTERVAL_S
+        if time.monotonic() < self._next_attempt_at:
             return
         try:
-            if off := await self._off_majority(replica):
-                # Another coordinator may have taken over, or an operator's last "off" may have reached only etcd.
-                await replica.in_thread(lambda: replica.require_no_competing_leader(1.0))
-                await replica.in_thread(replica.catch_up_without_quorum)
-                records = Records(replica.store)
-                hosts = [member for member in _members(records) if member.name in off and self._may_start(member)]
-                await asyncio.gather(*(self._power_on(records, host) for host in hosts))
+            off_hosts = await self._hosts_off_without_quorum(replica)
+            if not off_hosts:
+                return
+            # Another coordinator may have taken over, or an operator's last "off" may have reached only etcd.
+            await replica.in_thread(lambda: replica.require_no_competing_leader(LEADER_CHECK_TIMEOUT_S))
+            await replica.in_thread(replica.catch_up_without_quorum)
+            records = Records(replica.store)
+            hosts = [host for host in _member_hosts(records) if host.name in off_hosts and self._may_start(host)]
+            await asyncio.gather(*(self._power_on(records, host) for host in hosts))
         finally:
-            self._due = time.monotonic() + INTERVAL_S
+            self._next_attempt_at = time.monotonic() + INTERVAL_S
 
-    async def _off_majority(self, replica: ReplicaAccess) -> set[str]:
-        """Return the members that are off, if the rest cannot have quorum."""
+    async def _hosts_off_without_quorum(self, replica: ReplicaAccess) -> set[str]:
+        """Read the BMCs. Return the etcd hosts that are off, or none if enough are left for a quorum."""
         records = Records(replica.store)
-        members = _members(records)
+        members = _member_hosts(records)
+        other_hosts = [host for host in members if host.address != replica.config.address]
+        is_first_attempt = not self._lost_power
+        if members and is_first_attempt:
+            local_hosts = [host for host in members if host.address == replica.config.address]
+            is_outage = bool(local_hosts) and self._is_outage(records, local_hosts[0].name)
+            self._lost_power = {host.name: is_outage for host in other_hosts}
+
+        off_hosts = await self._read_bmcs(records, other_hosts)
+        if members and not any(self._may_start(host) for host in members):
+            await self._note_no_outage()
+
+        can_have_quorum = len(members) - len(off_hosts) >= quorum(len(members))
+        return set() if can_have_quorum else off_hosts
+
+    async def _read_bmcs(self, records: Records, hosts: list[HostRecord]) -> set[str]:
+        """Return the hosts that are off, and note for each host whether it has lost power."""
         pki = Pki(self.directory)
-        others = [member for member in members if member.address != replica.config.address]
-        if members and not self._lost_power:
-            own = next((member.name for member in members if member not in others), "")
-            self._lost_power = dict.fromkeys((each.name for each in others), self._is_outage(records, own))
-        others = [each for each in others if self._next_login.get(each.name, 0.0) <= time.monotonic()]
-        off = set()
-        readings = await asyncio.gather(*(switch.ask_without_leader(records, pki, each, "read") for each in others))
-        for host, reading in zip(others, readings, strict=True):
+        now = time.monotonic()
+        asked = [host for host in hosts if self._next_login.get(host.name, now) <= now]
+        readings = await asyncio.gather(*(switch.ask_without_leader(records, pki, host, "read") for host in asked))
+
+        off_hosts = set()
+        for host, reading in zip(asked, readings, strict=True):
             if reading.failure == "unreachable":
+                # The BMC has no power either. That does not explain a host that was already off.
                 self._lost_power[host.name] = host.name not in self._kept_off
             elif reading.failure == "login":
                 self._next_login[host.name] = time.monotonic() + switch.LOGIN_RETRY_S
             elif reading.host_state == "off":
-                off.add(host.name)
-                self._kept_off |= set() if self._lost_power.get(host.name) else {host.name}
+                off_hosts.add(host.name)
+                if not self._lost_power.get(host.name):
+                    self._kept_off.add(host.name)
             elif reading.host_state == "on":
                 self._lost_power[host.name] = False
                 self._kept_off.discard(host.name)
-        if members and not any(map(self._may_start, members)) and not (self.directory / NO_OUTAGE).exists():
-            with contextlib.suppress(OSError, KubefortError):
-                await asyncio.to_thread(files.write, self.directory / NO_OUTAGE, "", 0o600)
-        return off if len(members) - len(off) < quorum(len(members)) else set()
+        return off_hosts
 
-    def _is_outage(self, records: Records, own: str) -> bool:
+    async def _note_no_outage(self) -> None:
+        """Create the NO_OUTAGE file if possible."""
+        path = self.directory / NO_OUTAGE
+        if not path.exists():
+            with contextlib.suppress(OSError, KubefortError):
+                await asyncio.to_thread(files.write, path, "", 0o600)
+
+    def _is_outage(self, records: Records, local_host: str) -> bool:
         """Return whether etcd worked until this coordinator's host went down."""
         if self._has_worked or (self.directory / NO_OUTAGE).exists() or not BOOT_ID.exists():
             return False
-        return outage.has_booted(records, own, BOOT_ID.read_text().strip())
+        return outage.has_booted(records, local_host, BOOT_ID.read_text().strip())
 
     def _may_start(self, host: HostRecord) -> bool:
+        """Return whether the host has lost power, and nothing in its record says to leave it off."""
         record = host.power
-        if switched_off(host, time.time()) or record.held_off or host.leaving or host.reboot.step == "updating":
+        if switched_off(host, since=time.time()) or record.held_off:
             return False
-        has_pods = record.fence is not None and not record.fence.pods_gone
-        return not has_pods and self._lost_power.get(host.name, False)
+        if host.leaving or host.reboot.step == "updating":
+            return False
+        has_old_pods = record.fence is not None and not record.fence.pods_gone
+        return not has_old_pods and self._lost_power.get(host.name, False)
 
     async def _power_on(self, records: Records, host: HostRecord) -> None:
         try:
@@ -146,7 +181,7 @@ class LostQuorum:
             LOG.warning("powered on a control-plane host, because etcd has no quorum without it", host=host.name)
 
 
-def _members(records: Records) -> list[HostRecord]:
+def _member_hosts(records: Records) -> list[HostRecord]:
     """Return the hosts of the etcd members, or nothing if the coordinator must not act unattended."""
     record = records.cluster()
     if record is None or record.unconfirmed or not record.cluster.fencing.enabled:

@@ -40,8 +40,8 @@ class PowerPhase(Phase):
     def has_cycled(self, coordinator: Coordinator) -> bool:
         """Return whether this is a cycle that has seen the host off, so that only "on" is left after a resume."""
         record = self.operation(coordinator)
-        seen = coordinator.records.require_host(self.host).power.switched_by == record.state.id
-        return seen and record.arguments.get("action") == "cycle"
+        has_seen_it_off = coordinator.records.require_host(self.host).power.switched_by == record.state.id
+        return has_seen_it_off and record.arguments.get("action") == "cycle"
 
 
 @dataclass(frozen=True)
@@ -65,23 +65,37 @@ class PowerOff(PowerPhase):
         host = coordinator.records.require_host(self.host)
         state = self.operation(coordinator).state
         guards.require_other_host(coordinator, host)
-        if self.unattended:  # this includes the BMC's identity, and the quorum of the other members
-            found = await evidence.require_gone(coordinator, self.host, cycle=state.kind == guards.POWER)
-            held = {"held_off": True} if found.is_unexplained else {}  # otherwise `off_at` would explain it
-            save(coordinator, self.host, off_at=coordinator.clock(), **held)
-            if not found.is_off:
-                await switch.switch(coordinator, host, on=False)
-            return DONE
-        is_off = (await guards.require_reading(coordinator, host, "off")).state == "off"
-        health, responds = ({}, False) if is_off else await guards.etcd_health(coordinator, host)
-        if not is_off and not self.force:
-            guards.require_quorum_without(coordinator, host, health, responds)
-        by = state.requested_by if self.stays_off else host.power.off_by
-        save(coordinator, self.host, off_at=coordinator.clock(), off_by=by)
-        if not is_off:
-            await guards.transfer_leadership(coordinator, host, health)
-            await switch.switch(coordinator, host, on=False)
+        if self.unattended:
+            await self._cut_unattended(coordinator, host, is_cycle=state.kind == guards.POWER)
+        else:
+            await self._cut_for_operator(coordinator, host, state.requested_by)
         return DONE
+
+    async def _cut_unattended(self, coordinator: Coordinator, host: HostRecord, *, is_cycle: bool) -> None:
+        """Cut the power if the evidence still holds. That includes the BMC's identity, and the quorum of etcd."""
+        facts = await evidence.require_gone(coordinator, self.host, cycle=is_cycle)
+        if facts.is_unexplained:
+            # A person may have switched the host off. `off_at` alone would make it look as if Kubefort had.
+            save(coordinator, self.host, off_at=coordinator.clock(), held_off=True)
+        else:
+            save(coordinator, self.host, off_at=coordinator.clock())
+        if not facts.is_off:
+            await switch.switch(coordinator, host, on=False)
+
+    async def _cut_for_operator(self, coordinator: Coordinator, host: HostRecord, requester: str) -> None:
+        """Cut the power, unless etcd would lose its quorum and `force` is not set."""
+        reading = await guards.require_reading(coordinator, host, "off")
+        off_by = requester if self.stays_off else host.power.off_by
+        if reading.state == "off":
+            save(coordinator, self.host, off_at=coordinator.clock(), off_by=off_by)
+            return
+
+        etcd = await guards.etcd_health(coordinator, host)
+        if not self.force:
+            guards.require_quorum_without(coordinator, host, etcd)
+        save(coordinator, self.host, off_at=coordinator.clock(), off_by=off_by)
+        await guards.transfer_leadership(coordinator, host, etcd.members)
+        await switch.switch(coordinator, host, on=False)
 
 
 @dataclass(frozen=True)
@@ -101,8 +115,8 @@ class ConfirmOff(PowerPhase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if self.has_cycled(coordinator):
             return DONE
-        if why := await guards.not_off(coordinator, coordinator.records.require_host(self.host)):
-            return Wait(f"{self.host} to be off ({why})", POLL_INTERVAL_S)
+        if doubt := await guards.not_off(coordinator, coordinator.records.require_host(self.host)):
+            return Wait(f"{self.host} to be off ({doubt})", POLL_INTERVAL_S)
         state = self.operation(coordinator).state
         save(coordinator, self.host, off_at=coordinator.clock(), switched_by=state.id)
         coordinator.events.record(self.host, "PoweredOff", f"{self.host} is off, as requested by {state.requested_by}")
@@ -125,45 +139,63 @@ class PowerOn(PowerPhase):
             await _require_pods_gone(coordinator, host)
         if self.unattended and not coordinator.sessions.session(self.host).connections:
             evidence.require_allowed(coordinator, coordinator.records.require_host(self.host), "power on")
-            save(coordinator, self.host, powered_on_at=coordinator.clock())  # first, so that a crash cannot lose it
-        if absence := coordinator.memory(PowerMemory).absences.get(
-            self.host
-        ):  # unlike `on_at`, this holds if the clock is set forward
+            # Store the attempt before switching, so that a crash cannot lose it.
+            save(coordinator, self.host, powered_on_at=coordinator.clock())
+        absence = coordinator.memory(PowerMemory).absences.get(self.host)
+        if absence is not None:
+            # Unlike `on_at`, this time holds if the clock is set forward.
             absence.powered_at = coordinator.monotonic()
-        before = await switch.switch(coordinator, host, on=True)
-        if before.state != "on":
+
+        reading_before = await switch.switch(coordinator, host, on=True)
+        if reading_before.state != "on":
             save(coordinator, self.host, on_at=coordinator.clock())
-            if (await switch.read(coordinator, host)).state != "on":
+            reading_after = await switch.read(coordinator, host)
+            if reading_after.state != "on":
                 return Wait(f"the BMC of {self.host} to report that it is on", POLL_INTERVAL_S)
-        record = coordinator.records.require_host(self.host).power
-        kept = record if self.unattended else PowerRecord(fence=record.fence, switched_by=record.switched_by)
-        # A host that was running does not boot, so a failure right afterwards must not count as a slow boot.
-        runs = coordinator.sessions.session(self.host).connections and not record.off_at
-        on_at = record.on_at if runs else coordinator.clock()
-        coordinator.publisher.update_host(self.host, power=replace(kept, off_at=0.0, on_at=on_at))
-        by = self.operation(coordinator).state.requested_by
-        coordinator.events.record(self.host, "PoweredOn", f"{self.host} is on, as requested by {by}")
+
+        self._record_power_on(coordinator)
+        requester = self.operation(coordinator).state.requested_by
+        coordinator.events.record(self.host, "PoweredOn", f"{self.host} is on, as requested by {requester}")
         return DONE
+
+    def _record_power_on(self, coordinator: Coordinator) -> None:
+        """Store that the host is on. An operator's request also clears what would limit unattended power-ons."""
+        record = coordinator.records.require_host(self.host).power
+        # A host that was running does not boot, so a failure right afterwards must not count as a slow boot.
+        was_running = coordinator.sessions.session(self.host).connections > 0 and not record.off_at
+        on_at = record.on_at if was_running else coordinator.clock()
+        if self.unattended:
+            record = replace(record, off_at=0.0, on_at=on_at)
+        else:
+            record = PowerRecord(fence=record.fence, switched_by=record.switched_by, on_at=on_at)
+        coordinator.publisher.update_host(self.host, power=record)
 
 
 async def _require_pods_gone(coordinator: Coordinator, host: HostRecord) -> None:
+    """Raise Refused if the host is fenced, and its node may still have old pods or volumes."""
     if host.power.fence is None or host.power.fence.pods_gone:
         return
     try:
-        left = await guards.left_on_node(coordinator, host.name)
-        why = left and f"{left} is still on its node"
+        leftover = await guards.left_on_node(coordinator, host.name)
     except Unavailable as error:
-        why = f"its pods cannot be listed: {error.message}"
-    if why:
-        raise guards.still_fencing(host.name, why)
+        raise guards.still_fencing(host.name, f"its pods cannot be listed: {error.message}") from None
+    if leftover:
+        raise guards.still_fencing(host.name, f"{leftover} is still on its node")
 
 
 def phases(arguments: PowerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    common = arguments.host, arguments.force, arguments.unattended
-    stays_off = arguments.action == "off" and not arguments.unattended
-    off = (PowerOff(*common, stays_off), ConfirmOff(*common))
-    on = (PowerOn(*common),)
-    return {"off": off, "on": on, "cycle": (*off, *on)}[arguments.action]
+    host = arguments.host
+    force = arguments.force
+    unattended = arguments.unattended
+
+    planned: list[Phase] = []
+    if arguments.action in ("off", "cycle"):
+        stays_off = arguments.action == "off" and not unattended
+        planned.append(PowerOff(host, force, unattended, stays_off=stays_off))
+        planned.append(ConfirmOff(host, force, unattended))
+    if arguments.action in ("on", "cycle"):
+        planned.append(PowerOn(host, force, unattended))
+    return tuple(planned)
 
 
 def check(arguments: PowerArguments, coordinator: Coordinator) -> None:
@@ -175,37 +207,42 @@ def check(arguments: PowerArguments, coordinator: Coordinator) -> None:
         guards.require_other_host(coordinator, host)
 
 
-async def require_may_cut(coordinator: Coordinator, host: HostRecord, force: bool) -> bool:
+async def require_may_cut(coordinator: Coordinator, host: HostRecord, *, force: bool) -> bool:
     """Raise Refused if PowerOff would. Return whether the host is off already."""
-    is_off = (await guards.require_reading(coordinator, host, "off")).state == "off"
+    reading = await guards.require_reading(coordinator, host, "off")
+    is_off = reading.state == "off"
     if not is_off and not force:
-        guards.require_quorum_without(coordinator, host, *await guards.etcd_health(coordinator, host))
+        etcd = await guards.etcd_health(coordinator, host)
+        guards.require_quorum_without(coordinator, host, etcd)
     return is_off
 
 
 def is_settled(coordinator: Coordinator, name: str) -> bool:
-    """Return whether the host's last power operation needs no successor. A failed one is reported until it has one."""
-    kinds = guards.POWER, guards.FENCE
-    own = [
-        operation.state
-        for operation in coordinator.records.operations()
-        if operation.state.kind in kinds and name in operation.hosts
-    ]
-    return not own or own[-1].status in ("succeeded", "aborted")
+    """Return whether the host's last power or fence operation, if any, has succeeded or was aborted.
+
+    If not, a new one must run even if it changes nothing: a failed operation is reported until another follows it.
+    """
+    last = evidence.latest_operation(coordinator, name, guards.POWER, guards.FENCE)
+    return last is None or last.state.status in ("succeeded", "aborted")
 
 
 async def live_check(arguments: PowerArguments, coordinator: Coordinator) -> bool:
+    """Raise Refused if the host cannot be switched now. Return whether the operation would change nothing."""
     check(arguments, coordinator)
     host = coordinator.records.require_host(arguments.host)
+    record = host.power
     if arguments.action != "off" and not arguments.force:
         await _require_pods_gone(coordinator, host)
+
     if arguments.action == "on":
-        marked = host.power.off_at or host.power.held_off or host.power.powered_on_at
-        unchanged = (await guards.require_reading(coordinator, host, "on")).state == "on" and not marked
+        reading = await guards.require_reading(coordinator, host, "on")
+        has_record_to_clear = bool(record.off_at or record.held_off or record.powered_on_at)
+        changes_nothing = reading.state == "on" and not has_record_to_clear
     else:
-        is_off = await require_may_cut(coordinator, host, arguments.force)
-        unchanged = is_off and arguments.action == "off" and bool(host.power.off_by)
-    return unchanged and is_settled(coordinator, host.name)
+        is_off = await require_may_cut(coordinator, host, force=arguments.force)
+        is_off_by_operator = is_off and bool(record.off_by)
+        changes_nothing = arguments.action == "off" and is_off_by_operator
+    return changes_nothing and is_settled(coordinator, host.name)
 
 
 def warnings(arguments: PowerArguments, coordinator: Coordinator) -> tuple[str, ...]:
@@ -214,14 +251,20 @@ def warnings(arguments: PowerArguments, coordinator: Coordinator) -> tuple[str, 
 
 
 def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
-    """Refuse to cut the power on an operator's old request: the host may have been repaired since."""
+    """Return the risk of resuming a stopped power or fence operation."""
     host = coordinator.records.host(stopped.hosts[0])
-    arguments = stopped.arguments
-    has_cycled = arguments.get("action") == "cycle" and host is not None and host.power.switched_by == stopped.state.id
-    if has_cycled or arguments.get("action") == "on":
+    action = stopped.arguments.get("action")
+    has_seen_it_off = host is not None and host.power.switched_by == stopped.state.id
+    only_powers_on = action == "on" or (action == "cycle" and has_seen_it_off)
+    if only_powers_on:
         return "none"
-    cuts = any(phase.name == PowerOff.name for phase in stopped.state.phases)
-    return "refused" if cuts and not arguments.get("unattended") else "destructive"  # those gather evidence again
+
+    # An operator's old request must not cut the power, because the host may have been repaired since. An unattended
+    # operation may, because it collects the evidence again.
+    cuts_power = any(phase.name == PowerOff.name for phase in stopped.state.phases)
+    if cuts_power and not stopped.arguments.get("unattended"):
+        return "refused"
+    return "destructive"
 
 
 OPERATION_TYPE: OperationType[PowerArguments] = OperationType(

@@ -22,13 +22,15 @@ class BootRecord(Document, frozen=True):
     boot_id: str
 
 
-BOOT_TABLE = Table("boot", BootRecord, key=lambda each: each.host)
+BOOT_TABLE = Table("boot", BootRecord, key=lambda boot: boot.host)
 
 
 def has_booted(records: Records, name: str, boot_id: str) -> bool:
     """Return whether a leader has seen the host, and last saw it in another boot."""
-    known = BOOT_TABLE.get(records, name)
-    return bool(known and boot_id and known.boot_id != boot_id)
+    last_boot = BOOT_TABLE.get(records, name)
+    if last_boot is None or not boot_id:
+        return False
+    return last_boot.boot_id != boot_id
 
 
 def record_boot(coordinator: Coordinator, name: str) -> None:
@@ -39,9 +41,12 @@ def record_boot(coordinator: Coordinator, name: str) -> None:
         return
     host = records.require_host(name)
     boot = BootRecord(name, status.boot_id)
-    is_own = host.address == records.settings().address
+    is_coordinator_host = host.address == records.settings().address
     record = records.cluster()
-    if is_own and record and record.cluster.fencing.enabled and has_booted(records, name, boot.boot_id):
+    is_fencing_enabled = record is not None and record.cluster.fencing.enabled
+    if is_coordinator_host and is_fencing_enabled and has_booted(records, name, boot.boot_id):
         coordinator.memory(PowerMemory).outage_at = coordinator.monotonic()
-    if (is_own or host.role == CONTROL_PLANE) and BOOT_TABLE.get(records, name) != boot:
+
+    can_run_coordinator = is_coordinator_host or host.role == CONTROL_PLANE
+    if can_run_coordinator and BOOT_TABLE.get(records, name) != boot:
         BOOT_TABLE.put(records, boot)

@@ -20,6 +20,8 @@ from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.features.power import switch
 
+MAX_NAMES_IN_TITLE = 20
+
 
 @dataclass(frozen=True)
 class RecordPowerSettings(Phase):
@@ -47,16 +49,28 @@ def check(arguments: PowerSettingsArguments, coordinator: Coordinator) -> None:
     from kubefort.config.power import bmc_errors, fencing_errors
 
     coordinator.records.require_bootstrapped_cluster()
-    kept = {host.name: host.bmc for host in coordinator.records.hosts() if host.name not in arguments.bmcs}
-    changed = {coordinator.records.require_host(name).name: bmc for name, bmc in arguments.bmcs.items()}
-    found = [*bmc_errors(kept | changed), *(fencing_errors(arguments.fencing) if arguments.fencing else ())]
-    if found:
-        raise InvalidInput("; ".join(map(str, found)), "fix cluster.yaml and re-run the command")
+    bmcs = {host.name: host.bmc for host in coordinator.records.hosts() if host.name not in arguments.bmcs}
+    for name, bmc in arguments.bmcs.items():
+        coordinator.records.require_host(name)
+        bmcs[name] = bmc
+
+    errors = list(bmc_errors(bmcs))
+    if arguments.fencing:
+        errors += fencing_errors(arguments.fencing)
+    if errors:
+        messages = [f"{path}: {message}" for path, message in errors]
+        raise InvalidInput("; ".join(messages), "fix cluster.yaml and re-run the command")
 
 
 def title(arguments: PowerSettingsArguments) -> str:
-    bmcs = [f"the BMC of {format_names(list(arguments.bmcs), 20)}"] if arguments.bmcs else []
-    return f"Configure {' and '.join([*bmcs, *(['fencing'] if arguments.fencing else [])]) or 'no BMC'}"
+    subjects = []
+    if arguments.bmcs:
+        subjects.append(f"the BMC of {format_names(list(arguments.bmcs), MAX_NAMES_IN_TITLE)}")
+    if arguments.fencing:
+        subjects.append("fencing")
+    if not subjects:
+        return "Configure no BMC"
+    return f"Configure {' and '.join(subjects)}"
 
 
 OPERATION_TYPE: OperationType[PowerSettingsArguments] = OperationType(

@@ -37,17 +37,23 @@ async def read(coordinator: Coordinator, host: HostRecord) -> PowerReading:
 
 def last_reading(coordinator: Coordinator, host: HostRecord) -> PowerReading | None:
     """Return the newest reading of the host's current BMC since it was last switched, from memory."""
-    bmc, reading = coordinator.memory(PowerMemory).readings.get(host.name, (None, None))
+    readings = coordinator.memory(PowerMemory).readings
+    if host.name not in readings:
+        return None
+    bmc, reading = readings[host.name]
     return reading if bmc == host.bmc else None
 
 
 def refused_login(coordinator: Coordinator, host: HostRecord) -> PowerReading | None:
     """Return the newest reading if the BMC refused these credentials less than LOGIN_RETRY_S ago."""
-    last = last_reading(coordinator, host)
-    return last if last and last.failure == "login" and 0 <= coordinator.clock() - last.time < LOGIN_RETRY_S else None
+    reading = last_reading(coordinator, host)
+    if reading is None or reading.failure != "login":
+        return None
+    age_s = coordinator.clock() - reading.time
+    return reading if 0 <= age_s < LOGIN_RETRY_S else None
 
 
-async def switch(coordinator: Coordinator, host: HostRecord, on: bool) -> PowerReading:
+async def switch(coordinator: Coordinator, host: HostRecord, *, on: bool) -> PowerReading:
     """Tell the BMC to power the host on, or to cut its power, and return the reading from just before.
 
     A machine that is already in that state is left alone. Only a later `read` shows that the BMC obeyed. Raises
@@ -62,41 +68,56 @@ async def switch(coordinator: Coordinator, host: HostRecord, on: bool) -> PowerR
 
 
 async def _ask(coordinator: Coordinator, host: HostRecord, action: Action) -> PowerReading:
-    if (bmc := host.bmc) is None or (address := parse_address(bmc.address)) is None:
+    """Make one call to the host's BMC, after any other call to it has ended, and keep the newest reading."""
+    bmc = host.bmc
+    address = parse_address(bmc.address) if bmc else None
+    if bmc is None or address is None:
         return PowerReading(failure="no-bmc", message="the host has no BMC", time=coordinator.clock())
-    turn = coordinator.memory(PowerMemory).reads if action == "read" else contextlib.nullcontext()
-    async with turn, coordinator.memory(PowerMemory).locks[address.host, address.port]:
+
+    memory = coordinator.memory(PowerMemory)
+    # Switching does not queue behind the reads of other BMCs.
+    read_slot = memory.reads if action == "read" else contextlib.nullcontext()
+    async with read_slot, memory.locks[address.host, address.port]:
         if action != "read":
+            # What the records say about this switch must survive a crash before the power changes.
             await coordinator.records.store.durable()
-            coordinator.memory(PowerMemory).readings.pop(host.name, None)
-        asked = coordinator.clock()
+            memory.readings.pop(host.name, None)
+        asked_at = coordinator.clock()
         reading = await ask_without_leader(coordinator.records, coordinator.pki, host, action)
-        reading = replace(reading, time=asked, message=reading.message and f"BMC {bmc.address}: {reading.message}")
+        reading = replace(reading, time=asked_at)
+        if reading.message:
+            reading = replace(reading, message=f"BMC {bmc.address}: {reading.message}")
         if action == "read":
-            coordinator.memory(PowerMemory).readings[host.name] = (bmc, reading)
+            memory.readings[host.name] = (bmc, reading)
         return reading
 
 
 async def ask_without_leader(records: Records, pki: Pki, host: HostRecord, action: Action) -> PowerReading:
     """Make one call, and return what the BMC reported before it switched. A leader uses `read` and `switch`."""
-    if (bmc := host.bmc) is None:
+    bmc = host.bmc
+    if bmc is None:
         return PowerReading(failure="no-bmc", message="the host has no BMC")
     try:
         password = pki.stored_file(bmc.password_file).rstrip(b"\r\n")
         ca = pki.stored_file(bmc.ca_file) if bmc.ca_file else b""
     except (KubefortError, OSError):
         return PowerReading(failure="login", message="the coordinator does not have its password or CA file")
-    forms = uuid_forms(host.facts.product_uuid)
-    others = {each.facts.product_uuid.lower() for each in records.hosts() if each.name != host.name}
-    if forms and not forms & others and not bmc.system_uuid:
-        return await call(BmcRequest(bmc, password, ca, host.facts.product_uuid, action))
-    return await call(BmcRequest(bmc, password, ca, "", action, tuple(others - forms)))
+    host_uuids = uuid_forms(host.facts.product_uuid)
+    other_uuids = {record.facts.product_uuid.lower() for record in records.hosts() if record.name != host.name}
+    has_unique_uuid = bool(host_uuids) and host_uuids.isdisjoint(other_uuids)
+    if has_unique_uuid and not bmc.system_uuid:
+        return await call(BmcRequest(bmc, password, ca, uuid=host.facts.product_uuid, action=action))
+    # The host's own UUID is not used. Those of the other hosts can still show that the BMC is a wrong one.
+    return await call(BmcRequest(bmc, password, ca, action=action, others=tuple(other_uuids - host_uuids)))
 
 
 def record_uuid(coordinator: Coordinator, name: str) -> None:
     """Store the system UUID that a host with a BMC now reports: its disks may have moved to another machine."""
     host = coordinator.records.require_host(name)
     status = coordinator.sessions.session(name).status
-    if host.bmc and status and (uuid := status.facts.product_uuid) not in ("", host.facts.product_uuid):
+    if host.bmc is None or status is None:
+        return
+    uuid = status.facts.product_uuid
+    if uuid and uuid != host.facts.product_uuid:
         coordinator.publisher.update_host(name, facts=replace(host.facts, product_uuid=uuid))
         coordinator.memory(PowerMemory).readings.pop(name, None)

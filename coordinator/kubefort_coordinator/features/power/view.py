@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from kubefort import findings
 from kubefort.model.operations.power_record import PowerRecord
@@ -36,17 +38,19 @@ REBOOT_S = 900.0
 """A host that has not returned from a reboot in this time is unreachable again."""
 CHECK_S = 15.0
 CHECK_REUSE_S = 10.0
+"""`kfctl doctor` does not read a BMC again whose last reading is newer than this."""
+MAX_DETAILS = 3
 
 
-def _reading(coordinator: Coordinator, host: HostRecord, max_age_s: float) -> PowerReading | None:
+def _recent_reading(coordinator: Coordinator, host: HostRecord, max_age_s: float) -> PowerReading | None:
     """Return a recent reading. A refused login counts for longer, so that no view gets the account locked."""
     reading = switch.last_reading(coordinator, host)
     is_recent = reading is not None and 0 <= coordinator.clock() - reading.time <= max_age_s
     return reading if is_recent else switch.refused_login(coordinator, host)
 
 
-def _since_disconnect(coordinator: Coordinator, host: HostRecord, max_age_s: float) -> PowerReading | None:
-    reading = _reading(coordinator, host, max_age_s)
+def _reading_since_disconnect(coordinator: Coordinator, host: HostRecord, max_age_s: float) -> PowerReading | None:
+    reading = _recent_reading(coordinator, host, max_age_s)
     return reading if reading and reading.time >= coordinator.sessions.session(host.name).last_seen else None
 
 
@@ -56,41 +60,51 @@ def of_host(coordinator: Coordinator, host: HostRecord) -> HostPower | None:
         return None
     if coordinator.sessions.session(host.name).connections:
         return HostPower(record=host.power) if host.power.fence else None
-    reading = _since_disconnect(coordinator, host, MAX_AGE_S) or PowerReading()
-    return HostPower(
-        _absence(host.power, reading.host_state, coordinator.clock()),
-        host.bmc is not None,
-        reading,
-        host.power,
-        coordinator.memory(PowerMemory).fence_refusals.get(host.name),
-    )
+    reading = _reading_since_disconnect(coordinator, host, MAX_AGE_S) or PowerReading()
+    absence = _reason_for_absence(host.power, reading.host_state, coordinator.clock())
+    has_bmc = host.bmc is not None
+    refusal = coordinator.memory(PowerMemory).fence_refusals.get(host.name)
+    return HostPower(absence, has_bmc, reading, host.power, refusal)
 
 
-def _absence(record: PowerRecord, state: PowerState, now: float) -> Absence | None:
+def _reason_for_absence(record: PowerRecord, state: PowerState, now: float) -> Absence | None:
     if record.held_off and state != "on":
         return "HeldOff"
     if record.fence is not None:
         return "Fenced"
     if state == "off":
         return "Off"
-    return "Rebooting" if record.announced == "reboot" and now - record.announced_at < REBOOT_S else None
+    if record.announced == "reboot" and now - record.announced_at < REBOOT_S:
+        return "Rebooting"
+    return None
 
 
 def due(coordinator: Coordinator) -> list[HostRecord]:
-    """Return the missing hosts whose BMC is to be read now. Control-plane hosts and the latest losses are polled."""
-    away = coordinator.sessions.disconnected_for
-    missing = [host for host in coordinator.records.hosts() if host.bmc is not None and away(host.name) > MISSING_S]
-    polled = sorted(missing, key=lambda host: (host.role != CONTROL_PLANE, away(host.name)))[:POLLED_HOSTS]
-    interval = max(POLL_S, POLL_S_PER_HOST * len(polled))
+    """Return the missing hosts whose BMC is to be read now, first those that were read longest ago."""
+    disconnected_for = coordinator.sessions.disconnected_for
+    missing = [host for host in coordinator.records.hosts() if host.bmc and disconnected_for(host.name) > MISSING_S]
+    # Only some hosts are polled: first the control-plane hosts, and then those that were lost most recently.
+    missing.sort(key=lambda host: (host.role != CONTROL_PLANE, disconnected_for(host.name)))
+    polled = missing[:POLLED_HOSTS]
+    interval_s = max(POLL_S, POLL_S_PER_HOST * len(polled))
 
-    def is_due(host: HostRecord) -> bool:
-        return not switch.refused_login(coordinator, host) and _since_disconnect(coordinator, host, interval) is None
-
-    return _oldest_first(coordinator, list(filter(is_due, polled)))
+    due_hosts = []
+    for host in polled:
+        if switch.refused_login(coordinator, host):
+            continue
+        if _reading_since_disconnect(coordinator, host, interval_s) is None:
+            due_hosts.append(host)
+    return _oldest_first(coordinator, due_hosts)
 
 
 def _oldest_first(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> list[HostRecord]:
-    return sorted(hosts, key=lambda host: last.time if (last := switch.last_reading(coordinator, host)) else 0.0)
+    """Sort hosts by the time of their last reading. Those without one come first."""
+
+    def last_read_at(host: HostRecord) -> float:
+        reading = switch.last_reading(coordinator, host)
+        return reading.time if reading else 0.0
+
+    return sorted(hosts, key=last_read_at)
 
 
 class Readings(Controller):
@@ -116,70 +130,92 @@ class BmcCheck:
     async def problems(self, coordinator: Coordinator, names: Collection[str]) -> list[Finding]:
         """Read the BMCs of these hosts for at most CHECK_S seconds, starting with those that were read longest ago."""
         hosts = [host for host in coordinator.records.hosts() if host.bmc is not None and host.name in names]
-        remaining = _oldest_first(coordinator, hosts)[::-1]
+        queue = deque(_oldest_first(coordinator, hosts))
 
-        async def work() -> None:
-            while remaining:
+        async def read_from_queue() -> None:
+            while queue:
                 async with self._slots:
-                    if remaining and _reading(coordinator, host := remaining.pop(), CHECK_REUSE_S) is None:
+                    # The queue may have run empty during the wait for a slot.
+                    if not queue:
+                        return
+                    host = queue.popleft()
+                    if _recent_reading(coordinator, host, CHECK_REUSE_S) is None:
                         await switch.read(coordinator, host)
 
         try:
-            if hosts:  # a read that takes longer is not cancelled, so that the next check has its result
-                await asyncio.wait([background.start(work()) for _ in range(AT_ONCE)], timeout=CHECK_S)
+            if hosts:
+                workers = [background.start(read_from_queue()) for _ in range(AT_ONCE)]
+                # A read that takes longer is not cancelled, so that the next check has its result.
+                await asyncio.wait(workers, timeout=CHECK_S)
         finally:
-            remaining.clear()
-        return [*_of_readings(coordinator, hosts), *_of_settings(coordinator)]
+            queue.clear()
+        return [*_reading_findings(coordinator, hosts), *_settings_findings(coordinator)]
 
 
-def _of_readings(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Iterator[Finding]:
-    groups: dict[tuple[findings.FindingType, PowerFailure], dict[str, str]] = {}
+class _BmcFault(NamedTuple):
+    """What is wrong with a BMC. `failure` is set only for BMC_FAILED."""
+
+    finding_type: findings.FindingType
+    failure: PowerFailure = ""
+
+
+def _fault_of(reading: PowerReading | None) -> _BmcFault | None:
+    """Return what a reading, or the lack of one, shows to be wrong with a BMC, or None if all is in order."""
+    if reading is None:
+        return _BmcFault(findings.BMC_NOT_CHECKED)
+    if reading.failure:
+        return _BmcFault(findings.BMC_FAILED, reading.failure)
+    if reading.trusted:
+        return None
+    if reading.identity == "differs":
+        return _BmcFault(findings.BMC_MISMATCH)
+    return _BmcFault(findings.BMC_UNVERIFIED)
+
+
+def _reading_findings(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Iterator[Finding]:
+    """Yield one finding for each group of hosts whose BMCs have the same fault."""
+    messages_by_fault: dict[_BmcFault, dict[str, str]] = {}
     for host in hosts:
-        key: tuple[findings.FindingType, PowerFailure]
-        if (reading := _reading(coordinator, host, MAX_AGE_S)) is None:
-            key = findings.BMC_NOT_CHECKED, ""
-        elif reading.failure:
-            key = findings.BMC_FAILED, reading.failure
-        elif not reading.trusted:
-            key = findings.BMC_MISMATCH if reading.identity == "differs" else findings.BMC_UNVERIFIED, ""
-        else:
-            continue
-        groups.setdefault(key, {})[host.name] = reading.message if reading else ""
-    for (declared, failure), messages in groups.items():
-        yield _bmc_finding(declared, failure, messages)
+        reading = _recent_reading(coordinator, host, MAX_AGE_S)
+        fault = _fault_of(reading)
+        if fault is not None:
+            messages = messages_by_fault.setdefault(fault, {})
+            messages[host.name] = reading.message if reading else ""
+    for fault, messages in messages_by_fault.items():
+        yield _bmc_finding(fault.finding_type, fault.failure, messages)
 
 
-def _bmc_finding(declared: findings.FindingType, failure: PowerFailure, messages: dict[str, str]) -> Finding:
+def _bmc_finding(finding_type: findings.FindingType, failure: PowerFailure, messages: dict[str, str]) -> Finding:
     """Return the finding for hosts whose BMCs have the same fault. `messages` has the error text of each host."""
     names = tuple(messages)
-    message = declared.summary
-    if declared is findings.BMC_NOT_CHECKED:
+    message = finding_type.summary
+    if finding_type is findings.BMC_NOT_CHECKED:
         message += f" within {CHECK_S:.0f} s"
     if len(names) > 1:
         message = f"{format_names(names)}: {message}"
-    detail = "\n".join(f"{name}: {messages[name]}" for name in names[:3] if messages[name])
+    detail = "\n".join(f"{name}: {messages[name]}" for name in names[:MAX_DETAILS] if messages[name])
 
-    todo = declared.fixes
-    if declared is findings.BMC_UNVERIFIED:
-        todo = fixes.hinted(switch.HINTS["identity"])
-    elif declared is findings.BMC_FAILED:
-        todo = fixes.hinted(switch.HINTS[failure])
+    suggested_fixes = finding_type.fixes
+    if finding_type is findings.BMC_UNVERIFIED:
+        suggested_fixes = fixes.hinted(switch.HINTS["identity"])
+    elif finding_type is findings.BMC_FAILED:
+        suggested_fixes = fixes.hinted(switch.HINTS[failure])
     if failure == "login":
-        todo += (fixes.inspect("kfctl", "node", "power", "status", names[0], shows="logs in again now"),)
-    severity = "warning" if failure == "timeout" else declared.severity
-    return declared.report(message, detail, fixes=todo, hosts=names, severity=severity, subject=failure)
+        suggested_fixes += (fixes.inspect("kfctl", "node", "power", "status", names[0], shows="logs in again now"),)
+    severity = "warning" if failure == "timeout" else finding_type.severity
+    return finding_type.report(message, detail, fixes=suggested_fixes, hosts=names, severity=severity, subject=failure)
 
 
-def _of_settings(coordinator: Coordinator) -> Iterator[Finding]:
+def _settings_findings(coordinator: Coordinator) -> Iterator[Finding]:
     """Report what unattended fencing cannot do in this cluster."""
     record = coordinator.records.cluster()
     if record is None or not record.cluster.fencing.enabled:
         return
     if names := tuple(host.name for host in coordinator.hosts.members() if host.bmc is None):
-        what = f"fencing is enabled, but {len(names)} host(s) have no BMC"
-        why = f"{format_names(names)} cannot be fenced or powered on unattended"
-        yield findings.BMC_MISSING.report(what, why, fixes=fixes.hinted(switch.HINTS["no-bmc"]), hosts=names)
+        message = f"fencing is enabled, but {len(names)} host(s) have no BMC"
+        detail = f"{format_names(names)} cannot be fenced or powered on unattended"
+        yield findings.BMC_MISSING.report(message, detail, fixes=fixes.hinted(switch.HINTS["no-bmc"]), hosts=names)
     if coordinator.store_kind != "etcd":
-        what = f"nothing can fence or power on the only coordinator's host, {coordinator.records.settings().address}"
-        why = "while that host is off, no other host is fenced or powered on either"
-        yield findings.COORDINATOR_NOT_POWERED.report(what, why)
+        message = f"nothing can fence or power on the only coordinator's host, {coordinator.records.settings().address}"
+        detail = "while that host is off, no other host is fenced or powered on either"
+        yield findings.COORDINATOR_NOT_POWERED.report(message, detail)

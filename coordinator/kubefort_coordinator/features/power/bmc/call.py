@@ -43,9 +43,10 @@ async def call(request: BmcRequest, timeout_s: float = TIMEOUT_S) -> PowerReadin
     """Return what the BMC reported before any switching. Every failure is in the reading."""
     command = (sys.executable, "-P", "-m", "kubefort_coordinator.features.power.bmc.child")
     try:
-        done = await process.run(*command, stdin=document.encode(request), timeout=timeout_s)
-        return document.decode(done.stdout, PowerReading, "answer")
-    except process.CommandFailed as error:  # its output is left out, because a library may quote a credential
+        result = await process.run(*command, stdin=document.encode(request), timeout=timeout_s)
+        return document.decode(result.stdout, PowerReading, "answer")
+    except process.CommandFailed as error:
+        # The output of the process is left out, because a library may quote a credential.
         if error.code is None:
             return PowerReading(failure="timeout", message=f"no complete answer in {timeout_s:.0f} s")
         return PowerReading(failure="bad-answer", message=f"the BMC client ended with exit code {error.code}")

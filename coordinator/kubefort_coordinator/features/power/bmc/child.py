@@ -1,4 +1,4 @@
-"""The child process of one call: read a Request on standard input, and print a PowerReading."""
+"""The child process of one call: read a BmcRequest on standard input, and print a PowerReading."""
 
 from __future__ import annotations
 
@@ -14,6 +14,9 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.features.power.bmc.call import TIMEOUT_S, BmcRequest, PowerError
 
+MAX_MESSAGE_LENGTH = 500
+STDOUT_FD = 1
+
 
 class Machine(Protocol):
     """A machine as its BMC reported it at the start of a session. `uuid` is unchecked text."""
@@ -21,33 +24,36 @@ class Machine(Protocol):
     uuid: str
     state: PowerState
 
-    def switch(self, on: bool) -> None: ...
+    def switch(self, *, on: bool) -> None: ...
 
     def close(self) -> None: ...
 
 
 def judge(request: BmcRequest, uuid: str, state: PowerState) -> PowerReading:
     """Return the reading, which has a failure if the machine must not be switched as requested."""
-    wanted = request.bmc.system_uuid or request.uuid
-    found = uuid_forms(uuid)
-    expected = uuid_forms(wanted)
+    expected_uuid = request.bmc.system_uuid or request.uuid
+    reported_forms = uuid_forms(uuid)
+    expected_forms = uuid_forms(expected_uuid)
     identity: Identity = "unknown"
-    if not found:
+    if not reported_forms:
         message = "it reports no usable system UUID"
-    elif not found.isdisjoint(request.others):
+    elif not reported_forms.isdisjoint(request.others):
         identity = "differs"
         message = f"it belongs to another host, which has the system UUID {uuid.lower()}"
-    elif not expected:
+    elif not expected_forms:
         message = f"the host reports no usable system UUID, or the same as another host; the BMC has {uuid.lower()}"
-    elif found & expected:
+    elif reported_forms & expected_forms:
         identity = "matches"
         message = ""
     else:
         identity = "differs"
-        message = f"it belongs to another machine: its system UUID is {uuid.lower()}, expected {wanted.lower()}"
+        message = f"it belongs to another machine: its system UUID is {uuid.lower()}, expected {expected_uuid.lower()}"
     trusted = identity == "matches" or (identity == "unknown" and not request.bmc.require_uuid)
-    allowed = trusted or request.action == "read" or (request.action, identity) == ("on", "unknown")
-    return PowerReading(state, identity, "" if allowed else "identity", message, trusted=trusted)
+    # Only cutting the power requires proof of the identity. Powering on is refused only for a wrong machine.
+    is_harmless = request.action == "read" or (request.action == "on" and identity == "unknown")
+    if trusted or is_harmless:
+        return PowerReading(state, identity, message=message, trusted=trusted)
+    return PowerReading(state, identity, failure="identity", message=message, trusted=trusted)
 
 
 def _connect(request: BmcRequest) -> Machine:
@@ -66,15 +72,17 @@ def _run(request: BmcRequest) -> PowerReading:
     machine = _connect(request)
     try:
         reading = judge(request, machine.uuid, machine.state)
-        if not reading.failure and request.action not in ("read", reading.state):
-            machine.switch(request.action == "on")
+        needs_switching = request.action != "read" and request.action != reading.state
+        if needs_switching and not reading.failure:
+            machine.switch(on=request.action == "on")
         return reading
     finally:
         machine.close()
 
 
 def main() -> None:
-    signal.alarm(int(TIMEOUT_S) + 1)  # so that nothing is switched long after the coordinator was killed or frozen
+    # The alarm ends this process, so that nothing is switched long after the coordinator was killed or frozen.
+    signal.alarm(int(TIMEOUT_S) + 1)
     request = document.decode(sys.stdin.buffer.read(), BmcRequest, "request")
     try:
         reading = _run(request)
@@ -82,8 +90,10 @@ def main() -> None:
         reading = PowerReading(failure=error.failure, message=error.message)
     except Exception as error:  # noqa: BLE001 (its text is left out, because it can quote the BMC's answer)
         reading = PowerReading(failure="bad-answer", message=f"its answer is not valid ({type(error).__name__})")
-    os.write(1, document.encode(replace(reading, message=printable(reading.message, 500))))
-    os._exit(0)  # without waiting for pyghmi's thread
+    reading = replace(reading, message=printable(reading.message, MAX_MESSAGE_LENGTH))
+    os.write(STDOUT_FD, document.encode(reading))
+    # Exit without waiting for pyghmi's thread.
+    os._exit(0)
 
 
 if __name__ == "__main__":

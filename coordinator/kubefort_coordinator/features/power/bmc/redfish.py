@@ -29,6 +29,7 @@ from kubefort_coordinator.features.power.bmc.call import BmcRequest, PowerError
 MAX_ANSWER_BYTES = 1 << 20
 _CONNECT_TIMEOUT_S = 5
 _READ_TIMEOUT_S = 20
+_HTTPS_PORT = 443
 
 
 class _System(System):  # type: ignore[misc]
@@ -57,11 +58,12 @@ class RedfishMachine:
         self.uuid = str(self._system.uuid or "")
         self.state: PowerState = "off" if self._system.power_state == sushy.PowerState.OFF else "on"
 
-    def switch(self, on: bool) -> None:
+    def switch(self, *, on: bool) -> None:
         choices = (sushy.ResetType.ON, sushy.ResetType.FORCE_ON) if on else (sushy.ResetType.FORCE_OFF,)
         with _typed_errors():
             offered = self._system.get_allowed_reset_system_values()
-            if not (usable := [choice for choice in choices if choice in offered]):
+            usable = [choice for choice in choices if choice in offered]
+            if not usable:
                 raise PowerError("bad-answer", f"it does not offer the reset type {choices[0].value}")
             self._system.reset_system(usable[0])
 
@@ -70,11 +72,12 @@ class RedfishMachine:
 
 
 def _only_system(service: Any) -> str:
+    """Return the path of the service's only system. Raises PowerError if it has none or several."""
     paths: tuple[str, ...] = service.get_system_collection().members_identities
     if len(paths) != 1:
         examples = [path for path in paths[:4] if parse_address(f"redfish://bmc{path}")]
-        wanted = f"; add the path of one to the address, such as {' or '.join(examples)}" if examples else ""
-        raise PowerError("bad-answer", f"it has {len(paths)} systems, expected one{wanted}")
+        advice = f"; add the path of one to the address, such as {' or '.join(examples)}" if examples else ""
+        raise PowerError("bad-answer", f"it has {len(paths)} systems, expected one{advice}")
     return paths[0]
 
 
@@ -87,6 +90,16 @@ def _typed_errors() -> Iterator[None]:
         raise PowerError("login", f"it refuses the user or the password (HTTP {error.status_code})") from error
     except HTTPError as error:
         raise PowerError("bad-answer", f"it answers with HTTP {error.status_code}") from error
+
+
+def _root_cause(error: BaseException) -> BaseException:
+    """Return the innermost exception. requests and urllib3 also wrap exceptions by passing them as arguments."""
+    if error.__cause__ is not None:
+        return _root_cause(error.__cause__)
+    for argument in error.args:
+        if isinstance(argument, BaseException):
+            return _root_cause(argument)
+    return error
 
 
 class _OnlyThisBmc(HTTPAdapter):
@@ -116,35 +129,41 @@ class _OnlyThisBmc(HTTPAdapter):
         """Do not let requests add its own CAs."""
 
     def send(self, request: requests.PreparedRequest, *_: Any, **__: Any) -> requests.Response:
+        """Send a request to the BMC, and read an answer of at most MAX_ANSWER_BYTES. Raises PowerError."""
         target = urlsplit(str(request.url))
-        if (target.scheme, target.hostname, target.port or 443) != ("https", self._address.host, self._address.port):
+        port = target.port or _HTTPS_PORT
+        if target.scheme != "https" or target.hostname != self._address.host or port != self._address.port:
             raise PowerError("bad-answer", "it redirects or links to another address")
         try:
             response = super().send(request, stream=True, timeout=(_CONNECT_TIMEOUT_S, _READ_TIMEOUT_S))
+            # requests cannot limit the size of a body, so read it here and store it where requests would.
             response._content = response.raw.read(MAX_ANSWER_BYTES + 1, decode_content=True)
         except (requests.RequestException, urllib3.exceptions.HTTPError) as error:
-            raise self._explained(error) from error
+            raise self._to_power_error(error) from error
         response._content_consumed = True  # type: ignore[attr-defined]
         response.raw.close()
         if len(response.content) > MAX_ANSWER_BYTES:
             raise PowerError("bad-answer", f"its answer is larger than {MAX_ANSWER_BYTES} bytes")
         return response
 
-    def _explained(self, error: Exception) -> PowerError:
-        cause: BaseException = error
-        while inner := cause.__cause__ or next((e for e in cause.args if isinstance(e, BaseException)), None):
-            cause = inner
+    def _to_power_error(self, error: Exception) -> PowerError:
+        """Return the PowerError that describes an error of requests or urllib3."""
+        cause = _root_cause(error)
         if isinstance(cause, ssl.SSLCertVerificationError):
-            return PowerError("certificate", f"its certificate is not trusted: {cause.verify_message}{self._shown()}")
+            return PowerError(
+                "certificate", f"its certificate is not trusted: {cause.verify_message}{self._fingerprint_note()}"
+            )
         if isinstance(cause, urllib3.exceptions.SSLError):  # urllib3's own check
-            return PowerError("certificate", f"its certificate does not match certificateSHA256{self._shown()}")
+            return PowerError(
+                "certificate", f"its certificate does not match certificateSHA256{self._fingerprint_note()}"
+            )
         if isinstance(cause, ssl.SSLError) and cause.errno == ssl.SSL_ERROR_SSL:
             return PowerError("bad-answer", f"TLS failed ({cause.reason}), expected TLS 1.2 or later with ECDHE or DHE")
         if isinstance(cause, OSError):
             return PowerError("unreachable", f"it does not answer: {describe(cause)}")
         return PowerError("bad-answer", f"its answer is not valid HTTP ({type(cause).__name__})")
 
-    def _shown(self) -> str:
+    def _fingerprint_note(self) -> str:
         """Fetch the certificate again, only to show its fingerprint."""
         try:
             pem = ssl.get_server_certificate((self._address.host, self._address.port), timeout=_CONNECT_TIMEOUT_S)

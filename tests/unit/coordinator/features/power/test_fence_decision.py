@@ -18,21 +18,21 @@ FROZEN = MissingHostEvidence(
     max_missing=1,
     connected=4,
     boot_timeout_s=1200.0,
-    quorum="",
+    quorum_checked=True,
     ready="Unknown",
     lease_still_s=40.0,
     life="gone",
     power=ON,
-    may_start=True,
+    has_reason_to_be_off=True,
 )
 TWO = {"missing": ("w1", "w2"), "connected": 3}
 HUNG = {"reboot_timeout_s": 600.0, "missing_s": 600.0}
-NO_API = {"ready": "", "lease_still_s": 0.0}
+NO_API = {"ready": None, "lease_still_s": 0.0}
 
 CASES: list[tuple[dict[str, Any], str]] = [
     ({}, "fence"),
     ({"power": OFF}, "fence"),
-    ({"spent": True}, "fence-and-hold"),
+    ({"power_on_used": True}, "fence-and-hold"),
     ({**TWO, "max_missing": 2}, "fence"),
     # Each piece of evidence is necessary.
     ({"ready": "True"}, "NoEvidence"),
@@ -42,7 +42,7 @@ CASES: list[tuple[dict[str, Any], str]] = [
     ({"lease_renewed": True}, "SignsOfLife"),
     ({"life": "alive"}, "SignsOfLife"),
     ({"life": "unknown"}, "NoEvidence"),
-    ({"quorum": None}, "NoEvidence"),
+    ({"quorum_checked": False}, "NoEvidence"),
     ({"power": None}, "NoEvidence"),
     ({"power": PowerReading(failure="unreachable")}, "BMCUnconfirmed"),
     ({"power": PowerReading("on", "unknown")}, "BMCUnconfirmed"),
@@ -51,28 +51,28 @@ CASES: list[tuple[dict[str, Any], str]] = [
     ({"connected": 1}, "MayBeCutOff"),
     ({**TWO, "max_missing": 9, "connected": 2}, "MayBeCutOff"),
     ({"leading_s": 29.0}, "JustElected"),
-    ({"quorum": "no quorum"}, "QuorumAtRisk"),
+    ({"quorum_blocker": "no quorum"}, "QuorumAtRisk"),
     # A boot takes time, but not if the host is off.
-    ({"started_s": 1199.0, "spent": True}, "Booting"),
-    ({"started_s": 1200.0, "spent": True}, "fence-and-hold"),
-    ({"started_s": 5.0, "spent": True, "power": OFF, "missing_s": 200.0}, "Booting"),
-    ({"started_s": 30.0, "spent": True, "power": OFF}, "fence-and-hold"),
+    ({"started_s": 1199.0, "power_on_used": True}, "Booting"),
+    ({"started_s": 1200.0, "power_on_used": True}, "fence-and-hold"),
+    ({"started_s": 5.0, "power_on_used": True, "power": OFF, "missing_s": 200.0}, "Booting"),
+    ({"started_s": 30.0, "power_on_used": True, "power": OFF}, "fence-and-hold"),
     # A host that is off and cannot be fenced is only powered on.
     ({**TWO, **NO_API, "power": OFF, "life": "unknown"}, "power-on"),
     ({**TWO, "power": OFF, "missing_s": 29.0}, "TooManyMissing"),
-    ({**NO_API, "power": OFF, "quorum": "no quorum"}, "power-on"),
+    ({**NO_API, "power": OFF, "quorum_blocker": "no quorum"}, "power-on"),
     ({"power": OFF, "ready": "True", "missing_s": 89.0}, "NoEvidence"),
     ({**NO_API, "power": OFF, "missing_s": 90.0}, "power-on"),
     ({"power": OFF, "lease_renewed": True, "missing_s": 90.0}, "SignsOfLife"),
     ({**TWO, "power": PowerReading("off", "differs")}, "TooManyMissing"),
     ({**TWO, "power": PowerReading("off", "unknown")}, "TooManyMissing"),
     ({**TWO, "power": OFF, "pods_remain": True}, "TooManyMissing"),
-    ({**TWO, "power": OFF, "spent": True}, "hold"),
+    ({**TWO, "power": OFF, "power_on_used": True}, "hold"),
     # A person may have switched it off.
-    ({"may_start": False}, "fence"),
-    ({"may_start": False, "power": OFF}, "fence-and-hold"),
-    ({**TWO, "may_start": False, "power": OFF}, "hold"),
-    ({**TWO, "may_start": False, "power": OFF, "leading_s": 89.0}, "TooManyMissing"),
+    ({"has_reason_to_be_off": False}, "fence"),
+    ({"has_reason_to_be_off": False, "power": OFF}, "fence-and-hold"),
+    ({**TWO, "has_reason_to_be_off": False, "power": OFF}, "hold"),
+    ({**TWO, "has_reason_to_be_off": False, "power": OFF, "leading_s": 89.0}, "TooManyMissing"),
     # A reboot.
     ({**HUNG, "missing_s": 599.0}, "Rebooting"),
     ({**HUNG, **TWO, "missing_s": 599.0, "power": OFF}, "Rebooting"),
