@@ -6,8 +6,8 @@ older backup, so a Service keeps an address that is in both, then one that is in
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import Counter, defaultdict, deque
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -48,7 +48,7 @@ class Allocation:
 
 
 def allocate(
-    pool: ServiceLoadBalancer | None,
+    settings: ServiceLoadBalancer | None,
     services: Iterable[LoadBalancerService],
     recorded: Mapping[str, str],
     reserved: Collection[str],
@@ -57,74 +57,109 @@ def allocate(
 
     `recorded` maps each address to the Service that had it first. `reserved` addresses belong to hosts or to the API.
     """
-    pools = {each.name: each for each in (pool.all_pools if pool else ())}
-    usable = {a: name for name, each in pools.items() for a in usable_addresses(each.addresses) if a not in reserved}
+    pools = {pool.name: pool for pool in settings.all_pools} if settings else {}
+    usable = _pool_names_by_address(pools.values(), reserved)
     result = Allocation()
-    wants = list[_Want]()
+    applicants: list[_Applicant] = []
+    # The addresses that other load balancers have given out.
     foreign: set[str] = set()
-    for service in sorted(services, key=lambda each: (each.created, each.key)):
-        own = service.own_status or (
-            bool(service.ingress) and all(recorded.get(each) == service.key for each in service.ingress)
-        )
-        left = _why_left(pool, service, usable, own) if pool is not None and service.balanced else ""
-        if left is None:
+
+    for service in sorted(services, key=lambda service: (service.created, service.key)):
+        has_own_status = _has_status_from_kubefort(service, recorded)
+        why_left = None
+        is_served = False
+        if settings is not None and service.balanced:
+            why_left = _why_left_to_other(settings, service, usable, has_own_status=has_own_status)
+            is_served = why_left is None and not _is_excluded_by_class(settings, service)
+
+        if is_served:
             result.addresses[service.key] = ()
             try:
-                wants.append(_Want(service, _requests(service)))
+                applicants.append(_Applicant(service, _requested_addresses(service)))
             except ValueError as error:
                 result.problems.append(problem(service.key, findings.INVALID_ADDRESS_REQUEST, str(error)))
-        elif own:
+        elif has_own_status:
+            # Kubefort no longer serves it, so it loses its addresses.
             result.addresses[service.key] = ()
         else:
             foreign.update(service.ingress)
-            if left:
-                result.problems.append(problem(service.key, findings.LEFT_TO_OTHER, left))
-    _Allocator(pools, usable, recorded, foreign).run(wants, result)
+            if why_left:
+                result.problems.append(problem(service.key, findings.LEFT_TO_OTHER, why_left))
+
+    _Allocator(pools, usable, recorded, foreign).run(applicants, result)
     return result
 
 
-def _why_left(
-    pool: ServiceLoadBalancer, service: LoadBalancerService, usable: Collection[str], own: bool
+def _pool_names_by_address(pools: Iterable[AddressPool], reserved: Collection[str]) -> dict[str, str]:
+    """Return the addresses that Services may get, in order, each with the name of its pool."""
+    usable = {}
+    for pool in pools:
+        for address in usable_addresses(pool.addresses):
+            if address not in reserved:
+                usable[address] = pool.name
+    return usable
+
+
+def _has_status_from_kubefort(service: LoadBalancerService, recorded: Mapping[str, str]) -> bool:
+    """Return whether Kubefort wrote the Service's status, or has recorded all its addresses for it."""
+    if service.own_status:
+        return True
+    return bool(service.ingress) and all(recorded.get(address) == service.key for address in service.ingress)
+
+
+def _is_excluded_by_class(settings: ServiceLoadBalancer, service: LoadBalancerService) -> bool:
+    """Return whether the Service has another loadBalancerClass than Kubefort's, or lacks one that is required."""
+    if service.load_balancer_class == settings.load_balancer_class:
+        return False
+    return bool(service.load_balancer_class) or settings.require_class
+
+
+def _why_left_to_other(
+    settings: ServiceLoadBalancer, service: LoadBalancerService, usable: Collection[str], *, has_own_status: bool
 ) -> str | None:
-    """Return None if Kubefort serves the Service. Otherwise return what to report, or "" if all is as configured.
+    """Return a message if the Service is left to another load balancer although its author may not expect that.
 
     Nothing shows whether another load balancer is still installed, so only the operator can end its claim.
     """
-    if service.load_balancer_class == pool.load_balancer_class:
+    if service.load_balancer_class == settings.load_balancer_class:
         return None
-    if service.load_balancer_class or pool.require_class:
-        if not any(each in usable for each in service.ingress):
-            return ""
-        why = f"its address is in Kubefort's pool, but its loadBalancerClass is not {pool.load_balancer_class}"
+    if _is_excluded_by_class(settings, service):
+        if not any(address in usable for address in service.ingress):
+            return None
+        reason = f"its address is in Kubefort's pool, but its loadBalancerClass is not {settings.load_balancer_class}"
         remedy = "create the Service again with that class"
     elif service.claimed_in:
-        why = f"it has the annotation {service.claimed_in}"
+        reason = f"it has the annotation {service.claimed_in}"
         remedy = "remove the annotation"
-    elif not own and not all(each in usable for each in service.ingress):
-        why = "its status has an address outside Kubefort's pool"
+    elif not has_own_status and not all(address in usable for address in service.ingress):
+        reason = "its status has an address outside Kubefort's pool"
         remedy = "add the address to serviceLoadBalancer.addresses, or create the Service again"
     elif service.requested_in != ADDRESSES_ANNOTATION and not _all_usable(service.requested, usable):
-        why = f"its annotation {service.requested_in} requests an address outside Kubefort's pool"
+        reason = f"its annotation {service.requested_in} requests an address outside Kubefort's pool"
         remedy = "add the address to serviceLoadBalancer.addresses, or remove the annotation"
     else:
         return None
-    return f"it is left to another load balancer, because {why}; if that load balancer is gone, {remedy}"
+    return f"it is left to another load balancer, because {reason}; if that load balancer is gone, {remedy}"
 
 
 def _all_usable(requested: str, usable: Collection[str]) -> bool:
     try:
-        return all(str(parse_address(each)) in usable for each in requested.split(","))
+        return all(str(parse_address(text)) in usable for text in requested.split(","))
     except ValueError:
         return False
 
 
-def _requests(service: LoadBalancerService) -> dict[int, str]:
+def _requested_addresses(service: LoadBalancerService) -> dict[int, str]:
     """Return IP version → the requested address. Raises ValueError with a message for the Service's author."""
-    if service.unproxied:  # no node would hold its address, which is an error of the cluster
+    if service.unproxied:
+        # No node would hold its address, and that would be reported as an error of the cluster.
         raise ValueError(f"it gets no address, because kube-proxy ignores Services with the label {service.unproxied}")
     texts = service.requested.split(",") if service.requested else []
-    found: dict[int, str] = {}
-    for text in (*texts, *filter(None, (service.requested_ip,))):
+    if service.requested_ip:
+        texts.append(service.requested_ip)
+
+    requested: dict[int, str] = {}
+    for text in texts:
         try:
             address = parse_address(text)
         except ValueError:
@@ -132,9 +167,11 @@ def _requests(service: LoadBalancerService) -> dict[int, str]:
             raise ValueError(f"{text[:60]!a} in {where} is not an IP address") from None
         if address.version not in service.families:
             raise ValueError(f"{address} is requested, but spec.ipFamilies does not include IPv{address.version}")
-        if found.setdefault(address.version, str(address)) != str(address):
-            raise ValueError(f"{found[address.version]} and {address} are requested; expected one for each IP family")
-    return found
+        earlier = requested.get(address.version)
+        if earlier is not None and earlier != str(address):
+            raise ValueError(f"{earlier} and {address} are requested; expected one for each IP family")
+        requested[address.version] = str(address)
+    return requested
 
 
 def _family(address: str) -> int:
@@ -142,14 +179,16 @@ def _family(address: str) -> int:
 
 
 @dataclass
-class _Want:
+class _Applicant:
+    """A Service that Kubefort serves, with the addresses that it requests and those that it has, by IP version."""
+
     service: LoadBalancerService
     requests: dict[int, str]
-    got: dict[int, str] = field(default_factory=dict)
+    assigned: dict[int, str] = field(default_factory=dict)
 
     @property
-    def missing(self) -> list[int]:
-        return [family for family in self.service.families if family not in self.got]
+    def missing_families(self) -> list[int]:
+        return [family for family in self.service.families if family not in self.assigned]
 
 
 class _Owners:
@@ -159,48 +198,65 @@ class _Owners:
         self.services: list[LoadBalancerService] = []
         self._address = address
         self._ports: set[tuple[str, int]] = set()
-        self._by_key = Counter[str]()
-        self._by_request = Counter[str]()
-        self._by_both = Counter[tuple[str, str]]()
+        self._count_by_sharing_key: Counter[str] = Counter()
+        # These two count only the owners that request the address explicitly.
+        self._requesters_by_namespace: Counter[str] = Counter()
+        self._requesters_by_namespace_and_key: Counter[tuple[str, str]] = Counter()
 
-    def add(self, want: _Want) -> None:
-        service = want.service
-        requests = self._address in want.requests.values()
+    def add(self, applicant: _Applicant) -> None:
+        service = applicant.service
         self.services.append(service)
         self._ports |= service.ports
-        self._by_request[service.namespace] += requests
         if service.sharing_key:
-            self._by_key[service.sharing_key] += 1
-            self._by_both[service.namespace, service.sharing_key] += requests
+            self._count_by_sharing_key[service.sharing_key] += 1
+        if self._address in applicant.requests.values():
+            self._requesters_by_namespace[service.namespace] += 1
+            if service.sharing_key:
+                self._requesters_by_namespace_and_key[service.namespace, service.sharing_key] += 1
 
-    def sharing_blocker(self, want: _Want) -> str:
-        """Return why a Service cannot share the address, or "" if it can.
-
-        Each owner must have its sharing key, or request the address from the same namespace. Otherwise a tenant could
-        open ports on another's address. With Local, one node must suit all.
-        """
-        new = want.service
-        first = self.services[0]
-        consenting = self._by_key[new.sharing_key]
-        if self._address in want.requests.values():
-            consenting += self._by_request[new.namespace] - self._by_both[new.namespace, new.sharing_key]
-        if consenting < len(self.services):
+    def sharing_blocker(self, applicant: _Applicant) -> str | None:
+        """Return why a Service cannot share the address, or None if it can."""
+        new = applicant.service
+        first_owner = self.services[0]
+        if not self._all_consent(applicant):
             return f"to share it, give both the annotation {SHARING_ANNOTATION} with the same value"
-        if max(len(new.ports), len(first.ports)) > MAX_SHARED_PORTS:
+        if max(len(new.ports), len(first_owner.ports)) > MAX_SHARED_PORTS:
             return f"a Service with more than {MAX_SHARED_PORTS} ports cannot share an address"
-        if common := new.ports & self._ports:
-            protocol, port = min(common)
+        if common_ports := new.ports & self._ports:
+            protocol, port = min(common_ports)
             return f"both have the port {port}/{protocol}"
-        same_pods = new.namespace == first.namespace and new.selector and new.selector == first.selector
-        if new.local != first.local or (new.local and not same_pods):
+
+        # With externalTrafficPolicy Local, the one node that holds the address must have pods of all its Services.
+        has_same_selector = bool(new.selector) and new.selector == first_owner.selector
+        has_same_pods = has_same_selector and new.namespace == first_owner.namespace
+        if new.local != first_owner.local or (new.local and not has_same_pods):
             return (
                 "to share it, both need the same externalTrafficPolicy, and with Local the same namespace and selector"
             )
-        return ""
+        return None
+
+    def _all_consent(self, applicant: _Applicant) -> bool:
+        """Return whether each owner has the applicant's sharing key, or both request the address from one namespace.
+
+        Without this rule, a tenant could open ports on the address of another.
+        """
+        service = applicant.service
+        consenting = self._count_by_sharing_key[service.sharing_key]
+        if self._address in applicant.requests.values():
+            already_counted = self._requesters_by_namespace_and_key[service.namespace, service.sharing_key]
+            consenting += self._requesters_by_namespace[service.namespace] - already_counted
+        return consenting >= len(self.services)
 
 
 class _Allocator:
-    """`usable` maps each address to the name of its pool."""
+    """One run of giving out addresses.
+
+    Args:
+        pools: The pools by name.
+        usable: Address → the name of its pool.
+        recorded: Address → the Service that had it first.
+        foreign: The addresses that other load balancers have given out.
+    """
 
     def __init__(
         self,
@@ -213,98 +269,158 @@ class _Allocator:
         self._usable = usable
         self._recorded = recorded
         self._foreign = foreign
-        self._automatic = [name for name, pool in pools.items() if pool.auto_assign]
-        self._free = dict(usable)
+        self._automatic_pools = [name for name, pool in pools.items() if pool.auto_assign]
+        self._free = set(usable)
         self._owners: dict[str, _Owners] = {}
-        self._by_sharing_key: dict[tuple[str, int], dict[str, None]] = {}
-        self._families = {(name, _family(address)) for address, name in usable.items()}
-        self._unrequested: dict[tuple[str, int], list[str]] = {key: [] for key in self._families}
+        # (sharing key, IP version) → the addresses of Services with that key. The dict serves as an ordered set.
+        self._shared_addresses: dict[tuple[str, int], dict[str, None]] = {}
+        # (pool name, IP version) for each family that a pool has.
+        self._pool_families = {(name, _family(address)) for address, name in usable.items()}
+        # (pool name, IP version) → the addresses that no Service requests, in order. Some may have been taken since.
+        self._unrequested: defaultdict[tuple[str, int], deque[str]] = defaultdict(deque)
 
-    def run(self, wants: list[_Want], result: Allocation) -> None:
-        before: dict[str, list[str]] = {}
-        for address, key in self._recorded.items():
-            before.setdefault(key, []).append(address)
-        for want in wants:
-            self._take(want, (each for each in want.service.ingress if self._recorded.get(each) == want.service.key))
-        for address in self._foreign:
-            self._free.pop(address, None)
-        for want in wants:
-            self._take(want, want.service.ingress)
-        for want in wants:
-            self._take(want, before.get(want.service.key, ()))
-        requested = {address for want in wants for address in want.requests.values()}
-        for address in reversed(self._free):
-            if address not in requested:
-                self._unrequested[self._usable[address], _family(address)].append(address)
-        for want in wants:
-            result.problems += self._complete(want)
-            got = (want.got[family] for family in want.service.families if family in want.got)
-            result.addresses[want.service.key] = tuple(got)
+    def run(self, applicants: list[_Applicant], result: Allocation) -> None:
+        """Give the applicants their addresses, and add those and the problems to `result`."""
+        self._keep_existing_addresses(applicants)
+        self._collect_unrequested(applicants)
+        for applicant in applicants:
+            result.problems += self._assign_missing(applicant)
+            service = applicant.service
+            families = [family for family in service.families if family in applicant.assigned]
+            result.addresses[service.key] = tuple(applicant.assigned[family] for family in families)
         result.owners = {address: owners.services for address, owners in self._owners.items()}
 
-    def _take(self, want: _Want, addresses: Iterable[str]) -> None:
+    def _keep_existing_addresses(self, applicants: list[_Applicant]) -> None:
+        """Let the Services keep their addresses, in three rounds from the strongest claim to the weakest."""
+        recorded_by_service: dict[str, list[str]] = {}
+        for address, key in self._recorded.items():
+            recorded_by_service.setdefault(key, []).append(address)
+
+        # An address that is both in the status and recorded wins even against another load balancer.
+        for applicant in applicants:
+            service = applicant.service
+            confirmed = [address for address in service.ingress if self._recorded.get(address) == service.key]
+            self._assign_if_possible(applicant, confirmed)
+        self._free -= self._foreign
+
+        for applicant in applicants:
+            self._assign_if_possible(applicant, applicant.service.ingress)
+        for applicant in applicants:
+            self._assign_if_possible(applicant, recorded_by_service.get(applicant.service.key, ()))
+
+    def _collect_unrequested(self, applicants: list[_Applicant]) -> None:
+        """Queue the free addresses for the Services that accept any. Requested ones are held back."""
+        requested: set[str] = set()
+        for applicant in applicants:
+            requested.update(applicant.requests.values())
+        for address, pool_name in self._usable.items():
+            if address in self._free and address not in requested:
+                self._unrequested[pool_name, _family(address)].append(address)
+
+    def _assign_if_possible(self, applicant: _Applicant, addresses: Iterable[str]) -> None:
+        """Give a Service those of the addresses that it needs and may have."""
         for address in addresses:
             family = _family(address)
-            if family in want.missing and want.requests.get(family, address) == address and self._fits(want, address):
-                want.got[family] = address
-                self._free.pop(address, None)
-                self._owners.setdefault(address, _Owners(address)).add(want)
-                if want.service.sharing_key:
-                    self._by_sharing_key.setdefault((want.service.sharing_key, family), {})[address] = None
+            requests_another = family in applicant.requests and applicant.requests[family] != address
+            if family not in applicant.missing_families or requests_another or not self._may_have(applicant, address):
+                continue
+            applicant.assigned[family] = address
+            self._free.discard(address)
+            self._owners.setdefault(address, _Owners(address)).add(applicant)
+            if sharing_key := applicant.service.sharing_key:
+                shared = self._shared_addresses.setdefault((sharing_key, family), {})
+                shared[address] = None
 
-    def _fits(self, want: _Want, address: str) -> bool:
-        available = address in self._free or (address in self._owners and not self._objection(want, address))
-        return available and self._in_pool(want, address)
+    def _may_have(self, applicant: _Applicant, address: str) -> bool:
+        """Return whether the address is in the Service's pool, and is free or can be shared."""
+        if address not in self._free:
+            owners = self._owners.get(address)
+            if owners is None or owners.sharing_blocker(applicant):
+                return False
+        return self._is_in_pool(applicant, address)
 
-    def _in_pool(self, want: _Want, address: str) -> bool:
-        """With an unknown pool, any will do: a typing error or a renamed pool must not take an address away."""
-        name = self._usable.get(address)
-        return name is not None and (want.service.pool == name or want.service.pool not in self._pools)
+    def _is_in_pool(self, applicant: _Applicant, address: str) -> bool:
+        """Return whether the address is in the pool that the Service names, or in any pool if it names none."""
+        if address not in self._usable:
+            return False
+        if applicant.service.pool not in self._pools:
+            # An unknown pool counts as none: a typing error or a renamed pool must not take an address away.
+            return True
+        return self._usable[address] == applicant.service.pool
 
-    def _objection(self, want: _Want, address: str) -> str:
-        return self._owners[address].sharing_blocker(want) if address in self._owners else ""
+    def _pools_for(self, service: LoadBalancerService) -> list[str]:
+        """Return the names of the pools from which a Service gets an address that it does not request."""
+        return [service.pool] if service.pool else self._automatic_pools
 
-    def _complete(self, want: _Want) -> Iterator[Finding]:
-        """Give a Service the addresses that it lacks. With RequireDualStack, it gets all of them or none."""
-        service = want.service
+    def _assign_missing(self, applicant: _Applicant) -> list[Finding]:
+        """Give a Service the addresses that it lacks, and return the problems. RequireDualStack gets all or none."""
+        service = applicant.service
         if service.pool and service.pool not in self._pools:
             message = f"the pool {service.pool[:63]!a} in the annotation {POOL_ANNOTATION} does not exist"
-            yield problem(service.key, findings.UNKNOWN_POOL, f"{message}; expected one of {', '.join(self._pools)}")
-            return
-        chosen = {family: want.requests.get(family) or self._next(want, family) for family in want.missing}
-        for each in chosen.values():
-            if each in self._owners and len(self._owners[each].services) >= MAX_SHARING:
-                yield problem(service.key, findings.ADDRESS_IN_USE, f"at most {MAX_SHARING} Services can share {each}")
-                return
-        failed = [family for family, address in chosen.items() if not self._fits(want, address)]
-        if not (failed and service.needs_all):
-            self._take(want, chosen.values())
-        for family in failed:
-            names = [service.pool] if service.pool else self._automatic
-            where = f"the pool {names[0]}" if len(names) == 1 else "the set of pools with autoAssign"
-            if address := want.requests.get(family):
-                if self._in_pool(want, address):
-                    parts = (f"{address} is in use by another Service", self._objection(want, address))
-                    yield problem(service.key, findings.ADDRESS_IN_USE, "; ".join(filter(None, parts)))
-                else:
-                    message = f"{address} is not an address of {where if service.pool else 'any pool'}"
-                    yield problem(service.key, findings.ADDRESS_NOT_IN_POOL, message)
-            elif any((name, family) in self._families for name in names):
-                yield problem(service.key, findings.POOL_EXHAUSTED, f"{where} has no free IPv{family} address")
-            elif service.needs_all or not want.got:
-                other = any(found == family for _, found in self._families)
-                remedy = f"; choose another pool with the annotation {POOL_ANNOTATION}" if other else ""
-                yield problem(service.key, findings.POOL_EXHAUSTED, f"{where} has no IPv{family} addresses{remedy}")
+            return [problem(service.key, findings.UNKNOWN_POOL, f"{message}; expected one of {', '.join(self._pools)}")]
 
-    def _next(self, want: _Want, family: int) -> str:
-        """Return an address that the Service can share, or the first free one that no Service requests, or ""."""
-        for address in islice(self._by_sharing_key.get((want.service.sharing_key, family), ()), MAX_TRIED):
-            if self._fits(want, address):
+        available = []
+        failed_families = []
+        for family in applicant.missing_families:
+            address = applicant.requests.get(family) or self._choose_address(applicant, family)
+            if address in self._owners and len(self._owners[address].services) >= MAX_SHARING:
+                message = f"at most {MAX_SHARING} Services can share {address}"
+                return [problem(service.key, findings.ADDRESS_IN_USE, message)]
+            if address is not None and self._may_have(applicant, address):
+                available.append(address)
+            else:
+                failed_families.append(family)
+        if not failed_families or not service.needs_all:
+            self._assign_if_possible(applicant, available)
+
+        problems = []
+        for family in failed_families:
+            if family in applicant.requests:
+                problems.append(self._explain_refused_request(applicant, applicant.requests[family]))
+            elif shortage := self._explain_shortage(applicant, family):
+                problems.append(shortage)
+        return problems
+
+    def _explain_refused_request(self, applicant: _Applicant, address: str) -> Finding:
+        """Return why a Service does not get the address that it requests."""
+        service = applicant.service
+        if not self._is_in_pool(applicant, address):
+            pool = f"the pool {service.pool}" if service.pool else "any pool"
+            return problem(service.key, findings.ADDRESS_NOT_IN_POOL, f"{address} is not an address of {pool}")
+
+        message = f"{address} is in use by another Service"
+        if address in self._owners:
+            blocker = self._owners[address].sharing_blocker(applicant)
+            if blocker:
+                message += f"; {blocker}"
+        return problem(service.key, findings.ADDRESS_IN_USE, message)
+
+    def _explain_shortage(self, applicant: _Applicant, family: int) -> Finding | None:
+        """Return why no address of an IP version is left for a Service, or None if it can do without one."""
+        service = applicant.service
+        pool_names = self._pools_for(service)
+        pools = f"the pool {pool_names[0]}" if len(pool_names) == 1 else "the set of pools with autoAssign"
+        if any((name, family) in self._pool_families for name in pool_names):
+            return problem(service.key, findings.POOL_EXHAUSTED, f"{pools} has no free IPv{family} address")
+        if applicant.assigned and not service.needs_all:
+            return None
+
+        message = f"{pools} has no IPv{family} addresses"
+        if any((name, family) in self._pool_families for name in self._pools):
+            message += f"; choose another pool with the annotation {POOL_ANNOTATION}"
+        return problem(service.key, findings.POOL_EXHAUSTED, message)
+
+    def _choose_address(self, applicant: _Applicant, family: int) -> str | None:
+        """Return an address that the Service can share, or the first free one that no Service requests, or None."""
+        shared = self._shared_addresses.get((applicant.service.sharing_key, family), ())
+        for address in islice(shared, MAX_TRIED):
+            if self._may_have(applicant, address):
                 return address
-        for name in [want.service.pool] if want.service.pool else self._automatic:
-            stack = self._unrequested.get((name, family), [])
-            while stack and stack[-1] not in self._free:
-                stack.pop()
-            if stack:
-                return stack[-1]
-        return ""
+
+        for pool_name in self._pools_for(applicant.service):
+            queue = self._unrequested[pool_name, family]
+            while queue and queue[0] not in self._free:
+                queue.popleft()
+            if queue:
+                return queue[0]
+        return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import time
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 
 from kubefort.model.document import Object
@@ -25,7 +25,7 @@ MANAGER = "kubefort-load-balancer"
 """The field manager of the statuses that Kubefort writes, and the source of its Events."""
 SLICE_PATH = "/apis/discovery.k8s.io/v1/endpointslices"
 
-_REQUESTS = (
+_REQUEST_ANNOTATIONS = (
     ADDRESSES_ANNOTATION,
     "metallb.io/loadBalancerIPs",
     "metallb.universe.tf/loadBalancerIPs",
@@ -33,10 +33,10 @@ _REQUESTS = (
     "lbipam.cilium.io/ips",
     "io.cilium/lb-ipam-ips",
 )
-_SHARING = (SHARING_ANNOTATION, "metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip")
-_CLAIMS = ("metallb.io/", "metallb.universe.tf/", "kube-vip.io/vipHost")
+_SHARING_ANNOTATIONS = (SHARING_ANNOTATION, "metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip")
+_CLAIM_PREFIXES = ("metallb.io/", "metallb.universe.tf/", "kube-vip.io/vipHost")
 """The prefixes of annotations that give a Service to another load balancer, unless they are in the lists above."""
-_UNPROXIED = ("service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless")
+_UNPROXIED_LABELS = ("service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless")
 _MAX_TEXT = 200
 _MAX_INGRESS = 16
 MAX_SHARED_PORTS = 1000
@@ -50,6 +50,7 @@ class LoadBalancerService:
         key: namespace/name.
         version: The resource version.
         created: RFC 3339, so it sorts by time.
+        balanced: Whether its type is LoadBalancer.
         families: IP versions, the primary one first.
         needs_all: Whether ipFamilyPolicy is RequireDualStack.
         requested, requested_ip: The annotation and spec.loadBalancerIP, not validated.
@@ -60,8 +61,8 @@ class LoadBalancerService:
         local: Whether externalTrafficPolicy is Local.
         ingress: The addresses in the status. An entry that has only a host name is "".
         own_status: Whether Kubefort wrote that status.
-        claimed_in: An annotation that gives it to another load balancer, or "".
-        unproxied: The label that makes kube-proxy ignore it, or "".
+        claimed_in: An annotation that gives it to another load balancer, or None.
+        unproxied: The label that makes kube-proxy ignore it, or None.
         pool: The name of the requested pool, not validated.
     """
 
@@ -83,8 +84,8 @@ class LoadBalancerService:
     health_check_node_port: int = 0
     ingress: tuple[str, ...] = ()
     own_status: bool = False
-    claimed_in: str = ""
-    unproxied: str = ""
+    claimed_in: str | None = None
+    unproxied: str | None = None
     pool: str = ""
 
     @property
@@ -116,46 +117,95 @@ class NodeState:
     excluded: bool = False
 
 
-def service_of(found: Object) -> LoadBalancerService | None:
-    """Summarize a Service, or return None if it does not concern a load balancer."""
-    metadata = found["metadata"]
-    spec = found.get("spec") or {}
-    ingress = ((found.get("status") or {}).get("loadBalancer") or {}).get("ingress") or ()
-    own_status = bool(ingress) and any(map(_owns_ingress, metadata.get("managedFields") or ()))
-    if spec.get("type") != "LoadBalancer" and not own_status:
+def service_of(service: Object) -> LoadBalancerService | None:
+    """Summarize a Service, or return None if it does not concern a load balancer. Long values are cut off."""
+    metadata = service["metadata"]
+    spec = service.get("spec") or {}
+    ingress = _ingress_of(service)
+    managed_fields = metadata.get("managedFields") or ()
+    own_status = bool(ingress) and any(_owns_ingress(entry) for entry in managed_fields)
+    is_load_balancer = spec.get("type") == "LoadBalancer"
+    if not is_load_balancer and not own_status:
         return None
+
     annotations = metadata.get("annotations") or {}
-    families = spec.get("ipFamilies") or ("IPv4",)  # a Service that has become an ExternalName has none
-    ports = (spec.get("ports") or ())[: MAX_SHARED_PORTS + 1]
-    local = spec.get("externalTrafficPolicy") == "Local"
-    requested_in = next((name for name in _REQUESTS if annotations.get(name, "").strip()), ADDRESSES_ANNOTATION)
-    claims = (name for name in sorted(annotations) if name.startswith(_CLAIMS) and name not in _REQUESTS + _SHARING)
+    requested_in = _request_annotation(annotations)
+    ports = spec.get("ports") or ()
+    selector = spec.get("selector")
+    is_local = spec.get("externalTrafficPolicy") == "Local"
     return LoadBalancerService(
-        key=key_of(found),
+        key=key_of(service),
         uid=metadata.get("uid", ""),
         version=metadata.get("resourceVersion", ""),
         created=metadata.get("creationTimestamp", ""),
-        balanced=spec.get("type") == "LoadBalancer",
+        balanced=is_load_balancer,
         load_balancer_class=spec.get("loadBalancerClass") or "",
-        families=tuple(dict.fromkeys(6 if family == "IPv6" else 4 for family in families)),
+        families=_ip_versions(spec),
         needs_all=spec.get("ipFamilyPolicy") == "RequireDualStack",
         requested=annotations.get(requested_in, "").strip()[:_MAX_TEXT],
         requested_ip=spec.get("loadBalancerIP", "").strip()[:_MAX_TEXT],
         requested_in=requested_in,
-        sharing_key=next(filter(None, map(annotations.get, _SHARING)), "")[:_MAX_TEXT],
-        ports=frozenset((port.get("protocol", "TCP"), port["port"]) for port in ports),
-        selector=hash(frozenset(spec["selector"].items())) if spec.get("selector") else None,
-        local=local,
-        health_check_node_port=spec.get("healthCheckNodePort", 0) if local else 0,
-        ingress=tuple(_canonical(each.get("ip", "")) for each in ingress[:_MAX_INGRESS]),
+        sharing_key=_sharing_key(annotations),
+        ports=frozenset((port.get("protocol", "TCP"), port["port"]) for port in ports[: MAX_SHARED_PORTS + 1]),
+        selector=hash(frozenset(selector.items())) if selector else None,
+        local=is_local,
+        health_check_node_port=spec.get("healthCheckNodePort", 0) if is_local else 0,
+        ingress=tuple(_canonical(entry.get("ip", "")) for entry in ingress[:_MAX_INGRESS]),
         own_status=own_status,
-        claimed_in=next(claims, ""),
-        unproxied=next((name for name in _UNPROXIED if name in (metadata.get("labels") or {})), ""),
+        claimed_in=_claiming_annotation(annotations),
+        unproxied=_unproxied_label(metadata.get("labels") or {}),
         pool=annotations.get(POOL_ANNOTATION, "").strip()[:_MAX_TEXT],
     )
 
 
+def _ingress_of(service: Object) -> Sequence[Object]:
+    status = service.get("status") or {}
+    load_balancer = status.get("loadBalancer") or {}
+    return load_balancer.get("ingress") or ()
+
+
+def _ip_versions(spec: Object) -> tuple[int, ...]:
+    """Return a Service's IP versions, the primary one first."""
+    # A Service that has become an ExternalName has no families.
+    families = spec.get("ipFamilies") or ("IPv4",)
+    versions = [6 if family == "IPv6" else 4 for family in families]
+    return tuple(dict.fromkeys(versions))
+
+
+def _request_annotation(annotations: Mapping[str, str]) -> str:
+    """Return the name of the annotation that requests addresses, or that of Kubefort's own if none does."""
+    for name in _REQUEST_ANNOTATIONS:
+        if annotations.get(name, "").strip():
+            return name
+    return ADDRESSES_ANNOTATION
+
+
+def _sharing_key(annotations: Mapping[str, str]) -> str:
+    """Return the value of the first sharing annotation that has one, or an empty key."""
+    for name in _SHARING_ANNOTATIONS:
+        if key := annotations.get(name):
+            return key[:_MAX_TEXT]
+    return ""
+
+
+def _claiming_annotation(annotations: Mapping[str, str]) -> str | None:
+    """Return the name of an annotation that gives the Service to another load balancer, or None."""
+    for name in sorted(annotations):
+        if name.startswith(_CLAIM_PREFIXES) and name not in _REQUEST_ANNOTATIONS and name not in _SHARING_ANNOTATIONS:
+            return name
+    return None
+
+
+def _unproxied_label(labels: Mapping[str, str]) -> str | None:
+    """Return the name of a label that makes kube-proxy ignore the Service, or None."""
+    for name in _UNPROXIED_LABELS:
+        if name in labels:
+            return name
+    return None
+
+
 def _owns_ingress(entry: Object) -> bool:
+    """Return whether an entry of managedFields shows that Kubefort wrote status.loadBalancer.ingress."""
     fields: object = entry.get("fieldsV1")
     for name in ("f:status", "f:loadBalancer", "f:ingress"):
         fields = fields.get(name) if isinstance(fields, dict) else None
@@ -168,26 +218,33 @@ def _canonical(text: str) -> str:
     return ""
 
 
-def endpoints_of(found: Object) -> Endpoints:
-    """Summarize an EndpointSlice. An endpoint without a condition is ready, as the API defines."""
-    metadata = found["metadata"]
-    ready = set[str]()
-    unready = set[str]()
-    for each in found.get("endpoints") or ():
-        conditions = each.get("conditions") or {}
-        if node := each.get("nodeName"):
-            if conditions.get("ready") is not False:
-                ready.add(node)
-            elif conditions.get("serving") or not conditions.get("terminating"):
-                unready.add(node)
-    name = (metadata.get("labels") or {}).get(SERVICE_NAME, "")
-    return Endpoints(f"{metadata['namespace']}/{name}", frozenset(ready), frozenset(unready))
+def endpoints_of(endpoint_slice: Object) -> Endpoints:
+    """Summarize an EndpointSlice."""
+    ready: set[str] = set()
+    unready: set[str] = set()
+    for endpoint in endpoint_slice.get("endpoints") or ():
+        node = endpoint.get("nodeName")
+        if not node:
+            continue
+        conditions = endpoint.get("conditions") or {}
+        # An endpoint without the condition is ready, as the API defines.
+        if conditions.get("ready") is not False:
+            ready.add(node)
+        elif conditions.get("serving") or not conditions.get("terminating"):
+            unready.add(node)
+
+    metadata = endpoint_slice["metadata"]
+    labels = metadata.get("labels") or {}
+    service_name = labels.get(SERVICE_NAME, "")
+    return Endpoints(f"{metadata['namespace']}/{service_name}", frozenset(ready), frozenset(unready))
 
 
-def node_of(found: Object) -> NodeState:
+def node_of(node: Object) -> NodeState:
     """Summarize a Node."""
-    cordoned = bool((found.get("spec") or {}).get("unschedulable"))
-    return NodeState(readiness(found)[0], cordoned, NO_BALANCERS in (found["metadata"].get("labels") or {}))
+    spec = node.get("spec") or {}
+    is_ready, _ = readiness(node)
+    labels = node["metadata"].get("labels") or {}
+    return NodeState(ready=is_ready, cordoned=bool(spec.get("unschedulable")), excluded=NO_BALANCERS in labels)
 
 
 async def write_status(api: KubernetesClient, service: LoadBalancerService, addresses: tuple[str, ...]) -> None:
@@ -197,7 +254,9 @@ async def write_status(api: KubernetesClient, service: LoadBalancerService, addr
     """
     namespace, _, name = service.key.partition("/")
     path = f"{object_path('v1', KNOWN['v1', 'Service'], namespace, name)}/status?fieldManager={MANAGER}"
-    status = {"loadBalancer": {"ingress": [{"ip": address, "ipMode": "VIP"} for address in addresses] or None}}
+    ingress = [{"ip": address, "ipMode": "VIP"} for address in addresses]
+    # In a merge patch, None removes the field.
+    status = {"loadBalancer": {"ingress": ingress or None}}
     await api.request("PATCH", path, {"metadata": {"resourceVersion": service.version}, "status": status}, MERGE)
 
 

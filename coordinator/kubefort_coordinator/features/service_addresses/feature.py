@@ -26,8 +26,10 @@ class ServiceAddresses(Feature):
         if isinstance(request, BootstrapArguments):
             decision.require_no_host_address(coordinator, request.cluster.service_load_balancer)
 
-    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:
-        return holders.move_away(coordinator, step.host) if isinstance(step, hooks.Evict) else ""
+    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str | None:
+        if isinstance(step, hooks.Evict):
+            return holders.move_away(coordinator, step.host)
+        return None
 
     def notice(self, coordinator: Coordinator, event: hooks.Event) -> None:
         if isinstance(event, hooks.HostRevoked):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from kubefort import findings
 from kubefort.model.hosts.status import ServiceAddressStatus
@@ -40,14 +41,17 @@ def involved(coordinator: Coordinator) -> list[HostRecord]:
 
 @dataclass(frozen=True)
 class HolderReport:
-    """What one host says. If it is not `known`, the host is disconnected and may hold any of its addresses.
+    """What one host says about its Service addresses. See ServiceAddressStatus for most attributes.
 
-    `announced` are the addresses that BIRD sends to a peer and is not withdrawing, or `held` if BIRD has not said.
-    They stay announced while kubefort-vip does not respond.
+    Attributes:
+        is_reporting: False if the host is disconnected. It may then hold any of its addresses.
+        unable: The addresses for which the host cannot forward new connections.
+        announced: The addresses that BIRD sends to a peer and is not withdrawing, or `held` if BIRD has not said.
+            They stay announced while kubefort-vip does not respond.
     """
 
     name: str
-    known: bool
+    is_reporting: bool
     held: frozenset[str]
     draining: frozenset[str]
     unable: frozenset[str]
@@ -59,48 +63,65 @@ class HolderReport:
         return entry.address in (self.announced if entry.bgp else self.held)
 
 
-def _exported(coordinator: Coordinator, name: str, *, leaving: bool) -> frozenset[str] | None:
+def _exported_addresses(coordinator: Coordinator, name: str, *, include_withdrawing: bool) -> frozenset[str] | None:
+    """Return the addresses that BIRD on a host sends to its peers, or None if BIRD has not reported."""
     status = coordinator.sessions.session(name).status
-    if status is None or status.bgp is None or (status.bgp.unknown and not status.bgp.sessions):
+    if status is None or status.bgp is None:
         return None
-    prefixes = status.bgp.announced if leaving else (*status.bgp.normal, *status.bgp.reduced)
+    bgp = status.bgp
+    if bgp.unknown and not bgp.sessions:
+        return None
+    prefixes = bgp.announced if include_withdrawing else (*bgp.normal, *bgp.reduced)
     return frozenset(prefix.partition("/")[0] for prefix in prefixes)
 
 
+def _report_of(coordinator: Coordinator, name: str) -> HolderReport:
+    """Return what a host last reported about its Service addresses. The lists are empty if it does not report."""
+    session = coordinator.sessions.session(name)
+    status = reported(coordinator, name) or ServiceAddressStatus()
+    is_reporting = session.connections > 0 and session.status is not None
+    exported = _exported_addresses(coordinator, name, include_withdrawing=False) if is_reporting else None
+    return HolderReport(
+        name=name,
+        is_reporting=is_reporting,
+        held=frozenset(status.held),
+        draining=frozenset(status.draining),
+        unable=frozenset(status.unable),
+        conflicts=status.conflicts,
+        silent_peers=status.silent_peers,
+        announced=frozenset(status.held) if exported is None else exported,
+    )
+
+
 class Reports:
-    """The hosts' reports. A host is believed only about the addresses that it was given."""
+    """The hosts' reports, by advertise address. A host is believed only about the addresses that it was given."""
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self.by_node: dict[str, HolderReport] = {}
-        for host in involved(coordinator):
-            session = coordinator.sessions.session(host.name)
-            status = reported(coordinator, host.name)
-            status = status or ServiceAddressStatus()
-            known = session.connections > 0 and session.status is not None
-            lists = (frozenset(status.held), frozenset(status.draining), frozenset(status.unable))
-            exported = _exported(coordinator, host.name, leaving=False) if known else None
-            announced = frozenset(status.held) if exported is None else exported
-            self.by_node[host.address] = HolderReport(
-                host.name, known, *lists, status.conflicts, status.silent_peers, announced
-            )
+        self.by_node = {host.address: _report_of(coordinator, host.name) for host in involved(coordinator)}
 
     def of(self, *nodes: str) -> list[HolderReport]:
+        """Return the reports of these nodes, leaving out nodes that have no Service address."""
         return [self.by_node[node] for node in nodes if node in self.by_node]
 
     def holders(self, entry: ServiceAddress) -> tuple[str, ...]:
-        return tuple(each.name for each in self.of(*entry.candidates, *entry.draining) if each.holds(entry))
+        """Return the names of the hosts that report holding or announcing an address."""
+        return tuple(report.name for report in self.of(*entry.candidates, *entry.draining) if report.holds(entry))
 
-    def holder(self, entry: ServiceAddress) -> str:
-        """Return the candidate that reports holding an address, or else the preferred one, or ""."""
-        holding = (node for node in entry.candidates if any(entry.address in each.held for each in self.of(node)))
-        return next(holding, entry.candidates[0] if entry.candidates else "")
+    def holder(self, entry: ServiceAddress) -> str | None:
+        """Return the candidate that reports holding an address, or else the preferred one, or None if it has none."""
+        for node in entry.candidates:
+            if node in self.by_node and entry.address in self.by_node[node].held:
+                return node
+        return entry.candidates[0] if entry.candidates else None
 
     def may_use(self, node: str, address: str) -> bool:
         """Return whether a node may still hold an address or have connections to it."""
-        return any(
-            not each.known or address in each.held or address in each.draining or address in each.announced
-            for each in self.of(node)
-        )
+        report = self.by_node.get(node)
+        if report is None:
+            return False
+        if not report.is_reporting:
+            return True
+        return address in report.held or address in report.draining or address in report.announced
 
 
 def is_settling(coordinator: Coordinator, address: str) -> bool:
@@ -114,127 +135,179 @@ def overview(coordinator: Coordinator) -> tuple[ServiceAddressOverview, ...]:
     reports = Reports(coordinator)
     record = coordinator.records.cluster()
     settings = record.cluster.service_load_balancer if record else None
-    return tuple(
-        ServiceAddressOverview(
-            entry.address,
-            service,
-            holders=reports.holders(entry),
-            candidates=tuple(each.name for each in reports.of(*entry.candidates)),
-            draining=tuple(each.name for each in reports.of(*entry.draining) if entry.address in each.draining),
-            local=bool(entry.health_check_node_port),
-            pool=pool.name if (pool := pool_of(settings, entry.address)) else "",
-            bgp=entry.bgp,
-        )
-        for entry in coordinator.records.service_addresses()
-        for service in entry.services
-    )
+    rows = []
+    for entry in coordinator.records.service_addresses():
+        pool = pool_of(settings, entry.address)
+        candidates = tuple(report.name for report in reports.of(*entry.candidates))
+        draining = tuple(report.name for report in reports.of(*entry.draining) if entry.address in report.draining)
+        for service in entry.services:
+            row = ServiceAddressOverview(
+                entry.address,
+                service,
+                holders=reports.holders(entry),
+                candidates=candidates,
+                draining=draining,
+                local=bool(entry.health_check_node_port),
+                pool=pool.name if pool else "",
+                bgp=entry.bgp,
+            )
+            rows.append(row)
+    return tuple(rows)
+
+
+class _AddressFault(NamedTuple):
+    finding_type: findings.FindingType
+    message: str
 
 
 def faults(coordinator: Coordinator) -> Iterator[Finding]:
     """Yield a problem for each address that has no holder, or in a layer 2 pool more than one."""
     reports = Reports(coordinator)
     for entry in coordinator.records.service_addresses():
-        if not is_settling(coordinator, entry.address) and (found := _fault(entry, reports)):
-            yield from (problem(service, *found) for service in entry.services)
+        if is_settling(coordinator, entry.address):
+            continue
+        fault = _bgp_fault(entry, reports) if entry.bgp else _layer2_fault(entry, reports)
+        if fault is not None:
+            for service in entry.services:
+                yield problem(service, fault.finding_type, fault.message)
 
 
-def _fault(entry: ServiceAddress, reports: Reports) -> tuple[findings.FindingType, str] | None:
+def _layer2_fault(entry: ServiceAddress, reports: Reports) -> _AddressFault | None:
+    """Return what is wrong with an address of a layer 2 pool, or None."""
     address = entry.address
     holders = reports.holders(entry)
-    nodes = reports.of(*entry.candidates)
-    if entry.bgp:
-        return None if holders or not all(node.known for node in nodes) else _not_announced(entry, nodes)
+    candidates = reports.of(*entry.candidates)
     if len(holders) > 1:
-        return findings.ADDRESS_HELD_TWICE, f"{address} is held by {' and '.join(sorted(holders))}"
-    for each in nodes:
-        if mac := each.conflicts.get(address):
-            return (
-                findings.ADDRESS_CONFLICT,
-                f"{each.name} reports that another machine ({mac}) answers for {address}",
-            )
-    if not all(node.known for node in nodes):  # a disconnected host is a finding of its own
+        return _AddressFault(findings.ADDRESS_HELD_TWICE, f"{address} is held by {' and '.join(sorted(holders))}")
+    for report in candidates:
+        if mac := report.conflicts.get(address):
+            message = f"{report.name} reports that another machine ({mac}) answers for {address}"
+            return _AddressFault(findings.ADDRESS_CONFLICT, message)
+    if not all(report.is_reporting for report in candidates):
+        # A disconnected host is a finding of its own.
         return None
     if holders:
-        # A holder that cannot forward new connections keeps the address if no other node can take it.
-        if not all(address in each.unable for each in reports.of(*entry.candidates, *entry.draining)):
-            return None
-        if entry.health_check_node_port:
-            return (
-                findings.NO_ELIGIBLE_NODE,
-                f"{holders[0]} keeps {address}, but no eligible node has a ready endpoint",
-            )
-        return (
-            findings.ADDRESS_NOT_HELD,
-            f"{holders[0]} keeps {address}, but kube-proxy has no rules for the address",
-        )
-    if entry.health_check_node_port and all(address in node.unable for node in nodes):
-        return findings.NO_ELIGIBLE_NODE, f"no node holds {address}: no eligible node has a ready endpoint"
-    if not nodes:
-        return findings.ADDRESS_NOT_HELD, f"no node holds {address}: no node is Ready and eligible"
-    return findings.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(node.name for node in nodes))} holds {address}"
+        return _forwarding_fault(entry, holders[0], reports)
+
+    if _lacks_local_endpoints(entry, candidates):
+        message = f"no node holds {address}: no eligible node has a ready endpoint"
+        return _AddressFault(findings.NO_ELIGIBLE_NODE, message)
+    if not candidates:
+        return _AddressFault(findings.ADDRESS_NOT_HELD, f"no node holds {address}: no node is Ready and eligible")
+    return _AddressFault(findings.ADDRESS_NOT_HELD, f"none of {_names(candidates)} holds {address}")
 
 
-def _not_announced(entry: ServiceAddress, nodes: list[HolderReport]) -> tuple[findings.FindingType, str]:
+def _forwarding_fault(entry: ServiceAddress, holder: str, reports: Reports) -> _AddressFault | None:
+    """Return a fault if no node can forward new connections to a held address. The holder then keeps it anyway."""
     address = entry.address
-    start = f"no node announces {entry.address}"
-    if offering := sorted(node.name for node in nodes if address in node.held):
-        return findings.ADDRESS_NOT_HELD, f"{start}: no BGP session of {', '.join(offering)} carries the route"
-    if entry.health_check_node_port and all(address in node.unable for node in nodes):
-        return findings.NO_ELIGIBLE_NODE, f"{start}: no eligible node with a BGP peer has a ready endpoint"
-    if not nodes:
-        peer = f"an IPv{6 if ':' in address else 4} peer in bgp.peers"
-        return findings.ADDRESS_NOT_HELD, f"{start}: no node that is Ready and eligible has {peer}"
-    return findings.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(node.name for node in nodes))} announces {address}"
+    if not all(address in report.unable for report in reports.of(*entry.candidates, *entry.draining)):
+        return None
+    is_local = bool(entry.health_check_node_port)
+    if is_local:
+        message = f"{holder} keeps {address}, but no eligible node has a ready endpoint"
+        return _AddressFault(findings.NO_ELIGIBLE_NODE, message)
+    message = f"{holder} keeps {address}, but kube-proxy has no rules for the address"
+    return _AddressFault(findings.ADDRESS_NOT_HELD, message)
+
+
+def _bgp_fault(entry: ServiceAddress, reports: Reports) -> _AddressFault | None:
+    """Return why no node announces an address of a BGP pool, or None if one does or may."""
+    address = entry.address
+    candidates = reports.of(*entry.candidates)
+    if reports.holders(entry) or not all(report.is_reporting for report in candidates):
+        return None
+
+    summary = f"no node announces {address}"
+    offering = [report for report in candidates if address in report.held]
+    if offering:
+        message = f"{summary}: no BGP session of {_names(offering)} carries the route"
+        return _AddressFault(findings.ADDRESS_NOT_HELD, message)
+    if _lacks_local_endpoints(entry, candidates):
+        message = f"{summary}: no eligible node with a BGP peer has a ready endpoint"
+        return _AddressFault(findings.NO_ELIGIBLE_NODE, message)
+    if not candidates:
+        ip_version = 6 if ":" in address else 4
+        message = f"{summary}: no node that is Ready and eligible has an IPv{ip_version} peer in bgp.peers"
+        return _AddressFault(findings.ADDRESS_NOT_HELD, message)
+    return _AddressFault(findings.ADDRESS_NOT_HELD, f"none of {_names(candidates)} announces {address}")
+
+
+def _lacks_local_endpoints(entry: ServiceAddress, candidates: list[HolderReport]) -> bool:
+    """Return whether the Service has externalTrafficPolicy Local, and no candidate can forward to a pod of it."""
+    is_local = bool(entry.health_check_node_port)
+    return is_local and all(entry.address in report.unable for report in candidates)
+
+
+def _names(reports: list[HolderReport]) -> str:
+    return ", ".join(sorted(report.name for report in reports))
 
 
 def problems(coordinator: Coordinator) -> tuple[Finding, ...]:
     """Return the lines for `kfctl doctor`, errors first."""
     progress = coordinator.memory(ServiceProgress)
-    found = list[Finding]()
+    shown: list[Finding] = []
     if progress.error:
-        found.append(findings.SERVICES_NOT_WATCHED.report(detail=progress.error))
-    every = in_turns((*faults(coordinator), *progress.problems), lambda each: each.subject)
-    every.sort(key=lambda each: each.severity != "error")
-    found += (replace(each, message=f"Service {each.subject}: {each.message}") for each in every[:MAX_PROBLEMS])
-    if (more := len(every) - MAX_PROBLEMS) > 0:
-        found[-1] = replace(found[-1], detail=f"{more} more problems of Services are not shown")
-    return tuple(found)
+        shown.append(findings.SERVICES_NOT_WATCHED.report(detail=progress.error))
+
+    # Alternate between the namespaces, so that the problems of one tenant cannot hide those of all others.
+    service_problems = in_turns([*faults(coordinator), *progress.problems], lambda finding: finding.subject)
+    service_problems.sort(key=lambda finding: finding.severity != "error")
+    for finding in service_problems[:MAX_PROBLEMS]:
+        shown.append(replace(finding, message=f"Service {finding.subject}: {finding.message}"))
+
+    omitted = len(service_problems) - MAX_PROBLEMS
+    if omitted > 0:
+        shown[-1] = replace(shown[-1], detail=f"{omitted} more problems of Services are not shown")
+    return tuple(shown)
 
 
-def move_away(coordinator: Coordinator, name: str) -> str:
-    """Return what a cordoned host waits for until other nodes serve its addresses, or "". See MOVE_TIMEOUT_S.
+def move_away(coordinator: Coordinator, name: str) -> str | None:
+    """Return what a cordoned host waits for until other nodes serve its addresses, or None. See MOVE_TIMEOUT_S.
 
     The controller makes the move. An address that no other node can take stays, and follows its pod later.
     """
-    wait = _unmoved(coordinator, coordinator.records.require_host(name))
-    if coordinator.timers.elapsed("service-addresses", name, active=bool(wait)) <= MOVE_TIMEOUT_S:
-        return wait
-    message = f"the drain of {name} continues after waiting {MOVE_TIMEOUT_S:g} s for {wait}"
+    blocker = _move_blocker(coordinator, coordinator.records.require_host(name))
+    waited_s = coordinator.timers.elapsed("service-addresses", name, active=blocker is not None)
+    if waited_s <= MOVE_TIMEOUT_S:
+        return blocker
+    message = f"the drain of {name} continues after waiting {MOVE_TIMEOUT_S:g} s for {blocker}"
     coordinator.events.warn_rarely(name, "ServiceAddressNotMoved", message)
-    return ""
+    return None
 
 
-def _unmoved(coordinator: Coordinator, host: HostRecord) -> str:
+def _move_blocker(coordinator: Coordinator, host: HostRecord) -> str | None:
+    """Return what must still happen before the host serves no Service address, or None. An offline host has none."""
     if coordinator.sessions.disconnected_for(host.name) > OFFLINE_AFTER_S:
-        return ""
-    own = by_node(coordinator.records.service_addresses()).get(host.address, [])
-    settings = coordinator.records.require_cluster().cluster.service_load_balancer
-    for address in sorted((_exported(coordinator, host.name, leaving=True) or set()) - {each.address for each in own}):
-        if in_pool(settings, address):
-            return f"{host.name} to withdraw {address}"
-    if not own:
-        return ""
+        return None
+    entries = by_node(coordinator.records.service_addresses()).get(host.address, [])
+    if address := _route_to_withdraw(coordinator, host, entries):
+        return f"{host.name} to withdraw {address}"
+    if not entries:
+        return None
     if host.name not in coordinator.memory(ServiceProgress).leaving:
         return f"other nodes to be chosen for the Service addresses of {host.name}"
+
     reports = Reports(coordinator)
-    for entry in own:
+    for entry in entries:
+        description = f"{entry.address} ({entry.service})"
         if entry.bgp and entry.draining:
-            return f"another node to announce {entry.address} ({entry.service})"
-        if entry.candidates and host.address in entry.draining:
-            what = f"{entry.address} ({entry.service})"
+            return f"another node to announce {description}"
+        is_handing_over = bool(entry.candidates) and host.address in entry.draining
+        if is_handing_over:
             holders = reports.holders(entry)
             if not holders or host.name in holders:
-                return f"another node to take {what} from {host.name}"
+                return f"another node to take {description} from {host.name}"
             if reports.may_use(host.address, entry.address):
-                return f"the connections to {what} on {host.name} to finish"
-    return ""
+                return f"the connections to {description} on {host.name} to finish"
+    return None
+
+
+def _route_to_withdraw(coordinator: Coordinator, host: HostRecord, entries: Iterable[ServiceAddress]) -> str | None:
+    """Return a Service address that the host still announces although it is not among its `entries`, or None."""
+    settings = coordinator.records.require_cluster().cluster.service_load_balancer
+    exported = _exported_addresses(coordinator, host.name, include_withdrawing=True) or frozenset()
+    assigned = {entry.address for entry in entries}
+    for address in sorted(exported - assigned):
+        if in_pool(settings, address):
+            return address
+    return None

@@ -20,13 +20,13 @@ def mark_exposed(coordinator: Coordinator) -> None:
 
 def participants(coordinator: Coordinator) -> list[HostRecord]:
     """Return the hosts that a rotation waits for. A former candidate that is down must not block it."""
-    given = by_node(coordinator.records.service_addresses())
-    return [
-        host
-        for host in involved(coordinator)
-        if coordinator.sessions.session(host.name).connections
-        or any(host.address in each.candidates for each in given[host.address])
-    ]
+    entries_by_node = by_node(coordinator.records.service_addresses())
+    hosts = []
+    for host in involved(coordinator):
+        is_candidate = any(host.address in entry.candidates for entry in entries_by_node[host.address])
+        if is_candidate or coordinator.sessions.session(host.name).connections:
+            hosts.append(host)
+    return hosts
 
 
 def rotation_due(coordinator: Coordinator, max_age_s: float) -> bool:
@@ -35,11 +35,16 @@ def rotation_due(coordinator: Coordinator, max_age_s: float) -> bool:
     if record is None or not record.bootstrapped or record.cluster.service_load_balancer is None:
         return False
     keys = record.service_keys
-    if not (keys.exposed or keys.other or (keys.rotated and coordinator.clock() - keys.rotated >= max_age_s)):
+    is_half_rotated = bool(keys.other)
+    is_old = bool(keys.rotated) and coordinator.clock() - keys.rotated >= max_age_s
+    if not (keys.exposed or is_half_rotated or is_old):
         return False
-    return not coordinator.hosts.are_busy() and all(
-        not coordinator.hosts.is_paused(host.name)
-        and not not_converged(coordinator, host.name)
-        and reported(coordinator, host.name)
-        for host in participants(coordinator)
-    )
+    if coordinator.hosts.are_busy():
+        return False
+
+    for host in participants(coordinator):
+        if coordinator.hosts.is_paused(host.name) or not_converged(coordinator, host.name):
+            return False
+        if reported(coordinator, host.name) is None:
+            return False
+    return True

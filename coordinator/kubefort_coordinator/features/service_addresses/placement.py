@@ -15,12 +15,12 @@ import itertools
 import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TypeVar
 
 from kubefort.model.network.service_addresses import MAX_ANNOUNCERS, MAX_CANDIDATES
 
-ENOUGH = 2
+MIN_REDUNDANCY = 2
 """With fewer eligible nodes than this, nothing could fail over, so the reserve is used too."""
 _T = TypeVar("_T")
 
@@ -46,12 +46,18 @@ class EligibleNode:
     reserve: bool = False
     rack: str = ""
 
+    @property
+    def tier_key(self) -> tuple[bool, bool]:
+        """The sort key of the node's tier. Ordinary nodes are best, then the reserve, and cordoned nodes are worst."""
+        return self.cordoned, self.reserve
+
 
 @dataclass(frozen=True)
 class Demand:
     """An address and its present candidates.
 
     Attributes:
+        previous: The advertise addresses of its present candidates, the preferred holder first.
         nodes: The names of the nodes that it is restricted to, or None for any node.
         unready: The names of the nodes that remain candidates as long as there is no other.
     """
@@ -62,38 +68,69 @@ class Demand:
     unready: frozenset[str] = frozenset()
 
 
-class _Choice:
-    """The ready nodes that an address may use, in tiers from best to worst. Each tier is sorted by name."""
+def _in_tiers(nodes: Iterable[EligibleNode]) -> list[list[EligibleNode]]:
+    """Group nodes that are equally suitable, the best group first. Each group keeps the order of `nodes`."""
+    tiers: dict[tuple[bool, bool], list[EligibleNode]] = {}
+    for node in nodes:
+        tiers.setdefault(node.tier_key, []).append(node)
+    return [tiers[key] for key in sorted(tiers)]
+
+
+def _restricted_to(names: frozenset[str] | None, by_name: Mapping[str, EligibleNode]) -> list[EligibleNode]:
+    """Return the nodes with these names, sorted by name. None stands for all nodes, in their original order."""
+    if names is None:
+        return list(by_name.values())
+    return [by_name[name] for name in sorted(names) if name in by_name]
+
+
+class _Ranking:
+    """The ready nodes that a layer 2 address may use, in tiers from best to worst. Each tier is sorted by name.
+
+    Attributes:
+        rank: Advertise address → the number of the node's tier, 0 being the best. It includes unsteady nodes.
+        tiers: The nodes that can get an address that they do not have yet.
+        best: The advertise addresses of the first of those tiers.
+    """
 
     def __init__(self, members: Iterable[EligibleNode]) -> None:
-        ready = sorted((member for member in members if member.ready), key=lambda each: each.name)
-        staying = [each for each in ready if not each.leaving]
-        if sum(each.steady and not each.reserve and not each.cordoned for each in staying) >= ENOUGH:
-            staying = [each for each in staying if not each.reserve]
-        tiers: dict[tuple[bool, bool], list[EligibleNode]] = {}
-        for each in staying or ready:
-            tiers.setdefault((each.cordoned, each.reserve), []).append(each)
-        ordered = [tiers[key] for key in sorted(tiers)]
-        self.rank = {each.address: number for number, tier in enumerate(ordered) for each in tier}
-        steady = [kept for tier in ordered if (kept := [each for each in tier if each.steady])]
-        self.tiers = steady or ordered
-        self.best = [each.address for each in self.tiers[0]] if self.tiers else []
+        ready = sorted((node for node in members if node.ready), key=lambda node: node.name)
+        staying = [node for node in ready if not node.leaving]
+        first_choice = [node for node in staying if node.steady and not node.reserve and not node.cordoned]
+        if len(first_choice) >= MIN_REDUNDANCY:
+            staying = [node for node in staying if not node.reserve]
+        # Nodes that are being drained are used only if there is no other.
+        usable = staying or ready
+        all_tiers = _in_tiers(usable)
+
+        self.rank: dict[str, int] = {}
+        for number, tier in enumerate(all_tiers):
+            for node in tier:
+                self.rank[node.address] = number
+        steady_tiers = _in_tiers(node for node in usable if node.steady)
+        self.tiers = steady_tiers or all_tiers
+        self.best = [node.address for node in self.tiers[0]] if self.tiers else []
 
     def backups(self, holder: EligibleNode) -> Iterator[str]:
+        """Yield the advertise addresses of a few nodes of each tier, which follow the holder in the order of names."""
         for tier in self.tiers:
-            start = bisect.bisect_right(tier, holder.name, key=lambda each: each.name)
-            following = (tier[(start + step) % len(tier)] for step in range(min(len(tier), MAX_CANDIDATES)))
-            yield from (each.address for each in following if each is not holder)
+            after_holder = bisect.bisect_right(tier, holder.name, key=lambda node: node.name)
+            for node in _rotated(tier, after_holder, MAX_CANDIDATES):
+                if node is not holder:
+                    yield node.address
 
 
 @dataclass
 class _Slot:
-    """An address and its holder. If `fixed` is not empty, those are its ready candidates."""
+    """A layer 2 address and the advertise address of its holder.
+
+    Attributes:
+        fixed_candidates: Its ready candidates if they must not change, or None if they are chosen freely.
+    """
 
     demand: Demand
-    choice: _Choice
-    holder: str = ""
-    fixed: list[str] = field(default_factory=list)
+    ranking: _Ranking
+    holder: str
+    fixed_candidates: list[str] | None = None
 
 
 def place(members: Sequence[EligibleNode], demands: Sequence[Demand]) -> dict[str, tuple[str, ...]]:
@@ -103,121 +140,210 @@ def place(members: Sequence[EligibleNode], demands: Sequence[Demand]) -> dict[st
     """
     by_address = {member.address: member for member in members}
     by_name = {member.name: member for member in members}
-    choices = {
-        nodes: _Choice(members if nodes is None else (by_name[name] for name in nodes if name in by_name))
-        for nodes in {demand.nodes for demand in demands}
-    }
-    slots = [_keep(demand, choices[demand.nodes], by_address) for demand in demands]
-    load = Counter(slot.holder for slot in slots if slot.holder)
-    for slot in sorted(slots, key=lambda each: len(each.choice.best)):  # those with little choice first
-        if not slot.holder and slot.choice.best:
-            slot.holder = min(slot.choice.best, key=load.__getitem__)
-            load[slot.holder] += 1
-    movable = [slot for slot in reversed(slots) if slot.holder and not slot.fixed]
-    while _move_one(movable, load):
-        pass
-    return {slot.demand.address: _candidates(slot, by_address) for slot in slots}
+    # Many addresses have the same restriction, so they share a ranking.
+    restrictions = {demand.nodes for demand in demands}
+    rankings = {names: _Ranking(_restricted_to(names, by_name)) for names in restrictions}
+
+    slots: dict[str, _Slot] = {}
+    unplaced = []
+    for demand in demands:
+        slot = _keep_holder(demand, rankings[demand.nodes], by_address)
+        if slot is None:
+            unplaced.append(demand)
+        else:
+            slots[demand.address] = slot
+
+    # The addresses with the fewest nodes to choose from get theirs first.
+    load = Counter(slot.holder for slot in slots.values())
+    for demand in sorted(unplaced, key=lambda demand: len(rankings[demand.nodes].best)):
+        ranking = rankings[demand.nodes]
+        if ranking.best:
+            holder = _least_loaded(ranking, load)
+            slots[demand.address] = _Slot(demand, ranking, holder)
+            load[holder] += 1
+
+    newest_first = [slots[demand.address] for demand in reversed(demands) if demand.address in slots]
+    _even_out(newest_first, load)
+    return {demand.address: _candidates(demand, slots.get(demand.address), by_address) for demand in demands}
 
 
-def _keep(demand: Demand, choice: _Choice, members: Mapping[str, EligibleNode]) -> _Slot:
-    """Keep the holder or else a backup, if it is still among the best nodes."""
-    allowed = sorted((each for each in demand.previous if each in choice.rank), key=choice.rank.__getitem__)
-    if any(not members[each].steady for each in allowed):
-        # That node may not advertise to a new candidate, which would then take the address too.
-        holder = next((each for each in allowed if members[each].steady or each == demand.previous[0]), allowed[0])
-        return _Slot(demand, choice, holder, [holder, *(each for each in allowed if each != holder)])
-    kept = allowed and choice.rank[allowed[0]] == choice.rank[choice.best[0]]
-    return _Slot(demand, choice, allowed[0] if kept else "")
+def _keep_holder(demand: Demand, ranking: _Ranking, members: Mapping[str, EligibleNode]) -> _Slot | None:
+    """Keep the holder or else a backup, if it is still among the best nodes. Return None if a new one is needed."""
+    remaining = [node for node in demand.previous if node in ranking.rank]
+    if not remaining:
+        return None
+    remaining.sort(key=lambda node: ranking.rank[node])
+
+    if any(not members[node].steady for node in remaining):
+        # An unsteady node may not advertise to a new candidate, which would then take the address too. So add none.
+        old_holder = demand.previous[0]
+        suitable = [node for node in remaining if members[node].steady or node == old_holder]
+        holder = suitable[0] if suitable else remaining[0]
+        backups = [node for node in remaining if node != holder]
+        return _Slot(demand, ranking, holder, fixed_candidates=[holder, *backups])
+
+    best_rank = ranking.rank[ranking.best[0]]
+    if ranking.rank[remaining[0]] == best_rank:
+        return _Slot(demand, ranking, holder=remaining[0])
+    return None
 
 
-def _move_one(slots: Sequence[_Slot], load: Counter[str]) -> bool:
-    """Move an address from the busiest node that has two more than another. Return whether there was one."""
-    idlest = {choice: min(choice.best, key=load.__getitem__) for choice in {slot.choice for slot in slots}}
-    uneven = (slot for slot in slots if load[slot.holder] - load[idlest[slot.choice]] > 1)
-    # Each move risks connections, so prefer an address that has to move anyway.
-    slot = max(uneven, key=lambda each: (load[each.holder], each.holder not in each.demand.previous[:1]), default=None)
-    if slot is not None:
-        load[slot.holder] -= 1
-        slot.holder = idlest[slot.choice]
-        load[slot.holder] += 1
-    return slot is not None
+def _least_loaded(ranking: _Ranking, load: Counter[str]) -> str:
+    """Return the node of the best tier that holds the fewest addresses."""
+    return min(ranking.best, key=load.__getitem__)
 
 
-def _candidates(slot: _Slot, members: Mapping[str, EligibleNode]) -> tuple[str, ...]:
-    chosen = slot.fixed
-    if slot.holder and not chosen:
-        backups = list(slot.choice.backups(members[slot.holder]))[: MAX_CANDIDATES - 1]
-        if len({slot.choice.rank[backup] for backup in backups}) == 1 and zlib.crc32(slot.demand.address.encode()) & 1:
-            backups.reverse()  # so that a failed node's addresses do not all go to one node
-        chosen = [slot.holder, *backups]
-    return _with_unready(chosen, slot.demand, members)[:MAX_CANDIDATES]
+def _even_out(slots: Sequence[_Slot], load: Counter[str]) -> None:
+    """Move addresses, one at a time, until none could go to a node that holds at least two fewer.
+
+    `load` counts the addresses of each node. Of two addresses that are equally good to move, the earlier one moves.
+    """
+    movable = [slot for slot in slots if slot.fixed_candidates is None]
+    rankings = {slot.ranking for slot in movable}
+
+    def priority(slot: _Slot) -> tuple[int, bool]:
+        # Relieve the busiest node first. Each move risks connections, so prefer an address that moves anyway.
+        keeps_holder = bool(slot.demand.previous) and slot.holder == slot.demand.previous[0]
+        return load[slot.holder], not keeps_holder
+
+    while True:
+        targets = {ranking: _least_loaded(ranking, load) for ranking in rankings}
+        overloaded = [slot for slot in movable if load[slot.holder] > load[targets[slot.ranking]] + 1]
+        if not overloaded:
+            return
+        moving = max(overloaded, key=priority)
+        load[moving.holder] -= 1
+        moving.holder = targets[moving.ranking]
+        load[moving.holder] += 1
 
 
-def _with_unready(chosen: Sequence[str], demand: Demand, members: Mapping[str, EligibleNode]) -> tuple[str, ...]:
-    previous = [members[each] for each in demand.previous if each in members]
-    if not chosen:  # No node is better, so the open connections keep their address.
-        return tuple(each.address for each in previous if not each.ready or each.name in demand.unready)
+def _candidates(demand: Demand, slot: _Slot | None, members: Mapping[str, EligibleNode]) -> tuple[str, ...]:
+    """Return the candidates of a layer 2 address. `slot` is None if no ready node can hold it."""
+    if slot is None:
+        return _last_resort(demand, members)[:MAX_CANDIDATES]
+
+    candidates = list(slot.fixed_candidates or [slot.holder, *_backups(slot, members)])
     # A node that is not Ready may only be cut off from the API. It stays, last, unless there is a replacement.
-    return (*chosen, *(each.address for each in previous if not each.ready and not each.leaving))
+    for node in _previous_nodes(demand, members):
+        if not node.ready and not node.leaving:
+            candidates.append(node.address)
+    return tuple(candidates[:MAX_CANDIDATES])
+
+
+def _backups(slot: _Slot, members: Mapping[str, EligibleNode]) -> list[str]:
+    """Return the nodes that take over from the holder, in order."""
+    backups = list(slot.ranking.backups(members[slot.holder]))[: MAX_CANDIDATES - 1]
+    # Half of the addresses use the reverse order, so that those of a failed node do not all go to one node.
+    are_equally_good = len({slot.ranking.rank[backup] for backup in backups}) == 1
+    if are_equally_good and _stable_hash(slot.demand.address) % 2 == 1:
+        backups.reverse()
+    return backups
+
+
+def _last_resort(demand: Demand, members: Mapping[str, EligibleNode]) -> tuple[str, ...]:
+    """Return the previous candidates that keep an address that no ready node can take, for its open connections."""
+    previous = _previous_nodes(demand, members)
+    return tuple(node.address for node in previous if not node.ready or node.name in demand.unready)
+
+
+def _previous_nodes(demand: Demand, members: Mapping[str, EligibleNode]) -> list[EligibleNode]:
+    """Return the previous candidates of an address that are among `members`."""
+    return [members[address] for address in demand.previous if address in members]
+
+
+def _stable_hash(text: str) -> int:
+    """Return a hash that, unlike `hash`, is the same in every process."""
+    return zlib.crc32(text.encode())
 
 
 def spread(members: Sequence[EligibleNode], demands: Sequence[Demand]) -> dict[str, tuple[str, ...]]:
     """Return address → the advertise addresses of the nodes that announce it over BGP."""
     by_address = {member.address: member for member in members}
     by_name = {member.name: member for member in members}
-    tiers = {
-        nodes: _tiers(members if nodes is None else (by_name[name] for name in sorted(nodes) if name in by_name))
-        for nodes in {each.nodes for each in demands}
-    }
-    found = {}
+    # Many addresses have the same restriction, so they share their tiers.
+    restrictions = {demand.nodes for demand in demands}
+    tiers = {names: _announcer_tiers(_restricted_to(names, by_name)) for names in restrictions}
+
+    announcers = {}
     for demand in demands:
-        chosen: list[EligibleNode] = []
-        for tier in tiers[demand.nodes]:
-            if len(chosen) < ENOUGH:
-                chosen += tier.offer(demand)
-            elif len({each.rack for each in chosen}) < ENOUGH:
-                others = [each for each in tier.offer(demand) if each.rack != chosen[0].rack][:ENOUGH]
-                chosen = chosen[: MAX_ANNOUNCERS - len(others)] + others
-        # Every announcer gets traffic, so a node that is not Ready cannot stay as a backup.
-        nodes = [each.address for each in chosen] or _with_unready((), demand, by_address)
-        found[demand.address] = tuple(sorted(nodes[:MAX_ANNOUNCERS]))
-    return found
+        nodes = [node.address for node in _choose_announcers(demand, tiers[demand.nodes])]
+        # Every announcer gets traffic, so a node that is not Ready stays only if there is no other.
+        if not nodes:
+            nodes = list(_last_resort(demand, by_address))
+        announcers[demand.address] = tuple(sorted(nodes[:MAX_ANNOUNCERS]))
+    return announcers
 
 
-class _Tier:
-    """Ready nodes that are equally suitable. The cost of `offer` does not depend on their number."""
+def _choose_announcers(demand: Demand, tiers: Iterable[_AnnouncerTier]) -> list[EligibleNode]:
+    """Take nodes from the best tier, and from worse ones only to get a second node or a second rack."""
+    chosen: list[EligibleNode] = []
+    for tier in tiers:
+        if len(chosen) < MIN_REDUNDANCY:
+            chosen += tier.offer(demand)
+        elif len({node.rack for node in chosen}) < MIN_REDUNDANCY:
+            only_rack = chosen[0].rack
+            in_other_racks = [node for node in tier.offer(demand) if node.rack != only_rack]
+            added = in_other_racks[:MIN_REDUNDANCY]
+            chosen = chosen[: MAX_ANNOUNCERS - len(added)] + added
+    return chosen
 
-    def __init__(self, members: Iterable[EligibleNode], *, any_steady: bool) -> None:
+
+class _AnnouncerTier:
+    """Ready nodes that are equally suitable. The cost of `offer` does not depend on their number.
+
+    With `steady_only`, an unsteady node keeps its addresses but gets no new ones.
+    """
+
+    def __init__(self, members: Iterable[EligibleNode], *, steady_only: bool) -> None:
         self._members = {member.address: member for member in members}
-        self._new: dict[str, list[EligibleNode]] = {}
-        for each in self._members.values():
-            if each.steady or not any_steady:
-                self._new.setdefault(each.rack, []).append(each)
-        self._racks = sorted(self._new, key=lambda rack: zlib.crc32(rack.encode()))
+        self._available_by_rack: dict[str, list[EligibleNode]] = {}
+        for node in self._members.values():
+            if node.steady or not steady_only:
+                self._available_by_rack.setdefault(node.rack, []).append(node)
+        self._racks = sorted(self._available_by_rack, key=_stable_hash)
 
     def offer(self, demand: Demand) -> list[EligibleNode]:
         """Return at most MAX_ANNOUNCERS nodes, from each rack in turn. Present announcers come first in their rack."""
-        racks: dict[str, list[EligibleNode]] = {}
-        for each in filter(None, map(self._members.get, demand.previous)):
-            racks.setdefault(each.rack, []).append(each)
-        number = zlib.crc32(demand.address.encode())
-        order = dict.fromkeys((*sorted(racks, key=lambda rack: -len(racks[rack])), *_some(self._racks, number)))
+        present_by_rack: dict[str, list[EligibleNode]] = {}
+        for node in _previous_nodes(demand, self._members):
+            present_by_rack.setdefault(node.rack, []).append(node)
+
+        # Each address starts at another rack and node, which spreads the load. Different bits of the hash choose each.
+        rack_offset = _stable_hash(demand.address)
+        node_offset = rack_offset >> 12
+
+        # The racks with the most present announcers come first, so that few announcers change.
+        racks = sorted(present_by_rack, key=lambda rack: len(present_by_rack[rack]), reverse=True)
+        for rack in _rotated(self._racks, rack_offset, MAX_ANNOUNCERS):
+            if rack not in present_by_rack:
+                racks.append(rack)
+
         queues = []
-        for rack in itertools.islice(order, MAX_ANNOUNCERS):
-            new = _some(self._new.get(rack, ()), number >> 12)
-            queues.append([*racks.get(rack, ()), *(each for each in new if each.address not in demand.previous)])
-        return [each for turn in itertools.zip_longest(*queues) for each in turn if each][:MAX_ANNOUNCERS]
+        for rack in racks[:MAX_ANNOUNCERS]:
+            available = _rotated(self._available_by_rack.get(rack, ()), node_offset, MAX_ANNOUNCERS)
+            newcomers = [node for node in available if node.address not in demand.previous]
+            queues.append(present_by_rack.get(rack, []) + newcomers)
+        return _round_robin(queues)[:MAX_ANNOUNCERS]
 
 
-def _some(items: Sequence[_T], start: int) -> Iterator[_T]:
-    return (items[(start + step) % len(items)] for step in range(min(len(items), MAX_ANNOUNCERS)))
+def _rotated(items: Sequence[_T], start: int, limit: int) -> list[_T]:
+    """Return at most `limit` items, beginning at index `start` and wrapping around at the end."""
+    count = min(len(items), limit)
+    return [items[(start + step) % len(items)] for step in range(count)]
 
 
-def _tiers(members: Iterable[EligibleNode]) -> list[_Tier]:
-    ready = [member for member in members if member.ready]
-    usable = [each for each in ready if not each.leaving] or ready
-    any_steady = any(each.steady for each in usable)
-    return [
-        _Tier((each for each in usable if (each.cordoned, each.reserve) == key), any_steady=any_steady)
-        for key in sorted({(each.cordoned, each.reserve) for each in usable})
-    ]
+def _round_robin(queues: Iterable[list[EligibleNode]]) -> list[EligibleNode]:
+    """Return the first node of each queue, then the second of each, and so on."""
+    nodes = []
+    for row in itertools.zip_longest(*queues):
+        nodes += [node for node in row if node is not None]
+    return nodes
+
+
+def _announcer_tiers(members: Iterable[EligibleNode]) -> list[_AnnouncerTier]:
+    """Return the ready nodes in tiers, the best first. Nodes that are being drained count only if there is no other."""
+    ready = [node for node in members if node.ready]
+    staying = [node for node in ready if not node.leaving]
+    usable = staying or ready
+    any_is_steady = any(node.steady for node in usable)
+    return [_AnnouncerTier(tier, steady_only=any_is_steady) for tier in _in_tiers(usable)]

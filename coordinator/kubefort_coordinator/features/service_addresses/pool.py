@@ -40,18 +40,23 @@ class SetPool(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         old = coordinator.records.require_cluster().cluster.service_load_balancer
         new = self.arguments.pool
-        known = old.all_pools if old else ()
-        found: list[preflight.HostCheck] = []
-        if new and (added := tuple(pool for pool in new.all_pools if pool.mode == "layer2" and pool not in known)):
-            asked = replace(new, addresses=(), pools=added)
-            names = (host.name for host in coordinator.hosts.members())
-            found = await preflight.of_settings(coordinator, "VirtualIP", dict.fromkeys(names, asked))
-        if any(each.severity == "error" for _, each in found):
+        old_pools = old.all_pools if old else ()
+        new_pools = new.all_pools if new else ()
+        added_pools = tuple(pool for pool in new_pools if pool.mode == "layer2" and pool not in old_pools)
+
+        host_checks = []
+        if new and added_pools:
+            only_added_pools = replace(new, addresses=(), pools=added_pools)
+            settings_by_host = {host.name: only_added_pools for host in coordinator.hosts.members()}
+            host_checks = await preflight.of_settings(coordinator, "VirtualIP", settings_by_host)
+        if any(check.severity == "error" for _, check in host_checks):
             hint = "the pools were not changed; correct `serviceLoadBalancer` in cluster.yaml, and re-run the command"
-            raise Refused(f"cannot use the Service addresses: {preflight.report(found)}", hint)
-        require_no_host_address(coordinator, new, old)  # a host may have enrolled meanwhile
-        coordinator.publisher.update_cluster(cluster=_changed(self.arguments, coordinator))
-        return Done(preflight.report(found))
+            raise Refused(f"cannot use the Service addresses: {preflight.report(host_checks)}", hint)
+
+        # Check this again, because a host may have enrolled in the meantime.
+        require_no_host_address(coordinator, new, old)
+        coordinator.publisher.update_cluster(cluster=_requested_settings(self.arguments, coordinator))
+        return Done(preflight.report(host_checks))
 
 
 @dataclass(frozen=True)
@@ -67,18 +72,23 @@ class UpdateServices(Phase):
             return Done("the Services are updated when you confirm the state with `kfctl restore`")
         pool = coordinator.records.require_cluster().cluster.service_load_balancer
         progress = coordinator.memory(ServiceProgress)
-        done = progress.pool == pool and not progress.unwritten if pool else coordinator.records.services() is None
-        return (
-            DONE if done else Wait(f"the Services to be updated{f' ({progress.error})' if progress.error else ''}", 0.3)
-        )
+        if pool:
+            is_applied = progress.pool == pool and progress.unwritten == 0
+        else:
+            # The controller deletes its record once it has cleared the status of every Service.
+            is_applied = coordinator.records.services() is None
+        if is_applied:
+            return DONE
+        cause = f" ({progress.error})" if progress.error else ""
+        return Wait(f"the Services to be updated{cause}", retry_after=0.3)
 
 
 def phases(arguments: ServicePoolArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    """In IPVS mode, kube-proxy has strictARP while there is a pool. Its DaemonSet must be rolled out for that."""
+    """Return the phases. In IPVS mode they also roll out kube-proxy, which has strictARP only while there is a pool."""
     if not _is_ipvs(coordinator):
         return (SetPool(arguments=arguments), UpdateServices())
     return (
-        writes.TryWrites(writes=lambda: _writes(arguments, coordinator)),
+        writes.TryWrites(writes=lambda: _api_writes(arguments, coordinator)),
         SetPool(arguments=arguments),
         ApplyCoreComponents(),
         *kube_proxy.speed_up(coordinator),
@@ -90,20 +100,23 @@ def _is_ipvs(coordinator: Coordinator) -> bool:
     return proxy_mode(coordinator.records.require_cluster().cluster) == "ipvs"
 
 
-def _writes(arguments: ServicePoolArguments, coordinator: Coordinator) -> list[writes.Write]:
+def _api_writes(arguments: ServicePoolArguments, coordinator: Coordinator) -> list[writes.Write]:
     if not _is_ipvs(coordinator):
         return []
-    return writes.of_objects(objects.core_components(coordinator, _changed(arguments, coordinator)))
+    return writes.of_objects(objects.core_components(coordinator, _requested_settings(arguments, coordinator)))
 
 
-def _changed(arguments: ServicePoolArguments, coordinator: Coordinator) -> Cluster:
+def _requested_settings(arguments: ServicePoolArguments, coordinator: Coordinator) -> Cluster:
     return replace(coordinator.records.require_bootstrapped_cluster().cluster, service_load_balancer=arguments.pool)
 
 
 def check(arguments: ServicePoolArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput if the pool is invalid, or gains an address that a host has."""
-    found = (each for each in validate(in_version(_changed(arguments, coordinator))) if each.severity == "error")
-    if errors := [str(each) for each in found if each.path.startswith("serviceLoadBalancer")]:
+    errors = []
+    for problem in validate(in_version(_requested_settings(arguments, coordinator))):
+        if problem.severity == "error" and problem.path.startswith("serviceLoadBalancer"):
+            errors.append(str(problem))
+    if errors:
         raise InvalidInput("; ".join(errors), "fix cluster.yaml and re-run the command; nothing was changed")
     old = coordinator.records.require_cluster().cluster.service_load_balancer
     require_no_host_address(coordinator, arguments.pool, old)
@@ -112,30 +125,46 @@ def check(arguments: ServicePoolArguments, coordinator: Coordinator) -> None:
 async def consequences(arguments: ServicePoolArguments, coordinator: Coordinator) -> list[Loss]:
     """Name the Services that lose their addresses, or whose addresses change their pool or mode."""
     settings = coordinator.records.require_cluster().cluster.service_load_balancer
-    found = dict[str, list[str]]()
-    for each in coordinator.records.service_addresses():
-        old = pool_of(settings, each.address)
-        new = pool_of(arguments.pool, each.address)
+    services_by_effect: dict[str, list[str]] = {}
+    for entry in coordinator.records.service_addresses():
+        old = pool_of(settings, entry.address)
+        new = pool_of(arguments.pool, entry.address)
         if new is None:
-            what = "lose their addresses and open connections"
-        elif each.bgp != (new.mode == "bgp"):
-            what = "are unreachable for some seconds and lose their open connections"
+            effect = "lose their addresses and open connections"
+        elif entry.bgp != (new.mode == "bgp"):
+            effect = "are unreachable for some seconds and lose their open connections"
         elif old is not None and old.name != new.name:
-            what = f"may lose their addresses if their annotation {POOL_ANNOTATION} names another pool than {new.name}"
+            effect = (
+                f"may lose their addresses if their annotation {POOL_ANNOTATION} names another pool than {new.name}"
+            )
         else:
             continue
-        found.setdefault(what, []).extend(f"{service} ({each.address})" for service in each.services)
-    return [Loss("service", f"these Services {what}: {format_names(sorted(names))}") for what, names in found.items()]
+        affected = services_by_effect.setdefault(effect, [])
+        affected += [f"{service} ({entry.address})" for service in entry.services]
+
+    losses = []
+    for effect, services in services_by_effect.items():
+        losses.append(Loss("service", f"these Services {effect}: {format_names(sorted(services))}"))
+    return losses
 
 
-def _on_link(arguments: ServicePoolArguments, coordinator: Coordinator) -> Iterator[str]:
-    ranges = arguments.pool.ranges("bgp") if arguments.pool else ()
-    facts = {host.address: coordinator.sessions.facts_of(host.name) for host in coordinator.records.hosts()}
-    host_networks = [network_of(address, each.networks) for address, each in facts.items() if each and ranges]
-    networks = {network for network in host_networks if network is not None}
-    for text in ranges:
-        if network := network_of(str(parse_range(text).first), networks):
-            yield f"clients in {network} cannot reach {text}: no node answers ARP for the addresses of a BGP pool"
+def _on_link_warnings(arguments: ServicePoolArguments, coordinator: Coordinator) -> Iterator[str]:
+    """Yield a warning for each range of a BGP pool that lies in the subnet of a host."""
+    bgp_ranges = arguments.pool.ranges("bgp") if arguments.pool else ()
+    if not bgp_ranges:
+        return
+    host_networks = set()
+    for host in coordinator.records.hosts():
+        facts = coordinator.sessions.facts_of(host.name)
+        if facts is None:
+            continue
+        if network := network_of(host.address, facts.networks):
+            host_networks.add(network)
+
+    for bgp_range in bgp_ranges:
+        first_address = str(parse_range(bgp_range).first)
+        if network := network_of(first_address, host_networks):
+            yield f"clients in {network} cannot reach {bgp_range}: no node answers ARP for the addresses of a BGP pool"
 
 
 OPERATION_TYPE: OperationType[ServicePoolArguments] = OperationType(
@@ -146,8 +175,10 @@ OPERATION_TYPE: OperationType[ServicePoolArguments] = OperationType(
     needs=concurrency.LABEL,
     admission=Admission(check=check),
     preview=Preview(
-        warnings=lambda arguments, coordinator: tuple(_on_link(arguments, coordinator)),
-        live_warnings=lambda arguments, coordinator: writes.plan_warnings(coordinator, _writes(arguments, coordinator)),
+        warnings=lambda arguments, coordinator: tuple(_on_link_warnings(arguments, coordinator)),
+        live_warnings=lambda arguments, coordinator: writes.plan_warnings(
+            coordinator, _api_writes(arguments, coordinator)
+        ),
         consequences=consequences,
     ),
 )
