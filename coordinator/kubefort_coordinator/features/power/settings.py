@@ -58,7 +58,7 @@ def check(arguments: PowerSettingsArguments, coordinator: Coordinator) -> None:
     if arguments.fencing:
         errors += fencing_errors(arguments.fencing)
     if errors:
-        messages = [f"{path}: {message}" for path, message in errors]
+        messages = [str(error) for error in errors]
         raise InvalidInput("; ".join(messages), "fix cluster.yaml and re-run the command")
 
 

@@ -11,6 +11,7 @@ phases that change hosts.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from functools import partial
 from typing import Literal, get_args
 
@@ -111,8 +112,8 @@ def _preparation_phases(arguments: ConfigureArguments, coordinator: Coordinator,
     fields = arguments.fields
     planned: list[Phase] = []
 
-    changes_hosts = bool(arguments.components or fields or arguments.kubelets or arguments.nodes or arguments.cert_sans)
-    if changes_hosts and _may_change_kubeadm_config(arguments):
+    changes_to_hosts = [arguments.components, fields, arguments.kubelets, arguments.nodes, arguments.cert_sans]
+    if any(changes_to_hosts) and _may_change_kubeadm_config(arguments):
         planned.append(writes.TryWrites(writes=partial(_required_writes, arguments, coordinator, is_repair=is_repair)))
     if fields.get("bgp"):
         planned.append(CheckBgp(arguments=arguments))
@@ -174,6 +175,7 @@ def _rollout_phases(arguments: ConfigureArguments, coordinator: Coordinator, hos
     changing_hosts = [name for name in hosts if _applies_to_host(arguments, coordinator, name)]
     batches = rollout.batches(arguments, coordinator, changing_hosts)
     affected = affected_components(arguments)
+    restart_requests = coordinator.records.require_cluster().restarts
 
     before: list[Phase] = []
     if batches and "etcd" in affected and len(coordinator.hosts.control_planes("etcd")) > 1:
@@ -181,7 +183,7 @@ def _rollout_phases(arguments: ConfigureArguments, coordinator: Coordinator, hos
     return rollout.phases(
         arguments,
         coordinator,
-        partial(_batch_phases, arguments, coordinator),
+        partial(_batch_phases, arguments, coordinator, restart_requests),
         order=batches,
         restarts=affected,
         affects_pods=bool(arguments.kubelets),
@@ -190,13 +192,17 @@ def _rollout_phases(arguments: ConfigureArguments, coordinator: Coordinator, hos
     )
 
 
-def _batch_phases(arguments: ConfigureArguments, coordinator: Coordinator, batch: rollout.Batch) -> list[Phase]:
-    """Return the phases that change one batch. If only component settings change, one component restarts at a time."""
+def _batch_phases(
+    arguments: ConfigureArguments, coordinator: Coordinator, restart_requests: Mapping[str, str], batch: rollout.Batch
+) -> list[Phase]:
+    """Return the phases that change one batch. If only component settings change, one component restarts at a time.
+
+    `restart_requests` maps each component to the time at which `begin` requested its restart.
+    """
     components = arguments.components
     if arguments.fields or arguments.kubelets:
         return [Reconfigure(hosts=batch, fields=arguments.fields, components=components, kubelets=arguments.kubelets)]
 
-    restart_requests = coordinator.records.require_cluster().restarts
     planned: list[Phase] = []
     for component in RESTART_ORDER:
         if component not in components:

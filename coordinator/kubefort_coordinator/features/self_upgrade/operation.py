@@ -63,7 +63,7 @@ def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[P
 
     if any(coordinator.records.require_host(name).role == CONTROL_PLANE for name in arguments.hosts):
         # Run with a single coordinator, because an older one may be unable to read what a newer one writes.
-        return alone(coordinator, *planned)
+        return with_single_coordinator(coordinator, *planned)
     return planned
 
 

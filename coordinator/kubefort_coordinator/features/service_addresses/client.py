@@ -213,6 +213,7 @@ def _owns_ingress(entry: Object) -> bool:
 
 
 def _canonical(text: str) -> str:
+    """Return an IP address in its canonical form, or "" if the text is not one."""
     with contextlib.suppress(ValueError):
         return str(parse_address(text))
     return ""

@@ -40,7 +40,7 @@ async def test_a_bug_in_a_watch_is_reported_until_a_list_succeeds(
             changed.clear()
             await changed.wait()
         assert (progress.error, progress.pool) == (
-            "",
+            None,
             coordinator.records.require_cluster().cluster.service_load_balancer,
         )
         task.cancel()
