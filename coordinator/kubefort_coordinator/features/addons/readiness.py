@@ -175,7 +175,7 @@ def _problem(addon: AddonWorkload, ready: int, wanted: int, fault: PodFault | No
         if addon == COREDNS:
             steps.append(fixes.by_hand("if the Corefile is the cause", *kubectl, "edit", "configmap", "coredns"))
         steps.append(fixes.by_hand("after you have fixed the cause", *kubectl, "rollout", "restart", workload))
-    failing = reason in (findings.ADDON_CRASH_LOOP, findings.ADDON_CANNOT_START.id)
+    failing = reason in (findings.ADDON_CRASH_LOOP, findings.ADDON_CANNOT_START)
     return reason.report(
         f"{addon} has {ready} of {wanted} pods ready",
         "\n".join(f"pod {each.pod}: {each.state}" for each in (fault, *others) if each),
