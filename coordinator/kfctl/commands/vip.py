@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
-from kubefort import findings
 
 from kfctl.cli.options import Output, operation_options, output_option, run
 
@@ -84,6 +83,7 @@ def _query_for_more_hosts(overview: Overview) -> HostQuery | None:
 
 def _has_vip_error(overview: Overview) -> bool:
     """Return whether the virtual IP lacks a proper holder, as far as that is a reason to exit with an error."""
+    from kubefort import findings
     from kubefort.diagnosis.vip import holder_fault, members
 
     if not overview.cluster or not overview.cluster.vip:

@@ -38,12 +38,24 @@ _EXPECTED_DURING_OPERATIONS = (
     findings.CA_ROTATION_UNFINISHED.id,
 )
 """A running operation may be replacing the certificates."""
+_FIXED_BY_NAME = (
+    findings.HOST_PAUSED.id,
+    findings.HOST_DIVERGED.id,
+    findings.SERVED_CERTIFICATE_EXPIRING.id,
+    findings.HOST_OFF.id,
+    findings.AGENT_DISCONNECTED.id,
+)
+"""Groups that also offer their declared fixes for the hosts of which the overview has only the name."""
+
+
+def group_reason(finding: Finding) -> str:
+    """Return the reason of the group to which a finding about one host belongs."""
+    return _GROUPED_UNDER.get(finding.reason, finding.reason)
 
 
 def _group_key(finding: Finding) -> Finding:
     """Return what the findings of one group have in common: the reason, the subject and the severity."""
-    reason = _GROUPED_UNDER.get(finding.reason, finding.reason)
-    return Finding(reason, "", subject=finding.subject, severity=finding.severity)
+    return Finding(group_reason(finding), "", subject=finding.subject, severity=finding.severity)
 
 
 def group(host_findings: Iterable[Finding]) -> tuple[Finding, ...]:
@@ -146,10 +158,10 @@ def _quote_variants(examples: Sequence[Finding]) -> str:
 
 
 def _fixes_of_group(group: Finding, examples: Sequence[Finding]) -> Fixes:
-    """Merge the fixes of the examples with the declared fixes for the other hosts, of which only the name is known."""
+    """Merge the fixes of the examples with those for the group's other hosts; see _FIXED_BY_NAME."""
     fixes_by_host = [example.fixes for example in examples]
     described_hosts = {example.host for example in examples}
-    declared = findings.CATALOGUE.get(group.reason)  # a newer coordinator may know more findings
+    declared = findings.CATALOGUE[group.reason] if group.reason in _FIXED_BY_NAME else None
     for name in group.hosts[: fixes.MAX_HOSTS]:
         if name not in described_hosts:
             fixes_by_host.append(declared.fixes_for(name) if declared else ())

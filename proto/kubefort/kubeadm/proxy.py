@@ -33,9 +33,7 @@ def proxy_configuration(cluster: Cluster, kubeconfig: str) -> dict[str, Any]:
 
 
 def needs_strict_arp(cluster: Cluster) -> bool:
-    """Return whether kube-proxy needs strictARP: IPVS puts each pool address on every node, and all would answer
-    ARP.
-    """
+    """Return whether kube-proxy needs strictARP. With IPVS, every node would otherwise answer for each pool address."""
     return cluster.service_load_balancer is not None and proxy_mode(cluster) == "ipvs"
 
 

@@ -107,9 +107,7 @@ def fingerprint(pem: str) -> str:
 
 
 def _decodings(signature: bytes) -> list[bytes]:
-    """Return the signatures that the content of a .sig file may stand for: as it is, in base64, or in a Sigstore
-    bundle.
-    """
+    """Return the signatures that a .sig file may stand for: as it is, in base64, or in a Sigstore bundle."""
     decodings = [signature]
     with contextlib.suppress(ValueError):
         decodings.append(base64.b64decode(b"".join(signature.split()), validate=True))

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from kubefort.diagnosis.groups import MAX_MESSAGES
+from kubefort.diagnosis.groups import EXAMPLES, MAX_MESSAGES
 from kubefort.diagnosis.host_rows import queried
 from kubefort.findings import (
     CATALOGUE,
@@ -24,6 +24,7 @@ from kubefort.model.reports import fixes
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.model.reports.health import Finding
 from kubefort_coordinator.features.health.hosts import failed_checks
+from msgspec.structs import replace
 
 from tests.support.kfctl.fixes import findings
 from tests.support.kfctl.overviews import host, overview
@@ -52,6 +53,12 @@ def test_every_different_message_of_a_health_check_is_shown() -> None:
 def test_the_messages_of_a_large_fleet_are_bounded() -> None:
     (found,) = doctor(*((DISK_SPACE.check(str(number)),) for number in range(60)))
     assert (len(found.hosts), len(found.detail.splitlines())) == (60, MAX_MESSAGES)
+
+
+def test_a_large_group_offers_to_revoke_only_the_hosts_whose_evidence_is_known() -> None:
+    hosts = [replace(host(f"w{number}", role="worker"), contested="two addresses") for number in range(9)]
+    (finding,) = findings(queried(overview(*hosts, vip=False), NO_HOSTS))
+    assert [fix.arguments for fix in finding.fixes] == [("kfctl", "node", "revoke", f"w{n}") for n in range(EXAMPLES)]
 
 
 @pytest.mark.parametrize("count", [1, 9])

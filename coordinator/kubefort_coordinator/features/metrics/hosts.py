@@ -7,6 +7,7 @@ from collections.abc import Container, Iterator
 
 import kubefort
 from kubefort import findings
+from kubefort.diagnosis.groups import group_reason
 from kubefort.diagnosis.host_rows import Row
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
 from kubefort.model.hosts.status import NodeStatus
@@ -106,7 +107,7 @@ def bgp_samples(host: HostOverview, peers: Container[str]) -> Iterator[MetricSam
 
 def _error_reasons(row: Row, record: HostRecord) -> set[str]:
     """Return the reasons for which `kfctl status` reports an error for the host, unless another metric shows them."""
-    reasons: set[str] = {finding.reason for finding in row.findings if finding.severity == "error"}
+    reasons: set[str] = {group_reason(finding) for finding in row.findings if finding.severity == "error"}
     if record.joined:
         for check in row.checks or ():
             if check.severity == "error" and check.name not in _DNS_CHECKS:

@@ -98,9 +98,7 @@ def hinted(hint: str) -> Fixes:
 
 
 def shell(line: str, shows: str = "", host: str = "{host}") -> Fix:
-    """Return a line for the shell of a host that only shows more. Without `host`, the result is a template for
-    `filled`.
-    """
+    """Return a line for the shell of a host that only shows more. Without `host`, it is a template for `filled`."""
     return inspect(*script(line), shows=shows, host=host)
 
 

@@ -63,7 +63,7 @@ class Finding(AgentReport, frozen=True):
         hosts: The affected hosts. Empty if the finding is about the whole cluster.
         subject: The affected component, check, certificate, operation kind or Service (namespace/name), if any.
         variant: Text that differs between hosts that have this finding for different causes. When many hosts are
-            reported together, one host of each variant is quoted. The text itself is never printed.
+            reported together, one host of each variant is quoted. The text itself appears only in JSON.
     """
 
     reason: str
