@@ -231,7 +231,8 @@ def _progress_bar(done: int, remaining: int | None) -> Iterator[Callable[[int], 
         return
     from rich import console, progress
 
-    total = None if remaining is None else done + remaining  # None: the server did not send a length
+    # `remaining` is None if the server did not send a length. That and 0 are passed on as they are.
+    total = done + remaining if remaining else remaining
     columns = (progress.BarColumn(), progress.DownloadColumn(binary_units=True), progress.TransferSpeedColumn())
     with progress.Progress(*columns, console=console.Console(stderr=True), transient=True) as bar:
         task = bar.add_task("", total=total, completed=done)

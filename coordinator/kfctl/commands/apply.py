@@ -20,8 +20,7 @@ if TYPE_CHECKING:
 def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the flags of `kfctl apply` to a command, which receives one parameter for all of them: `apply_file`.
 
-    `apply_file(file, output)` applies a cluster.yaml with these flags. It returns False if that was only a dry
-    run.
+    `apply_file(file, output)` applies a cluster.yaml with these flags. It returns False after a dry run.
     """
 
     @click.option(

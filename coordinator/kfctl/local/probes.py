@@ -1,8 +1,7 @@
 """Read this host's files and ask other hosts, without a leader.
 
 This is all the I/O of kfctl.actions.recovery.cluster_view. Every answer has a time limit. None stands for a fact
-that
-could not be read.
+that could not be read.
 """
 
 from __future__ import annotations

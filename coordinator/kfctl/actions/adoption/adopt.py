@@ -210,8 +210,9 @@ def _ask_for_restart(state: KubeadmState) -> bool:
 async def _retire_founders(
     client: Client, state: KubeadmState, report: Reporter, timeout: float, *, restarts: bool
 ) -> None:
-    """Restart the etcd members that would found a new cluster without their data or, unless `restarts`, warn of
-    them.
+    """Restart the etcd members that would found a new cluster if they lost their data.
+
+    Without `restarts`, only warn of them.
     """
     if restarts:
         report.note("the cluster is adopted; restarting etcd")

@@ -57,12 +57,11 @@ class KubeadmState:
     @property
     def founders(self) -> tuple[str, ...]:
         """The nodes whose etcd founds a new cluster if it starts without data."""
-        founders = []
+        commands_by_node = {}
         for pod in self.pods_of("etcd"):
-            command = pod["spec"]["containers"][0].get("command", ())
-            if "--initial-cluster-state=existing" not in command:
-                founders.append(pod["spec"]["nodeName"])
-        return tuple(founders)
+            commands_by_node[pod["spec"]["nodeName"]] = pod["spec"]["containers"][0].get("command", ())
+        joins_a_cluster = "--initial-cluster-state=existing"
+        return tuple(node for node, command in commands_by_node.items() if joins_a_cluster not in command)
 
     def document(self, name: str, key: str) -> Object:
         """Parse the YAML under `key` in a ConfigMap. Raises Refused if it is missing or invalid."""

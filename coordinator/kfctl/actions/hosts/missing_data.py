@@ -16,7 +16,7 @@ def local_missing_data() -> list[Finding]:
 
 
 def with_local_missing_data(reported: tuple[Finding, ...]) -> tuple[Finding, ...]:
-    """Return the findings for this host's missing disks that the coordinator has not `reported`, and then those."""
+    """Return the coordinator's `reported` findings, preceded by this host's missing disks that they do not name."""
     reported_disks: set[tuple[str, str]] = set()
     for finding in reported:
         if finding.reason == findings.DATA_MISSING.id:

@@ -116,7 +116,7 @@ async def gather(
     """
     stored = local.stored
     has_replica = local.state == "replica"
-    cas = "\n".join((extra_cas, local.ca or "", stored.cas if stored else ""))
+    cas = "\n".join((extra_cas, local.ca, stored.cas if stored else ""))
 
     async def ask(name: str, address: str) -> AddressResponse:
         answer = await probes.ask(address, cas)

@@ -42,8 +42,7 @@ CLEAN = f"run `kfctl reset`, `systemctl stop kubefort-coordinator` and `mv {path
 class RestoreOptions:
     """The backup, and the settings of this host. An empty `address` is autodetected.
 
-    Most fields are copied to a RestoreRequest, which describes them. As there, a setting that was not given is
-    empty.
+    Most fields are copied to a RestoreRequest, which describes them. A setting that was not given is empty.
     """
 
     operator_config: Path

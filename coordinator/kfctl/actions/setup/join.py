@@ -99,8 +99,7 @@ async def _other_coordinators(options: JoinOptions) -> list[JoinTarget]:
 async def when_available(attempt: Callable[[], Awaitable[T]], wait_s: float, note: Callable[[str], None]) -> T:
     """Repeat `attempt` for up to `wait_s` seconds while it raises Unavailable, and return its result.
 
-    During an election, this waits for at least ELECTION_WAIT_S. It calls `note` with the cause every
-    NOTE_INTERVAL_S.
+    During an election, wait for at least ELECTION_WAIT_S. Call `note` with the cause every NOTE_INTERVAL_S.
     """
     began = time.monotonic()
     pauses = backoff(1.0, 15.0)

@@ -116,7 +116,7 @@ def download(
     require_download_allowed(cluster)
     directory = _download_directory(version)
     base = _stored_bundle(current) if current else None
-    contents = BundleContents(version, own_architecture(), balancer_images(cluster), base=base, etcd=etcd or "")
+    contents = BundleContents(version, own_architecture(), balancer_images(cluster), base=base, etcd=etcd)
     if etcd:
         release = f"etcd {etcd}"
         create_command = f"kfctl bundle create {version} --etcd {etcd}"

@@ -35,3 +35,8 @@ async def test_only_the_founder_is_restarted_and_only_with_consent(
 
 def test_a_cluster_without_a_founder_gets_no_question() -> None:
     assert not adopt._ask_for_restart(cluster())
+
+
+def test_a_node_with_two_etcd_pods_is_named_once() -> None:
+    pods = cluster(cp1=[]).pods
+    assert KubeadmState({}, (), (), (), pods=[*pods, *pods]).founders == ("cp1",)
