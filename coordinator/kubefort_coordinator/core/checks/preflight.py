@@ -155,7 +155,7 @@ async def of_members(
 
     A worker that has not answered in its time, or after `total_s` seconds, gets the warning UNANSWERED. That is
     an
-    error for a control-plane host, and with `final` for every host. `among` limits the hosts; by default, all
+    error for a control-plane host, and with `final` for every host. `among` limits the hosts; None means all
     members.
     """
     hosts = coordinator.hosts.members() if among is None else among

@@ -76,9 +76,8 @@ def support_warnings(coordinator: Coordinator, version: str) -> list[str]:
     hosts_by_containerd: dict[str, list[str]] = {}
     for host in coordinator.hosts.members():
         if runtime := reported(coordinator, host.name):
-            hosts_by_containerd.setdefault(_containerd_after_upgrade(coordinator, version, host, runtime), []).append(
-                host.name
-            )
+            containerd = _containerd_after_upgrade(coordinator, version, host, runtime)
+            hosts_by_containerd.setdefault(containerd, []).append(host.name)
     warnings = []
     for containerd, names in hosts_by_containerd.items():
         if warning := outdated.warning("containerd", containerd):

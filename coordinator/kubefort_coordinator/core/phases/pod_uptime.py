@@ -165,10 +165,10 @@ async def _update_check(
     """Read the cluster's pods, and store in `check` how those on the changed `hosts` are doing."""
     api = coordinator.kubernetes()
     gate = pods_gate.settings(coordinator)
-    batch_pods = pods_gate.stakes(coordinator)
+    stakes = pods_gate.stakes(coordinator)
     view = await reader.read_pods(api)
     if check.kept is None:
-        check.kept = await _unmovable_pods_by_host(api, view, batch_pods.batch)
+        check.kept = await _unmovable_pods_by_host(api, view, stakes.batch)
 
     baseline = health.without_failing(view, baseline, coordinator.clock())
     moved = health.moved_pods(health.without_ignored(view, gate), baseline, hosts)
@@ -179,10 +179,10 @@ async def _update_check(
     uptimes = check.uptimes.observe(moved, coordinator.monotonic())
     check.verdict = health.judge_uptimes(view, baseline, moved, uptimes, gate)
     kept_uids = {uid for uids in check.kept.values() for uid in uids}
-    check.under_way = health.pods_under_way(view, baseline, batch_pods, kept_uids)
-    check.undrained = health.undrained_hosts(view, baseline, batch_pods, kept_uids)
+    check.under_way = health.pods_under_way(view, baseline, stakes, kept_uids)
+    check.undrained = health.undrained_hosts(view, baseline, stakes, kept_uids)
     # A StatefulSet replaces a pod only when that has terminated, and the other hosts of the batch must wait for it.
-    for host in batch_pods.batch:
+    for host in stakes.batch:
         if any(pod.is_terminating and pod.workload in check.under_way for pod in view.pods_on(host)):
             check.last_terminating = coordinator.monotonic()
             break

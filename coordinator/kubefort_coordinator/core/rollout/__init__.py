@@ -27,12 +27,14 @@ from kubefort_coordinator.core.phases.change import ended
 from kubefort_coordinator.core.rollout.plan import (
     GATE,
     Batch,
+    RolloutSections,
     batches,
     check,
     host_groups,
     phases,
     replan,
     resolve,
+    sections,
     warnings,
     without_removed,
 )
@@ -40,6 +42,7 @@ from kubefort_coordinator.core.rollout.plan import (
 __all__ = [
     "GATE",
     "Batch",
+    "RolloutSections",
     "batches",
     "check",
     "ended",
@@ -47,6 +50,7 @@ __all__ = [
     "phases",
     "replan",
     "resolve",
+    "sections",
     "warnings",
     "without_removed",
 ]

@@ -82,7 +82,7 @@ class NextBatch(NamedTuple):
     async def begin(self, coordinator: Coordinator, hosts: tuple[str, ...], view: View | None) -> Done:
         """Record the pods that the chosen `hosts` can affect, unless the gate `pods` is off and there is no `view`.
 
-        If they are not the planned hosts, the result has a split, so that the rollout plans its remaining phases
+        If they are not the planned hosts, the result has a split, so that the rollout plans its later phases
         again.
         """
         pod_uptime.reset(coordinator)
@@ -448,7 +448,7 @@ class HealthGate(Phase):
         """Return what a healthy cluster has yet to wait for, or None. The API's errors are counted over that time."""
         watch = self.watch
         counts_errors = "errors" not in self._skipped_checks(coordinator)
-        # Taken before the requests for metrics, so that their latency does not count as time soaked.
+        # The soak is measured between the starts of two requests for metrics, whatever their latency.
         watch.last_healthy = coordinator.monotonic()
         if watch.healthy_since is None:
             running = pods_gate.running_rollout(coordinator)

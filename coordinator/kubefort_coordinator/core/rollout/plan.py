@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import chain, groupby, takewhile
-from typing import TypeVar, get_args
+from typing import NamedTuple, TypeVar, get_args
 
 import msgspec
 from kubefort.errors import InvalidInput, Refused
@@ -45,6 +45,22 @@ _CONTROL_PLANE_GROUP = -1
 """The group number of all control-plane hosts. The groups of workers count from 0."""
 
 
+class RolloutSections(NamedTuple):
+    """The phases of a rollout, in the sections between which an operation can put phases of its own.
+
+    Attributes:
+        baseline: Records the health of the cluster.
+        control_plane: The gates, traffic shifts and steps up to the first batch of workers.
+        workers: Those from that batch on. In a rollback, they end with the control-plane hosts.
+        final_gate: Checks the cluster after the last batch.
+    """
+
+    baseline: Sequence[Phase] = ()
+    control_plane: Sequence[Phase] = ()
+    workers: Sequence[Phase] = ()
+    final_gate: Sequence[Phase] = ()
+
+
 def phases(
     options: RolloutOptions,
     coordinator: Coordinator,
@@ -59,10 +75,43 @@ def phases(
     done: Callable[[str], bool] = lambda name: False,
     uncordon: bool = False,
     before: Iterable[Phase] = (),
-    before_workers: Iterable[Phase] = (),
     after: Iterable[Phase] = (),
 ) -> tuple[Phase, ...]:
-    """Return the phases of a rollout. If no host changes, there is no baseline and no gate.
+    """Return the phases of a rollout, with `before` ahead of its first batch and `after` behind its last one.
+
+    `sections` describes the other arguments.
+    """
+    rollout = sections(
+        options,
+        coordinator,
+        step,
+        order=order,
+        restarts=restarts,
+        affects_pods=affects_pods,
+        drains=drains,
+        require_healthy=require_healthy,
+        is_rollback=is_rollback,
+        done=done,
+        uncordon=uncordon,
+    )
+    return (*rollout.baseline, *before, *rollout.control_plane, *rollout.workers, *after, *rollout.final_gate)
+
+
+def sections(
+    options: RolloutOptions,
+    coordinator: Coordinator,
+    step: Step,
+    *,
+    order: Sequence[Batch] | None = None,
+    restarts: Collection[str] = SERVING,
+    affects_pods: bool = False,
+    drains: bool = False,
+    require_healthy: bool = False,
+    is_rollback: bool = False,
+    done: Callable[[str], bool] = lambda name: False,
+    uncordon: bool = False,
+) -> RolloutSections:
+    """Return the phases of a rollout by section. If no host changes, all are empty, unless `require_healthy` is set.
 
     Args:
         step: Returns the phases that change a batch. If there are none, the batch is left out.
@@ -74,7 +123,6 @@ def phases(
         is_rollback: The hosts that have yet to change may be breaking pods, so that does not hold a gate.
         done: Returns whether a host has the change by now, so that it needs no gate and no traffic shift.
         uncordon: A gate first uncordons the hosts of its batch, if they are still cordoned since a pause.
-        before, before_workers, after: Phases for after the baseline, the control plane, and the last batch.
     """
 
     @functools.cache
@@ -86,7 +134,7 @@ def phases(
     planned = batches(options, coordinator) if order is None else order
     changing = _after_splits(options, [batch for batch in planned if step_of(batch)], step_of, group_of)
     if not changing and not require_healthy:
-        return (*before, *before_workers, *after)
+        return RolloutSections()
 
     gates = _GatePlanner(
         options=options,
@@ -103,27 +151,28 @@ def phases(
     checks_connectivity = can_break_pods and "connectivity" not in options.gate.ignored
     interrupts_api = not SERVING.isdisjoint(restarts)
 
-    sequence = [gates.baseline_phase(), *before]
+    control_plane_section: list[Phase] = []
+    worker_section: list[Phase] = []
+    section = control_plane_section
     for position, batch in enumerate(changing):
         is_control_plane = batch[0] in control_planes
         if not is_control_plane:
-            sequence += before_workers
-            before_workers = ()  # they run only once
+            section = worker_section
         if gate := gates.gate_before(position):
-            sequence.append(gate)
+            section.append(gate)
         if checks_connectivity:
-            sequence += feature.phases(coordinator, hooks.BeforeBatch(batch, done))
+            section.extend(feature.phases(coordinator, hooks.BeforeBatch(batch, done)))
         if is_control_plane and interrupts_api:
-            sequence += shift_traffic_phases(coordinator, batch[0], done)
-        sequence += step_of(batch)
+            section.extend(shift_traffic_phases(coordinator, batch[0], done))
+        section.extend(step_of(batch))
         if checks_connectivity:
-            sequence += feature.phases(coordinator, hooks.AfterBatch(batch, options.gate))
-    return (*sequence, *before_workers, *after, gates.final_gate())
+            section.extend(feature.phases(coordinator, hooks.AfterBatch(batch, options.gate)))
+    return RolloutSections([gates.baseline_phase()], control_plane_section, worker_section, [gates.final_gate()])
 
 
 @dataclass(frozen=True)
 class _GatePlanner:
-    """Builds the phases that guard the batches in `order`. `phases` describes the other attributes."""
+    """Builds the phases that guard the batches in `order`. `sections` describes the other attributes."""
 
     options: RolloutOptions
     order: Sequence[Batch]

@@ -244,9 +244,7 @@ class _Rollout:
         return evicted.is_ready and evicted.owner not in self._failing_owners
 
     def _waits_for_earlier_pod(self, evicted: PodView) -> bool:
-        """Return whether a StatefulSet does not recreate this pod yet, because one with a lower ordinal is not
-        ready.
-        """
+        """Return whether a StatefulSet delays this pod's replacement for an unready pod with a lower ordinal."""
         owner = self._before.owners.get(evicted.workload)
         if owner is None or not owner.is_ordered:
             return False

@@ -227,9 +227,7 @@ class Placement:
         return all(pod.constraints.host_ports.isdisjoint(neighbor.constraints.host_ports) for neighbor in neighbors)
 
     def _affinity_filter(self, pod: PodView, term: Object) -> NodeFilter:
-        """Return the filter for one required podAffinity term. It accepts every node if the term cannot be
-        evaluated.
-        """
+        """Return the filter for one required podAffinity term. It accepts every node if that cannot be evaluated."""
         key = term.get("topologyKey", "")
         domains = self._count_by_domain(pod, term)
         if domains is None:

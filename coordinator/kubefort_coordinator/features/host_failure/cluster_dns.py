@@ -152,9 +152,7 @@ class ClusterDns(Controller):
         return replace(node, is_open=False) if is_doubtful else node
 
     async def _update_deployment(self, api: KubernetesClient, deployment: Object, node_count: int) -> bool:
-        """Add the missing rules for spreading pods, and scale with the cluster. Return whether that changes any
-        pods.
-        """
+        """Add the missing rules for spreading pods, and scale with the cluster. Return whether any pods change."""
         annotations: dict[str, str] = {}
         spec: dict[str, object] = {}
         if PLACED not in (deployment["metadata"].get("annotations") or {}):

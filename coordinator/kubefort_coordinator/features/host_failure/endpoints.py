@@ -74,8 +74,7 @@ def _has_persistent_volume(pod: Object) -> bool:
 
 
 async def removable_on(api: KubernetesClient, node: str, silent: Collection[str]) -> list[Object]:
-    """Return the pods on a node that can be taken out of their Services; see `removable`. Raises the client's
-    errors.
+    """Return the `removable` pods on a node. Raises the client's errors.
 
     A namespace whose EndpointSlices cannot be read within NAMESPACE_S is left to the node lifecycle controller.
     """

@@ -67,54 +67,57 @@ from kubefort_coordinator.core.state.records.documents import ClusterRecord, Ope
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    """Return the phases of an upgrade, in order. The rollout adds health gates and traffic shifts between them."""
+    """Return the phases of an upgrade, in order."""
     if arguments.rollback:
         return rollback.phases(arguments, coordinator)
     version = arguments.version
     ignored = arguments.ignored_checks
     etcd = _etcd_versions(arguments, coordinator, old_version=make_plan(arguments, coordinator).old)
-
-    # 1. Check and prepare everything before any host changes.
-    preparation = [
+    upgrade_hosts = _rollout_sections(arguments, coordinator)
+    return (
+        # Check and prepare everything before any host changes.
+        *upgrade_hosts.baseline,
         CheckCompatibility(version=version),
-        writes.TryWrites(
-            writes=partial(_planned_writes, arguments, coordinator),
-            drained=partial(_hosts_to_change, arguments, coordinator),
-            settings=arguments.drain,
-            withdraws=True,
-        ),
+        _try_writes(arguments, coordinator),
         PreflightMembers(version=version, ignored=ignored),
         DistributeArtifacts(version=version),
         TryArtifacts(version=version, ignored=ignored),
         *feature.phases(coordinator, hooks.BeforeUpgrade()),
         *before_etcd(etcd.before, etcd.after),
         ApplyUpgradeRBAC(version=version),
-    ]
-
-    # 2. Upgrade the control-plane hosts, one at a time. The same step upgrades each batch of workers in 4.
-    def upgrade_batch(batch: tuple[str, ...]) -> list[Phase]:
-        return [UpgradeNodes(hosts=batch, version=version, settings=arguments.drain, ignored=ignored)]
-
-    # 3. Upgrade the cluster's own objects.
-    before_workers = [
+        # Upgrade the control-plane hosts, one at a time.
+        *upgrade_hosts.control_plane,
+        # Upgrade the cluster's own objects.
         CommitVersion(version=version),
         ApplyObjects(),
         UpdateKubeProxy(max_unavailable=arguments.max_unavailable),
         ApplyCoreComponents(),
-    ]
-
-    # 4. Upgrade the workers, and 5. complete the upgrade.
-    rollout_phases = rollout.phases(
-        arguments,
-        coordinator,
-        upgrade_batch,
-        drains=True,
-        require_healthy=True,
-        done=partial(coordinator.hosts.has_version, version=version),
-        before=preparation,
-        before_workers=before_workers,
+        # Upgrade the workers in batches, and check the result.
+        *upgrade_hosts.workers,
+        *upgrade_hosts.final_gate,
+        CompleteUpgrade(),
     )
-    return (*rollout_phases, CompleteUpgrade())
+
+
+def _rollout_sections(arguments: UpgradeArguments, coordinator: Coordinator) -> rollout.RolloutSections:
+    """Return the phases that drain and upgrade the hosts, with their health gates and traffic shifts."""
+    version = arguments.version
+
+    def upgrade_batch(batch: rollout.Batch) -> list[Phase]:
+        return [UpgradeNodes(hosts=batch, version=version, settings=arguments.drain, ignored=arguments.ignored_checks)]
+
+    is_upgraded = partial(coordinator.hosts.has_version, version=version)
+    return rollout.sections(arguments, coordinator, upgrade_batch, drains=True, require_healthy=True, done=is_upgraded)
+
+
+def _try_writes(arguments: UpgradeArguments, coordinator: Coordinator) -> Phase:
+    """Return the phase that sends the upgrade's writes and cordons as dry runs. A refusal withdraws the upgrade."""
+    return writes.TryWrites(
+        writes=partial(_planned_writes, arguments, coordinator),
+        drained=partial(_hosts_to_change, arguments, coordinator),
+        settings=arguments.drain,
+        withdraws=True,
+    )
 
 
 def _hosts_to_change(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:

@@ -145,14 +145,14 @@ class UpgradeNodes(ChangeVersion):
             return {}
         return {"node_upgrade": NodeUpgradeState(self.version, "node")}
 
-    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         if host.role == CONTROL_PLANE and host.name not in self.leases:
             self.leases[host.name] = HeldLeases(host.name)
             await self.leases[host.name].note(coordinator)
         if wait := await drain.drain_host(coordinator, host.name, self.settings):
             return wait
         coordinator.hosts.require_unpaused(host.name)
-        return ""
+        return None
 
     async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         if coordinator.hosts.has_version(name, self.version):
@@ -169,10 +169,10 @@ class UpgradeNodes(ChangeVersion):
             coordinator.publisher.update_host(name, node_upgrade=NodeUpgradeState(self.version, "node", done=True))
         return await return_to_service(coordinator, name)
 
-    def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str:
-        """Return why a host whose upgrade has failed cannot return to its old version, if there is a reason."""
+    def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str | None:
+        """Return why a host whose upgrade has failed cannot return to its old version, or None if it can."""
         if host.role != CONTROL_PLANE:
-            return ""
+            return None
         old_version = version_of(coordinator.records.require_cluster(), host)
         old_minor = parse(old_version).minor
         workers = [member.name for member in coordinator.hosts.members() if member.role != CONTROL_PLANE]
@@ -183,8 +183,8 @@ class UpgradeNodes(ChangeVersion):
         old_etcd = etcd_version(coordinator.bundles, old_version, host.overrides)
         new_etcd = etcd_version(coordinator.bundles, self.version, host.overrides)
         if host.etcd is None:
-            return ""
-        return etcd_revert_blocker(old_etcd, new_etcd, failure(coordinator, host.name)) or ""
+            return None
+        return etcd_revert_blocker(old_etcd, new_etcd, failure(coordinator, host.name))
 
     def hint(self, coordinator: Coordinator) -> str:
         return "to give up the upgrade and return every host to the previous version, run `kfctl upgrade rollback`"

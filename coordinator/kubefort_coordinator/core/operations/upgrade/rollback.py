@@ -225,11 +225,11 @@ class RollBackNodes(ChangeVersion):
         not_yet_upgraded = NodeUpgradeState(plan_of(coordinator).new, step="artifacts")
         return {"version": self.version, "node_upgrade": not_yet_upgraded, "attempt": None}
 
-    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         if wait := await self._drain(coordinator, host.name):
             return wait
         coordinator.hosts.require_unpaused(host.name)
-        return ""
+        return None
 
     async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         return await host_health.node_blocker(coordinator, name, self.version)

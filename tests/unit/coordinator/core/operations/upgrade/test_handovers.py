@@ -69,7 +69,7 @@ def api(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Api:
 async def switched(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, *, converged: bool = True) -> UpgradeNodes:
     """Return the phase after it has prepared cp1 and has given it the new version."""
     phase, coordinator = UpgradeNodes("cp1", NEW), fleet.coordinator
-    assert await phase.prepare(coordinator, coordinator.records.require_host("cp1")) == ""
+    assert await phase.prepare(coordinator, coordinator.records.require_host("cp1")) is None
     set_step(fleet, "node")
     monkeypatch.setattr(host_health, "not_converged", lambda *_: "" if converged else "cp1")
     return phase
