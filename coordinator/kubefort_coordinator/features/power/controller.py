@@ -81,7 +81,7 @@ class MissingHosts(Controller):
         self._is_watching = False
         self._never_reported: set[str] | None = None
         self._watches: dict[str, _Watch] = {}
-        # The first call starts the timer from which MissingHostEvidence.leading_s is read.
+        # This first call of `elapsed` starts the timer from which MissingHostEvidence.leading_s is read.
         coordinator.timers.elapsed("serving", "")
 
     async def check(self) -> None:

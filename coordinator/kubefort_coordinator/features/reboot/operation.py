@@ -79,8 +79,9 @@ def phases(arguments: RebootArguments, coordinator: Coordinator) -> tuple[Phase,
 def resolve(arguments: RebootArguments, coordinator: Coordinator) -> RebootArguments:
     """Choose the hosts and their order. Leave out those that are known not to require a requested reboot."""
     coordinator.records.require_bootstrapped_cluster()
-    names_hosts = bool(arguments.hosts)
-    if (arguments.all and names_hosts) or not (arguments.all or names_hosts):
+    has_both = arguments.all and bool(arguments.hosts)
+    has_neither = not arguments.all and not arguments.hosts
+    if has_both or has_neither:
         raise InvalidInput("expected either host names or --all", "run `kfctl nodes` to list the hosts")
     plan = rollout.resolve(arguments, coordinator)
     skipped = set(plan.skipped)

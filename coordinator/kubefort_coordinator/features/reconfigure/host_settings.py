@@ -177,8 +177,7 @@ class RepairMembers(Phase):
     """If etcd has no quorum, give the new etcd settings at once to all members that keep exiting.
 
     If they got them one at a time, the first would wait for a quorum that needs the others. They keep their data,
-    and
-    are not reverted. The rollout then checks each host, and gives it the rest of the change.
+    and are not reverted. The rollout then checks each host, and gives it the rest of the change.
     """
 
     components: Mapping[str, ComponentSettings] = field(default_factory=dict)

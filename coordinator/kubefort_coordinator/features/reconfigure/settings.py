@@ -1,7 +1,6 @@
 """The configure operation: change the settings of a running cluster.
 
-    validate ─▶ give the hosts the new settings in a rollout ─▶ record the settings ─▶ update the Kubernetes
-objects
+    validate ─▶ roll the settings out to the hosts ─▶ record them ─▶ update the Kubernetes objects
 
 Until the settings are recorded, each host that has them carries them in its own record (`HostRecord.settings` and
 `HostRecord.fields`). This module plans the operation. See `validation` for the checks and `host_settings` for the
@@ -262,7 +261,7 @@ def _hosts_that_only_get_files(arguments: ConfigureArguments, coordinator: Coord
 
 
 def _may_change_kubeadm_config(arguments: ConfigureArguments) -> bool:
-    """Return whether kubeadm's ConfigMaps may change. They describe every setting except `files`."""
+    """Return whether kubeadm's ConfigMaps may change. A change of only `files` leaves them as they are."""
     if arguments.components or arguments.run_modes or arguments.nodes or arguments.kubelets:
         return True
     if arguments.cert_sans or arguments.removed_sans:

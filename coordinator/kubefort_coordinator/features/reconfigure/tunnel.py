@@ -46,7 +46,10 @@ class _ChangeTunnel(Phase):
             coordinator.publisher.update_cluster(tunnel=end)
 
     def _confirmation_blocker(self, coordinator: Coordinator) -> str | None:
-        """Return what to wait for, or None once all hosts have taken the current step. The next call starts over."""
+        """Return what to wait for, or None once all hosts have taken the current step.
+
+        After None, the next call checks all hosts again, for the next step.
+        """
         unconfirmed = self._unconfirmed_hosts
         if not unconfirmed:
             members = {host.name for host in coordinator.hosts.members()}

@@ -224,8 +224,7 @@ def rotation_due(coordinator: Coordinator) -> bool:
     """Return whether a key is due for rotation, no operation is running, and all hosts that use keys are ready.
 
     One operation rotates both the VRRP key and the key of the Service addresses. So if the cluster uses VRRP, the
-    hosts
-    of the virtual IP must be ready whichever key is due.
+    hosts of the virtual IP must be ready whichever key is due.
     """
     record = coordinator.records.cluster()
     service_key_is_due = keys.rotation_due(coordinator, ROTATE_AFTER_S)
