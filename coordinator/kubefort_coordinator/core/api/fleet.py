@@ -195,8 +195,7 @@ class Fleet(FleetServiceServicer):
         """Yield each new route update, spec and request until `reader` ends, and then raise its error, if any.
 
         Routes come first, because preflight needs them. After a route update or a spec, the loop starts over,
-        because
-        the state may have changed while the message was being sent.
+        because the state may have changed while the message was being sent.
         """
         coordinator = self._coordinator
         changed = coordinator.publisher.notifier(host)

@@ -261,9 +261,8 @@ class Pki:
         """Return a cluster secret (see `may_fetch` for the names). The first of `versions` is the active one.
 
         During a rotation, certificates, public keys and the encryption configuration combine all of `versions`,
-        so that
-        a host accepts each. SIGNING, the certificate that goes with the CA's key, and all other secrets have only
-        the first.
+        so that a host accepts each. SIGNING, the certificate that goes with the CA's key, and all other secrets have
+        only the first.
         """
         if name == "pki/sa.pub":
             return b"".join(_public_key_pem(self._read(_path_of("pki/sa.key", version))) for version in versions)

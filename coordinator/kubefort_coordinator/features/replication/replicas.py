@@ -1,4 +1,4 @@
-"""ReplicationMemory from one coordinator to one on every control-plane host, as soon as the cluster allows it.
+"""Switch from one coordinator to one on every control-plane host, as soon as the cluster allows it.
 
 This is no operation, so it holds up and refuses none. It takes no step while one runs, except for a worker's join.
 """

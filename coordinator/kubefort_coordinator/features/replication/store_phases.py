@@ -114,7 +114,7 @@ class LeaveEtcd(Phase):
     """Continue as the only coordinator, without changing the cluster's `store` setting."""
 
     name: ClassVar[str] = "leave-etcd"
-    title: ClassVar[str] = "ReplicationMemory to a single coordinator"
+    title: ClassVar[str] = "Switch to a single coordinator"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.store_kind == "etcd":

@@ -310,8 +310,7 @@ class LearnHosts(Phase):
         """Return the specs for whose Kubernetes version there is a bundle.
 
         Raises Refused if there is none for a control-plane host, or for the one host of this phase. Any other
-        worker
-        stays diverged, so that it cannot hold up the confirmation.
+        worker stays diverged, so that it cannot hold up the confirmation.
         """
         bundle_versions = {bundle.kubernetes_version for bundle in coordinator.bundles.all()}
         usable_specs = {}
