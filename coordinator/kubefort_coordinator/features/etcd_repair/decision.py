@@ -14,7 +14,7 @@ from kubefort.system.paths import ETCD_DATA
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, remove_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.features.etcd_repair.defragment_phases import is_fragmented, statuses
+from kubefort_coordinator.features.etcd_repair.defragment_phases import STILL_FULL, is_fragmented, statuses
 
 CONFIRM_S = 30.0
 """Seconds for which a member's data must be unusable, to rule out a restart or a slow disk."""
@@ -174,7 +174,9 @@ def _retry_due(
     elapsed = coordinator.clock() - last.ended
     if elapsed < 0:  # the clock was set back
         return True
-    return last.status in intervals and elapsed >= intervals[last.status]
+    # A defragmentation that left etcd full has done all that it can. Repeating it soon would only block the members.
+    status = "succeeded" if last.status == "failed" and STILL_FULL in last.error else last.status
+    return status in intervals and elapsed >= intervals[status]
 
 
 def _last_operation(coordinator: Coordinator, kind: str, host: str | None) -> OperationState | None:

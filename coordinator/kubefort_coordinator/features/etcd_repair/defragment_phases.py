@@ -15,6 +15,7 @@ from kubefort_coordinator.core.checks.etcd_members import list_members
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, EtcdClusterMember, MemberStatus
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, stop_blocker
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.util.disk_space import disk_full_error
@@ -33,6 +34,8 @@ RESERVE_BYTES = 256 << 20
 """Bytes to keep free next to a copy of the database. etcd exits if it cannot allocate a log file of 64 MB."""
 
 SPACE_FREED = "cleared the NOSPACE alarm: etcd accepts writes again"
+STILL_FULL = "etcd is still full"
+"""Begins the error of a defragmentation that has run to its end, but has not freed enough space."""
 
 RESOURCES = ("events", "pods", "secrets", "configmaps", "leases", "replicasets", "jobs", "apiextensions.k8s.io")
 """The prefixes under /registry that most often fill the database."""
@@ -168,17 +171,17 @@ async def defragment_next(
 def _members_to_defragment(
     responding: Sequence[RespondingMember], defragmented: Collection[int], left_to_others: Collection[str]
 ) -> list[RespondingMember]:
-    """Return the members that have yet to be defragmented once, and those that are visibly fragmented.
+    """Return the members that are not `defragmented` yet. Those `left_to_others` count only if they are fragmented.
 
     After a compaction, `db_in_use` stays too high until etcd has committed more writes, which a full etcd never does.
-    Only a defragmentation shows the true size, so each member gets one, whatever it reports.
+    Only a defragmentation shows the true size, so each member gets exactly one, whatever it reports before or after.
     """
     data_size = min(status.db_in_use for _, status in responding)  # all members hold the same data
     due = []
     for member, status in responding:
-        is_ours = member.name not in left_to_others and not member.is_learner  # a learner refuses the request
-        needs_first_pass = is_ours and member.id not in defragmented
-        if needs_first_pass or is_fragmented(status.db_size, data_size):
+        if member.id in defragmented or member.is_learner:  # a learner refuses the request
+            continue
+        if member.name not in left_to_others or is_fragmented(status.db_size, data_size):
             due.append(RespondingMember(member, status))
     return due
 
@@ -231,14 +234,15 @@ async def clear_alarm(etcd: EtcdClient, records: Records) -> bool:
 
 
 async def _require_below_quota(etcd: EtcdClient, records: Records) -> None:
-    quota = quota_bytes(records.require_cluster().cluster)
-    if quota is None:
-        return
+    cluster = records.require_cluster().cluster
     members = await list_members(etcd, records)
     for member, status in await statuses(etcd, members):
-        if status.db_size + MAX_REQUEST_BYTES >= quota:
+        # While a new quota rolls out, a host has it before the cluster's settings do.
+        host = records.host(member.name)
+        quota = quota_bytes(cluster_of(cluster, host) if host else cluster)
+        if quota is not None and status.db_size + MAX_REQUEST_BYTES >= quota:
             raise KubefortError(
-                f"etcd is still full: the database on {member.name} uses {status.db_size >> 20} MiB "
+                f"{STILL_FULL}: the database on {member.name} uses {status.db_size >> 20} MiB "
                 f"of its {quota >> 20} MiB quota",
                 "delete the objects that you do not need, then run `kfctl etcd defrag`",
             )

@@ -27,6 +27,8 @@ LOG = log.get("election")
 TURN_S = 20.0
 """Seconds between the attempts of two coordinators."""
 PROBE_S = 3.0
+REPEAT_S = 3600.0
+"""Seconds after which members are defragmented again although no key has changed. A compaction may have been late."""
 
 
 @dataclass
@@ -36,6 +38,7 @@ class FullEtcd:
     _due: float | None = None
     """When the next attempt is due, in monotonic seconds, or None while etcd works."""
     _revision: int | None = None
+    _revision_noted_at: float = 0.0
     _defragmented: set[int] = field(default_factory=set)
     """The IDs of the members that this coordinator has defragmented while etcd was at `_revision`."""
 
@@ -69,9 +72,11 @@ class FullEtcd:
             self._due = time.monotonic() + TURN_S * len(config.addresses)
 
     def _note_revision(self, revision: int) -> None:
-        """Let members be defragmented again once keys have changed. Until then, that would block them for nothing."""
-        if revision != self._revision:
+        """Let members be defragmented again once keys have changed, or after REPEAT_S. Until then, it is futile."""
+        now = time.monotonic()
+        if revision != self._revision or now - self._revision_noted_at >= REPEAT_S:
             self._revision = revision
+            self._revision_noted_at = now
             self._defragmented.clear()
 
 

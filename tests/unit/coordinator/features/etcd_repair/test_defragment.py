@@ -7,12 +7,14 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError
+from kubefort.model.hosts.status import Facts
+from kubefort.model.operations.operation import OperationState
 from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, EtcdClusterMember, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Wait
-from kubefort_coordinator.core.state.records.documents import ClusterRecord
-from kubefort_coordinator.features.etcd_repair import defragment_phases
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, OperationRecord
+from kubefort_coordinator.features.etcd_repair import decision, defragment_phases
 
 MIB = 1 << 20
 QUOTA = 2048 * MIB
@@ -89,6 +91,43 @@ async def test_the_alarm_stays_if_the_data_fills_the_quota(
         await free_space(coordinator)
     assert etcd.has_alarm
     assert not coordinator.records.events()
+
+
+async def test_a_member_that_stays_larger_than_the_others_is_defragmented_only_once(
+    coordinator: Coordinator, etcd: FullEtcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def defragment(endpoint: str, timeout: float) -> None:
+        assert endpoint not in etcd.defragmented
+        etcd.defragmented.append(endpoint)
+        etcd.sizes[endpoint] = 200 * MIB if endpoint == "cp3" else 100 * MIB
+
+    monkeypatch.setattr(etcd, "defragment", defragment)
+    await free_space(coordinator)
+    assert not etcd.has_alarm
+
+
+async def test_a_higher_quota_counts_while_it_rolls_out(coordinator: Coordinator, etcd: FullEtcd) -> None:
+    etcd.data_size = QUOTA
+    settings = {"etcd": ComponentSettings(extra_args={"quota-backend-bytes": str(2 * QUOTA)})}
+    for index, name in enumerate(NAMES):
+        address = f"192.0.2.{index + 1}"
+        host = HostRecord(name, "control-plane", address, Facts(name, name, address), index, settings=settings)
+        coordinator.records.put_host(host)
+    await free_space(coordinator)
+    assert not etcd.has_alarm
+
+
+@pytest.mark.parametrize(
+    ("error", "age_s", "is_due"),
+    [("timed out", 601, True), (defragment_phases.STILL_FULL, 601, False), (defragment_phases.STILL_FULL, 3601, True)],
+)
+def test_an_etcd_that_stays_full_is_defragmented_only_hourly(
+    coordinator: Coordinator, error: str, age_s: float, *, is_due: bool
+) -> None:
+    ended = coordinator.clock() - age_s
+    state = OperationState("defragment-etcd-1", "defragment-etcd", "", "failed", (), error=error, ended=ended)
+    coordinator.records.put_operation(OperationRecord(state, {}))
+    assert decision._retry_due(coordinator, "defragment-etcd") == is_due
 
 
 async def test_the_disk_must_hold_the_reported_size_in_use(
