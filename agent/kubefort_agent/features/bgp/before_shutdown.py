@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.network import vip_services
 from kubefort.model.network.vip import SOCKET_PATH, VipRequest
 from kubefort.system.process import CommandFailed
@@ -17,6 +18,10 @@ from kubefort_agent.system import boot
 from kubefort_agent.vip import client
 
 HOLD_S = 600.0
+
+
+def _announces_addresses(spec: NodeSpec) -> bool:
+    return any(vip.mode == "bgp" for vip in spec.vips) or any(address.bgp for address in spec.service_addresses)
 
 
 class ShutdownWatcher(HostWatcher):
@@ -30,16 +35,18 @@ class ShutdownWatcher(HostWatcher):
 
     async def check(self) -> None:
         spec = self._spec()
-        if spec and (
-            any(vip.mode == "bgp" for vip in spec.vips) or any(address.bgp for address in spec.service_addresses)
-        ):
-            listener = self._listener = self._listener or asyncio.create_task(self._leave_at_shutdown())
-            if (await asyncio.wait({listener}, timeout=self.interval_s))[0]:
+        if spec is None or not _announces_addresses(spec):
+            if self._listener is not None:
+                self._listener.cancel()
                 self._listener = None
-                listener.result()
-        elif self._listener is not None:
-            self._listener.cancel()
+            return
+        if self._listener is None:
+            self._listener = asyncio.create_task(self._leave_at_shutdown())
+        listener = self._listener
+        done, _ = await asyncio.wait({listener}, timeout=self.interval_s)
+        if done:
             self._listener = None
+            listener.result()  # raises if the listener has failed
 
     async def _leave_at_shutdown(self) -> None:
         try:
@@ -48,5 +55,6 @@ class ShutdownWatcher(HostWatcher):
             await asyncio.sleep(HOLD_S)
             return
         await client.leave_services(self.run_dir / vip_services.SOCKET_PATH.name, HOLD_S)
-        if (spec := self._spec()) is not None and spec.vips and not spec.runs_vrrp:
+        spec = self._spec()
+        if spec is not None and spec.vips and not spec.runs_vrrp:
             await client.ask(VipRequest(command="move", hold_s=HOLD_S), self.run_dir / SOCKET_PATH.name)

@@ -153,23 +153,27 @@ WantedBy=multi-user.target
 def resources(context: Context) -> Iterator[Resource]:
     """Yield BIRD's configuration and unit if the host has a peer. The passwords must have been fetched before."""
     spec = context.spec
-    settings = context.spec.cluster.bgp
-    if settings is not None and (peers := settings.peers_of(spec.node)):
-        checked = () if {"bgp", "all"} & {name.lower() for name in spec.ignored_checks} else peers
-        yield RequiredBinary(BINARY, "bird2")
-        yield BirdConfig(CONFIG, tuple(configuration(settings, spec.node)), peers=checked)
-        yield Unit(bgp.UNIT, unit(settings), restart_on=context.restarted(bgp.COMPONENT))
+    settings = spec.cluster.bgp
+    if settings is None:
+        return
+    peers = settings.peers_of(spec.node)
+    if not peers:
+        return
+    # An operator who ignores the preflight check BGP also accepts other routing daemons.
+    ignores_clashes = any(name.lower() in ("bgp", "all") for name in spec.ignored_checks)
+    yield RequiredBinary(BINARY, "bird2")
+    yield BirdConfig(CONFIG, tuple(configuration(settings, spec.node)), peers=() if ignores_clashes else peers)
+    yield Unit(bgp.UNIT, unit(settings), restart_on=context.restarted(bgp.COMPONENT))
 
 
 def unit(settings: Bgp) -> str:
     """Return the text of the unit file."""
-    rules = (
-        f"{when}=-ip {family} rule {verb} {rule}\n"
-        for when, verb in (("ExecStartPre", "add"), ("ExecStopPost", "delete"))
-        for family in ("-4", "-6")
-        for rule in ACCEPT_RULES
-    )
-    return _UNIT.format(rules="".join(rules) if settings.accept_routes else "")
+    rule_commands = []
+    if settings.accept_routes:
+        for directive, verb in (("ExecStartPre", "add"), ("ExecStopPost", "delete")):
+            for family in ("-4", "-6"):
+                rule_commands += [f"{directive}=-ip {family} rule {verb} {rule}\n" for rule in ACCEPT_RULES]
+    return _UNIT.format(rules="".join(rule_commands))
 
 
 def configuration(settings: Bgp, node: Node) -> Iterator[str | Part]:
@@ -181,18 +185,13 @@ def configuration(settings: Bgp, node: Node) -> Iterator[str | Part]:
     yield "log stderr { info, remote, warning, error, auth, fatal, bug };\n"
     yield f"router id {router_id(node)};\n\nprotocol device {{}}\n"
     for version in sorted({ipaddress.ip_address(peer.address).version for peer in peers}):
-        yield _FAMILY.format(version=version, table=bgp.ANNOUNCE_TABLE)
-        for network in map(ipaddress.ip_network, node.pod_cidrs if settings.announce_pod_ranges else ()):
-            if network.version == version:
-                yield _STATIC.format(name="pods", version=version, network=network)
-        if settings.announce_host_addresses and (own := node.address_towards("::" if version == 6 else "0.0.0.0/0")):
-            yield _STATIC.format(name="host", version=version, network=ipaddress.ip_network(own))
-        if settings.accept_routes:
-            yield _ACCEPT.format(version=version, table=ACCEPT_TABLE)
-    if kinds := {"multihop" if peer.multihop else "direct" for peer in peers if peer.bfd}:
+        yield from _family_protocols(settings, node, version)
+    bfd_kinds = {"multihop" if peer.multihop else "direct" for peer in peers if peer.bfd}
+    if bfd_kinds:
         yield _BFD.format(
             name=bgp.BFD_PROTOCOL,
-            kinds=kinds.pop() if len(kinds) == 1 else "",  # the port of the other kind stays free
+            # Naming one kind leaves the port of the other free. Naming none accepts both.
+            kinds=bfd_kinds.pop() if len(bfd_kinds) == 1 else "",
             interval=settings.bfd.interval_ms,
             multiplier=settings.bfd.multiplier,
         )
@@ -200,14 +199,33 @@ def configuration(settings: Bgp, node: Node) -> Iterator[str | Part]:
         yield from _session(settings, peer, node)
 
 
+def _family_protocols(settings: Bgp, node: Node, version: int) -> Iterator[str]:
+    """Yield the protocols of one IP version: those that provide the routes to announce, and those for accepted ones."""
+    yield _FAMILY.format(version=version, table=bgp.ANNOUNCE_TABLE)
+    if settings.announce_pod_ranges:
+        for network in map(ipaddress.ip_network, node.pod_cidrs):
+            if network.version == version:
+                yield _STATIC.format(name="pods", version=version, network=network)
+    if settings.announce_host_addresses:
+        address = node.address_towards("::" if version == 6 else "0.0.0.0/0")
+        if address:
+            yield _STATIC.format(name="host", version=version, network=ipaddress.ip_network(address))
+    if settings.accept_routes:
+        yield _ACCEPT.format(version=version, table=ACCEPT_TABLE)
+
+
 def router_id(node: Node) -> ipaddress.IPv4Address:
     """Return the host's IPv4 address, or else a number derived from its name. It must not be 0 (RFC 6286)."""
-    return ipaddress.IPv4Address(node.address_towards("0.0.0.0/0") or zlib.crc32(node.name.encode()) or 1)
+    if address := node.address_towards("0.0.0.0/0"):
+        return ipaddress.IPv4Address(address)
+    return ipaddress.IPv4Address(zlib.crc32(node.name.encode()) or 1)
 
 
 def _session(settings: Bgp, peer: BgpPeer, node: Node) -> Iterator[str | Part]:
     address = ipaddress.ip_address(peer.address)
     local_as = peer.local_as or settings.local_as
+    imports = _IMPORT if settings.accept_routes and not peer.multihop else "import none;"
+    statements = "\n".join(f"      {line}" for line in _filter_statements(settings, local_as, peer.remote_as))
     yield _PEER.format(
         name=peer.protocol,
         port=bgp.LISTEN_PORT,
@@ -216,21 +234,27 @@ def _session(settings: Bgp, peer: BgpPeer, node: Node) -> Iterator[str | Part]:
         remote_as=peer.remote_as,
         distance=f"multihop {peer.multihop}" if peer.multihop else "direct",
         version=address.version,
-        imports=_IMPORT if settings.accept_routes and not peer.multihop else "import none;",
-        statements="\n".join(f"      {line}" for line in _attributes(settings, local_as, peer.remote_as)),
+        imports=imports,
+        statements=statements,
     )
     yield SessionSource(peer, node.address_towards(peer.address))
     if peer.password_file:
-        yield from ('  password "', Insert(host_files.secret_name(peer.password_file), "bgp"), '";\n')
+        yield '  password "'
+        yield Insert(host_files.secret_name(peer.password_file), "bgp")
+        yield '";\n'
     yield "}\n"
 
 
-def _attributes(settings: Bgp, local_as: int, remote_as: int) -> Iterator[str]:
-    for numbers in ([str(int(part)) for part in community.split(":")] for community in settings.communities):
-        yield f"{'bgp_community' if len(numbers) == 2 else 'bgp_large_community'}.add(({','.join(numbers)}));"
-    for metric, hops, statements in _RANKS:
+def _filter_statements(settings: Bgp, local_as: int, remote_as: int) -> Iterator[str]:
+    """Yield the export filter's lines that add the communities, and that rank a route by its kernel metric."""
+    for community in settings.communities:
+        numbers = [str(int(part)) for part in community.split(":")]
+        attribute = "bgp_community" if len(numbers) == 2 else "bgp_large_community"
+        yield f"{attribute}.add(({','.join(numbers)}));"
+    is_external_peer = local_as != remote_as
+    for metric, extra_hops, statements in _RANKS:
         yield f"if source = RTS_INHERIT && krt_metric = {int(metric)} then {{"
         yield f"  {statements}"
-        if hops and local_as != remote_as:
-            yield "  " + " ".join([f"bgp_path.prepend({local_as});"] * hops)
+        if extra_hops and is_external_peer:
+            yield "  " + " ".join([f"bgp_path.prepend({local_as});"] * extra_hops)
         yield "}"

@@ -32,27 +32,36 @@ def own_processes(host: Host) -> list[int]:
 
 @dataclass(frozen=True)
 class SessionSource:
-    """The lines of a session that depend on its source address. `own` is the advertise address in the peer's family.
+    """The lines of a session that depend on its source address. `advertise_address` is in the peer's IP family.
 
     While a link is down, the session keeps its address, so that it returns without a reload. If it never had one, BIRD
     chooses it, which multihop BFD does not allow.
     """
 
     peer: BgpPeer
-    own: str
+    advertise_address: str | None
 
     def read(self, host: Host) -> bytes:
-        address = source_address.source(self.peer, self.own) or self._previous(host)
-        line = f"  source address {address}; # {self.peer.protocol}\n" if address else ""
-        return f"{line}  bfd {'on' if self.peer.bfd and (address or not self.peer.multihop) else 'off'};\n".encode()
+        address = source_address.source(self.peer, self.advertise_address) or self._previous_address(host)
+        lines = []
+        if address:
+            lines.append(f"  source address {address}; # {self.peer.protocol}\n")
+        can_use_bfd = bool(address) or not self.peer.multihop
+        lines.append("  bfd on;\n" if self.peer.bfd and can_use_bfd else "  bfd off;\n")
+        return "".join(lines).encode()
 
-    def _previous(self, host: Host) -> str:
-        with contextlib.suppress(FileNotFoundError):
+    def _previous_address(self, host: Host) -> str | None:
+        """Return the session's source address in the current bird.conf, if it has a valid one."""
+        try:
             text = host.path(CONFIG).read_text(errors="replace")
-            found = re.search(rf"^  source address ([\da-f.:]+); # {self.peer.protocol}$", text, re.MULTILINE)
-            if found and is_address(found[1]) and (":" in found[1]) == (":" in self.peer.address):
-                return found[1]
-        return ""
+        except FileNotFoundError:
+            return None
+        match = re.search(rf"^  source address ([\da-f.:]+); # {self.peer.protocol}$", text, re.MULTILINE)
+        if match is None:
+            return None
+        address = match[1]
+        is_same_family = (":" in address) == (":" in self.peer.address)
+        return address if is_address(address) and is_same_family else None
 
 
 @dataclass(frozen=True)
@@ -68,9 +77,13 @@ class BirdConfig(OperatorFile):
         return lines
 
     async def apply(self, host: Host) -> None:
-        """Let BIRD parse the new file first: on a reload it would keep its old configuration, and fail at boot."""
-        if found := await routing_daemons.clashes(self.peers, own_processes(host), host.root):
-            raise Refused(*found[0])
+        """Write the file, and make BIRD reload it.
+
+        BIRD parses it first: a reload of an invalid file would keep the old configuration, and BIRD would fail at
+        boot.
+        """
+        if clashes := await routing_daemons.clashes(self.peers, own_processes(host), host.root):
+            raise Refused(clashes[0].message, clashes[0].hint)
         candidate = host.path(self.path.with_suffix(".new"))
         try:
             files.write(candidate, self.content(host), self.mode)

@@ -43,17 +43,18 @@ _ERRORS = {
 _PHASES: dict[str, Phase] = {"Established": "established", "Connect": "connecting", "Idle": "idle"}
 _LAST_LINE = re.compile(rb"^\d{4} .*\n\Z", re.MULTILINE)
 _CODE = re.compile(r"^(\d{4}[- ]| )", re.MULTILINE)
-_ROUTE = re.compile(r"(\S+/\d+) +\w+ \[([a-z]+)[46] .*")
+_ROUTE = re.compile(r"(?P<prefix>\S+/\d+) +\w+ \[(?P<protocol>[a-z]+)[46] .*")
 _METRIC = re.compile(r"^\s+(?:Kernel\.metric|krt_metric): (\d{1,10})$", re.MULTILINE)  # BIRD 2, BIRD 3
 _ENTRY = re.compile(r"^(\S.*)\n((?:[ \t].*\n)*)", re.MULTILINE)
+"""A line that is not indented (the head), and the indented lines after it (the body)."""
 _STATES = ("Down", "Idle", "Connect", "Active", "Passive", "OpenSent", "OpenConfirm", "Established", "Close")
 
 
 class Unreadable(KubefortError):
     """BIRD's reply is an error, or has a format that this module does not know."""
 
-    def __init__(self, expected: str, found: str) -> None:
-        super().__init__(f"expected {expected}, found {' '.join(found[:400].split())[:200]!r}")
+    def __init__(self, expected: str, actual: str) -> None:
+        super().__init__(f"expected {expected}, found {' '.join(actual[:400].split())[:200]!r}")
 
 
 @dataclass(frozen=True)
@@ -75,23 +76,23 @@ class Session:
     error: str = ""
     exported: int = 0
     changes: tuple[int, ...] = ()
-    source: str = ""
+    source: str | None = None
 
 
 async def ask(path: Path, command: str) -> str:
     """Return BIRD's reply without its reply codes. An error is a reply too. Raises OSError, and has no timeout."""
     reader, writer = await asyncio.open_unix_connection(path)
     try:
-        await _reply(reader)  # the greeting
+        await _read_reply(reader)  # the greeting
         writer.write(f"{command}\n".encode())
-        return _CODE.sub("", (await _reply(reader)).decode(errors="replace"))
+        return _CODE.sub("", (await _read_reply(reader)).decode(errors="replace"))
     finally:
         writer.close()
 
 
-async def _reply(reader: asyncio.StreamReader) -> bytearray:
+async def _read_reply(reader: asyncio.StreamReader) -> bytearray:
     data = bytearray()
-    while not _LAST_LINE.match(data, data.rfind(b"\n", 0, -1) + 1):
+    while not _is_complete(data):
         chunk = await reader.read(1 << 16)
         if not chunk or len(data) > MAX_REPLY_BYTES:
             raise ConnectionAbortedError("BIRD's reply has no end")
@@ -99,42 +100,54 @@ async def _reply(reader: asyncio.StreamReader) -> bytearray:
     return data
 
 
+def _is_complete(data: bytearray) -> bool:
+    """Return whether the data ends with the last line of a reply, in which a space follows the reply code."""
+    last_line_start = data.rfind(b"\n", 0, -1) + 1
+    return _LAST_LINE.match(data, last_line_start) is not None
+
+
 def sessions(text: str) -> list[Session]:
     """Parse the reply to `show protocols all`. Raises Unreadable."""
     if not re.match(r"Name +Proto ", text):
         raise Unreadable("a table of protocols", text)
-    return [_session(head, body) for head, body in _ENTRY.findall(text) if re.match(r"peer_|\S+ +BGP ", head)]
+    return [_parse_session(head, body) for head, body in _ENTRY.findall(text) if re.match(r"peer_|\S+ +BGP ", head)]
 
 
-def _session(head: str, body: str) -> Session:
+def _parse_session(head: str, body: str) -> Session:
     fields = dict(re.findall(r"^ +([^:\n]+): +(.*?) *$", body, re.MULTILINE))
-    peer = fields.get("Neighbor address", "").partition("%")[0]
-    error = fields.get("Last error", "")
     name = re.match(r"\w+", head, re.ASCII)
+    peer = fields.get("Neighbor address", "").partition("%")[0]
     state = fields.get("BGP state", "")
-    source = fields.get("Source address", "")
-    local_as, peer_as = (_numbers(rf"{side} AS: +(\d+)", body) for side in ("Local", "Neighbor"))
-    if not (name and is_address(peer) and state in _STATES and peer_as):
+    peer_as = _numbers(r"Neighbor AS: +(\d+)", body)
+    if not name or not is_address(peer) or state not in _STATES or not peer_as:
         raise Unreadable("a session with its state, address and AS", f"{head} {body}")
     changes = _numbers(r"Export (?:updates|withdraws): .* (\d+)$", body)
-    if not changes and state == "Established" and fields.get("State") == "UP":  # changes of routes would go unnoticed
+    # Without these counters, changes of the routes would go unnoticed.
+    if not changes and state == "Established" and fields.get("State") == "UP":
         raise Unreadable("the numbers of exported updates", head)
+
+    is_waiting_after_error = "Error wait" in fields
+    phase: Phase = "other" if is_waiting_after_error else _PHASES.get(state, "other")
+    error = fields.get("Last error", "")
+    source = fields.get("Source address", "")
+    # An AS appears at most once, so the sum is that number, or 0 if BIRD does not show it.
     return Session(
-        name[0],
-        peer,
-        "other" if "Error wait" in fields else _PHASES.get(state, "other"),
-        sum(local_as),
-        sum(peer_as),
-        _ERRORS.get(error, BgpFailure.OTHER) if error else None,
-        error,
-        sum(_numbers(r"Routes: .* (\d+) exported", body)),
-        changes,
-        source if is_address(source) else "",
+        name=name[0],
+        peer=peer,
+        phase=phase,
+        local_as=sum(_numbers(r"Local AS: +(\d+)", body)),
+        peer_as=sum(peer_as),
+        failure=_ERRORS.get(error, BgpFailure.OTHER) if error else None,
+        error=error,
+        exported=sum(_numbers(r"Routes: .* (\d+) exported", body)),
+        changes=changes,
+        source=source if is_address(source) else None,
     )
 
 
 def _numbers(pattern: str, text: str) -> tuple[int, ...]:
-    return tuple(int(each[:18]) for each in re.findall(pattern, text, re.MULTILINE))
+    """Return the number that each match captures, cut to 18 digits so that it fits into 64 bits."""
+    return tuple(int(digits[:18]) for digits in re.findall(pattern, text, re.MULTILINE))
 
 
 def bfd_up(text: str) -> set[str]:
@@ -147,16 +160,20 @@ def routes(text: str) -> dict[str, Preference]:
 
     Only the routes from the kernel have a metric. As in the export filter, a metric without a rank is normal.
     """
-    found = {}
-    known = {each.value: each for each in Preference}
+    preferences = {}
+    preference_by_metric = {preference.value: preference for preference in Preference}
     for head, body in _ENTRY.findall(text):
         if re.fullmatch(r"Table \w+:", head):
             continue
         route = _ROUTE.fullmatch(head)
-        metric = _METRIC.search(body)
-        if not route or not is_network(route[1]):
+        if not route or not is_network(route["prefix"]):
             raise Unreadable("a route", head)
-        if not metric and route[2] not in ("pods", "host"):
-            raise Unreadable(f"the metric of {route[1]}", body)
-        found[route[1]] = known.get(int(metric[1]) if metric else 0, Preference.NORMAL)
-    return found
+        prefix = route["prefix"]
+        is_static = route["protocol"] in ("pods", "host")
+        if metric := _METRIC.search(body):
+            preferences[prefix] = preference_by_metric.get(int(metric[1]), Preference.NORMAL)
+        elif is_static:
+            preferences[prefix] = Preference.NORMAL
+        else:
+            raise Unreadable(f"the metric of {prefix}", body)
+    return preferences

@@ -7,7 +7,7 @@ import contextlib
 import os
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 from kubefort.kubeadm.addresses import canonical
@@ -16,33 +16,43 @@ from kubefort.model.network.bgp import BGP_PORT, BgpPeer
 from kubefort_agent.system.processes import on_host_network, procfs
 
 
-async def clashes(peers: Sequence[BgpPeer], own: Collection[int], root: Path) -> list[tuple[str, str]]:
-    """Return (message, hint) for each socket that is in the way of the sessions, except those of the PIDs `own`.
+class DaemonClash(NamedTuple):
+    message: str
+    hint: str
+
+
+async def clashes(peers: Sequence[BgpPeer], bird_pids: Collection[int], root: Path) -> list[DaemonClash]:
+    """Return what other processes than Kubefort's BIRD have in the way of sessions with `peers`.
 
     A router accepts one session from an address. Two daemons can bind BFD's port, but only one gets the packets.
     """
-    addresses = {canonical(peer.address) for peer in peers}
-    ports = {peer.bfd_port for peer in peers if peer.bfd_port is not None}
+    if not peers:
+        return []
+    return await asyncio.to_thread(_find_clashes, peers, bird_pids, root)
 
-    def find() -> list[tuple[str, str]]:
-        found = []
-        with procfs(root):
-            for pid, each in _sockets(
-                set(on_host_network(root)) - {*own, os.getpid()}
-            ):  # the agent probes silent peers
-                if not each.laddr:
-                    continue
-                if each.status == psutil.CONN_NONE and each.laddr.port in ports:
-                    message = f"{_name(pid)} already uses UDP port {each.laddr.port}, which BFD needs"
-                    found.append((message, "turn off BFD in that daemon, or set `bfd: false` for this host's peers"))
-                elif each.status == psutil.CONN_ESTABLISHED and each.raddr:
-                    router = canonical(each.raddr.ip)
-                    if router in addresses and BGP_PORT in (each.laddr.port, each.raddr.port):
-                        message = f"{_name(pid)} already has a BGP session with {router}"
-                        found.append((message, "end that session, or give this host another peer in `bgp.peers`"))
-        return list(dict.fromkeys(found))
 
-    return await asyncio.to_thread(find) if peers else []
+def _find_clashes(peers: Sequence[BgpPeer], bird_pids: Collection[int], root: Path) -> list[DaemonClash]:
+    routers = {canonical(peer.address) for peer in peers}
+    bfd_ports = {peer.bfd_port for peer in peers if peer.bfd}
+    # The agent itself connects to silent peers to probe them.
+    ignored_pids = {*bird_pids, os.getpid()}
+    all_clashes = []
+    with procfs(root):
+        for pid, connection in _sockets(set(on_host_network(root)) - ignored_pids):
+            if not connection.laddr:
+                continue
+            is_udp = connection.status == psutil.CONN_NONE
+            if is_udp and connection.laddr.port in bfd_ports:
+                message = f"{_describe_process(pid)} already uses UDP port {connection.laddr.port}, which BFD needs"
+                hint = "turn off BFD in that daemon, or set `bfd: false` for this host's peers"
+                all_clashes.append(DaemonClash(message, hint))
+            elif connection.status == psutil.CONN_ESTABLISHED and connection.raddr:
+                remote = canonical(connection.raddr.ip)
+                if remote in routers and BGP_PORT in (connection.laddr.port, connection.raddr.port):
+                    message = f"{_describe_process(pid)} already has a BGP session with {remote}"
+                    hint = "end that session, or give this host another peer in `bgp.peers`"
+                    all_clashes.append(DaemonClash(message, hint))
+    return list(dict.fromkeys(all_clashes))
 
 
 def _sockets(pids: Collection[int]) -> Iterator[tuple[int, Any]]:
@@ -51,7 +61,7 @@ def _sockets(pids: Collection[int]) -> Iterator[tuple[int, Any]]:
             yield from ((pid, connection) for connection in psutil.Process(pid).net_connections("inet"))
 
 
-def _name(pid: int) -> str:
+def _describe_process(pid: int) -> str:
     try:
         return f"{psutil.Process(pid).name()} (process {pid})"
     except psutil.Error:

@@ -28,7 +28,8 @@ MEMORY_S = 60.0
 """How long a notification outweighs a closed connection, and the longest that announcements are not read again."""
 
 _NOTIFIED = (BgpFailure.LOCAL_AS, BgpFailure.PEER_AS, BgpFailure.SHUT_DOWN)
-_GONE = (BgpFailure.TIMED_OUT, BgpFailure.UNREACHABLE)
+"""The errors that a BGP notification names."""
+_PEER_GONE = (BgpFailure.TIMED_OUT, BgpFailure.UNREACHABLE)
 """The errors that explain a silent peer, for MEMORY_S."""
 _EVIDENCE = {
     BgpFailure.UNREACHABLE: "no answer to ARP or neighbor discovery, or a firewall rejects the connection",
@@ -42,71 +43,115 @@ class Cause(NamedTuple):
 
 
 class _Session:
-    """What is known about one session with one configuration. Times are monotonic, except `since`."""
+    """What is known about one session with one configuration. Times are monotonic, except `_changed_at_unix`."""
 
-    def __init__(self, peer: BgpPeer, own: str) -> None:
+    def __init__(self, peer: BgpPeer, advertise_address: str | None) -> None:
         self._peer = peer
-        self._own = own
-        self._source = ""
+        self._advertise_address = advertise_address
+        self._source: str | None = None
         self._phase: bird_socket.Phase | None = None
-        self._phase_at = self._changed_at = self._cause_at = self._bfd_at = self._since = 0.0
+        # When the phase or the source address last changed.
+        self._phase_began_at = 0.0
+        # When the session last came up or went down.
+        self._changed_at = 0.0
+        self._changed_at_unix = 0.0
+        # When BFD was last up, or else `_changed_at`.
+        self._bfd_wait_began_at = 0.0
         self._cause: Cause | None = None
+        self._cause_seen_at = 0.0
 
     def observe(self, seen: bird_socket.Session, now: float, *, bfd_up: bool) -> BgpSession:
-        up = seen.phase == "established"
-        if self._phase is None or up != (self._phase == "established"):
-            self._changed_at = now
-            self._bfd_at = now
-            self._since = time.time()
-            self._cause = None
-        source = seen.source if up else source_address.source(self._peer, self._own) or self._source
-        if (seen.phase, source) != (self._phase, self._source):
-            self._phase = seen.phase
-            self._source = source
-            self._phase_at = now
-        if not up and (found := self._find_cause(seen, now)) and not self._is_outweighed(found, now):
-            self._cause = found
-            self._cause_at = now
+        """Record what BIRD shows now, and return the session's status."""
+        self._record(seen, now, bfd_up=bfd_up)
+        is_up = seen.phase == "established"
+        cause = None if is_up else self._cause_to_report(now)
+
+        state: Literal["established", "connecting", "down"]
+        if is_up:
+            state = "established"
+        elif cause is None:
+            state = "connecting"
+        else:
+            state = "down"
+        bfd: Literal["starting", "up", "down"]
         if bfd_up:
-            self._bfd_at = now
-        cause = self._cause if now - self._changed_at >= SETTLE_S else None
-        if not up and cause is None and now - self._changed_at >= START_S:
-            cause = Cause(BgpFailure.OTHER, "the session does not come up, and BIRD reports no error")
-        starting = (up or cause is None) and now - self._bfd_at < START_S
-        bfd: Literal["starting", "up", "down"] = "up" if bfd_up else "starting" if starting else "down"
+            bfd = "up"
+        elif state != "down" and now - self._bfd_wait_began_at < START_S:
+            bfd = "starting"
+        else:
+            bfd = "down"
         return BgpSession(
             seen.peer,
-            "established" if up else "down" if cause else "connecting",
+            state,
             seen.local_as,
             seen.peer_as,
             failure=cause.failure if cause else None,
             evidence=cause.evidence if cause else "",
             bfd=bfd if self._peer.bfd else "",
-            since=self._since,
+            since=self._changed_at_unix,
             exported=seen.exported,
-            source=source,
+            source=self._source or "",
         )
 
+    def _record(self, seen: bird_socket.Session, now: float, *, bfd_up: bool) -> None:
+        is_up = seen.phase == "established"
+        was_up = self._phase == "established"
+        if self._phase is None or is_up != was_up:
+            self._changed_at = now
+            self._changed_at_unix = time.time()
+            self._bfd_wait_began_at = now
+            self._cause = None
+        if is_up:
+            source = seen.source
+        else:
+            source = source_address.source(self._peer, self._advertise_address) or self._source
+        if seen.phase != self._phase or source != self._source:
+            self._phase = seen.phase
+            self._source = source
+            self._phase_began_at = now
+        if not is_up:
+            cause = self._find_cause(seen, now)
+            if cause is not None and not self._is_outweighed(cause, now):
+                self._cause = cause
+                self._cause_seen_at = now
+        if bfd_up:
+            self._bfd_wait_began_at = now
+
+    def _cause_to_report(self, now: float) -> Cause | None:
+        """Return why the session is down, or None while it may still be coming up."""
+        down_s = now - self._changed_at
+        if self._cause is not None and down_s >= SETTLE_S:
+            return self._cause
+        if down_s >= START_S:
+            return Cause(BgpFailure.OTHER, "the session does not come up, and BIRD reports no error")
+        return None
+
     def _find_cause(self, seen: bird_socket.Session, now: float) -> Cause | None:
-        """Return what the current attempt shows. BIRD keeps its last error while the next attempt hangs."""
-        lasted = now - self._phase_at
+        """Return why the current attempt to connect fails, or None if it does not show that yet."""
+        phase_s = now - self._phase_began_at
         if seen.phase == "connecting":
-            if lasted >= (MEMORY_S if seen.failure in _GONE else SILENT_S):
+            # BIRD keeps its last error while the next attempt hangs. Only some errors explain a silent peer.
+            is_silence_explained = seen.failure in _PEER_GONE
+            if phase_s >= (MEMORY_S if is_silence_explained else SILENT_S):
                 # A router drops a segment with a wrong or missing MD5 signature as silently as a firewall does.
                 password = "a password" if self._peer.password_file else "no password"
                 return Cause(BgpFailure.NO_ANSWER, f"connections time out, and the host has {password}")
-            if seen.failure not in _GONE:
+            if not is_silence_explained:
                 return None
-        elif seen.phase == "idle" and lasted >= SETTLE_S and seen.failure is None and not self._peer.multihop:
+        if seen.failure is not None:
+            return Cause(seen.failure, _EVIDENCE.get(seen.failure, f'BIRD reports "{seen.error}"'))
+        if seen.phase == "idle" and phase_s >= SETTLE_S and not self._peer.multihop:
             return Cause(BgpFailure.NOT_ADJACENT, "no interface that is up has a subnet with the peer's address")
-        if seen.failure is None:
-            return None
-        return Cause(seen.failure, _EVIDENCE.get(seen.failure, f'BIRD reports "{seen.error}"'))
+        return None
 
-    def _is_outweighed(self, found: Cause, now: float) -> bool:
-        """A router may close connections after a notification. If both AS numbers are wrong, either side is first."""
-        known = self._cause.failure if self._cause and now - self._cause_at < MEMORY_S else None
-        return known in _NOTIFIED and found.failure != known and found.failure in (*_NOTIFIED, BgpFailure.REJECTED)
+    def _is_outweighed(self, new_cause: Cause, now: float) -> bool:
+        """Return whether a recent notification should stay the reported cause despite `new_cause`."""
+        if self._cause is None or now - self._cause_seen_at >= MEMORY_S:
+            return False
+        if self._cause.failure not in _NOTIFIED or new_cause.failure == self._cause.failure:
+            return False
+        # A router may close connections after a notification. If both AS numbers are wrong, either side notifies first.
+        return new_cause.failure == BgpFailure.REJECTED or new_cause.failure in _NOTIFIED
 
 
 def _peers(spec: NodeSpec | None) -> Sequence[BgpPeer]:
@@ -122,81 +167,110 @@ class BgpWatcher(HostWatcher):
         super().__init__(scope)
         self._socket = self._host.path(bgp.CONTROL_SOCKET)
         self._status: BgpStatus | None = None
-        self._sessions: dict[object, _Session] = {}
+        self._sessions: dict[str, _Session] = {}
         self._routes: dict[str, Preference] = {}
-        self._routes_of: object = None
+        self._routes_version: object = None
         self._answered_at = 0.0
 
     async def check(self) -> None:
         spec = self._spec()
-        if spec is not None and (peers := _peers(spec)):
-            await self.poll(spec.node, peers, spec.cluster.vip.address if spec.cluster.vip else "")
-        else:
+        peers = _peers(spec)
+        if spec is None or not peers:
             self._sessions = {}
             self._publish(None)
+            return
+        await self.poll(spec.node, peers, spec.cluster.vip.address if spec.cluster.vip else None)
 
     def forget(self) -> None:
         self._report.publish(bgp=BgpStatus(unknown=True) if _peers(self._spec()) else None)
 
-    async def poll(self, node: Node, peers: Sequence[BgpPeer], vip: str = "") -> None:
-        """Poll once. A BIRD that is slow keeps its last status for BUSY_GRACE_S.
-
-        The route to `vip` is listed first, because a status that is too large loses the ends of its lists.
-        """
-        if (last := self._status) is None:
+    async def poll(self, node: Node, peers: Sequence[BgpPeer], vip: str | None = None) -> None:
+        """Read BIRD's state once, and publish it. A BIRD that is slow keeps its last status for BUSY_GRACE_S."""
+        previous = self._status
+        if previous is None:
+            previous = BgpStatus(unknown=True)
             self._answered_at = self._clock()
-            self._publish(last := BgpStatus(unknown=True))
+            self._publish(previous)
         try:
-            status = await within(TIMEOUT_S, self._read(node, peers, vip and host_route(vip)))
+            status = await within(TIMEOUT_S, self._read_status(node, peers, host_route(vip) if vip else None))
             self._answered_at = self._clock()
         except bird_socket.Unreadable as error:
             # A session that ends between two commands causes one such reply.
-            lasts = self._clock() - self._answered_at >= SETTLE_S
-            status = BgpStatus(unknown=True, unreadable=error.message) if lasts else last
+            is_lasting = self._clock() - self._answered_at >= SETTLE_S
+            status = BgpStatus(unknown=True, unreadable=error.message) if is_lasting else previous
         except OSError as error:
             if isinstance(error, TimeoutError) and self._clock() - self._answered_at < BUSY_GRACE_S:
-                status = replace(last, unknown=True)
+                status = replace(previous, unknown=True)
             else:
-                status = BgpStatus()
+                status = BgpStatus()  # without sessions: BIRD does not respond
                 self._sessions = {}
         self._publish(status)
 
     def _publish(self, status: BgpStatus | None) -> None:
-        before = {session.peer: session for session in self._status.sessions} if self._status else {}
-        for each in status.sessions if status else ():
-            old = before.get(each.peer, each)
-            if old.established and not each.established:
-                self._report.event("BgpSessionLost", f"the BGP session with {each.peer} has ended", kind="Warning")
-            elif each.established and not old.established:
-                self._report.event("BgpSessionEstablished", f"the BGP session with {each.peer} is established")
+        if self._status is not None and status is not None:
+            self._report_session_changes(self._status, status)
         self._status = status
         self._report.publish(bgp=status)
 
-    async def _read(self, node: Node, peers: Sequence[BgpPeer], first: str) -> BgpStatus:
-        found = bird_socket.sessions(await bird_socket.ask(self._socket, "show protocols all"))
-        uses_bfd = any(each.bfd for each in peers)
-        bfd_up = bird_socket.bfd_up(await bird_socket.ask(self._socket, "show bfd sessions")) if uses_bfd else set()
-        await self._read_routes([each for each in found if each.phase == "established"])
-        configured = {each.protocol: each for each in peers}
-        kept = dict[object, _Session]()
-        sessions = []
-        for seen in found:
-            peer = configured.get(seen.name) or BgpPeer(seen.peer, seen.peer_as)  # BIRD may have the previous settings
-            key = repr((peer, node.address_towards(seen.peer), seen.local_as, seen.peer_as))
-            kept[key] = self._sessions.get(key) or _Session(peer, node.address_towards(peer.address))
-            sessions.append(kept[key].observe(seen, self._clock(), bfd_up=seen.peer in bfd_up))
-        self._sessions = kept
-        prefixes = sorted(self._routes, key=first.__ne__)
-        normal, reduced, leaving = (tuple(p for p in prefixes if self._routes[p] == each) for each in Preference)
-        return BgpStatus(tuple(sessions), normal, reduced, leaving)
+    def _report_session_changes(self, previous: BgpStatus, current: BgpStatus) -> None:
+        was_established = {session.peer: session.established for session in previous.sessions}
+        for session in current.sessions:
+            if session.peer not in was_established or session.established == was_established[session.peer]:
+                continue
+            if session.established:
+                self._report.event("BgpSessionEstablished", f"the BGP session with {session.peer} is established")
+            else:
+                self._report.event("BgpSessionLost", f"the BGP session with {session.peer} has ended", kind="Warning")
+
+    async def _read_status(self, node: Node, peers: Sequence[BgpPeer], vip_route: str | None) -> BgpStatus:
+        seen_sessions = bird_socket.sessions(await bird_socket.ask(self._socket, "show protocols all"))
+        with_bfd_up: set[str] = set()
+        if any(peer.bfd for peer in peers):
+            with_bfd_up = bird_socket.bfd_up(await bird_socket.ask(self._socket, "show bfd sessions"))
+        await self._read_routes([seen for seen in seen_sessions if seen.phase == "established"])
+        sessions = self._observe_sessions(node, peers, seen_sessions, with_bfd_up)
+
+        prefixes: dict[Preference, list[str]] = {preference: [] for preference in Preference}
+        # The virtual IP comes first, because a status that is too large loses the ends of its lists.
+        for prefix in sorted(self._routes, key=lambda prefix: prefix != vip_route):
+            prefixes[self._routes[prefix]].append(prefix)
+        return BgpStatus(
+            sessions,
+            tuple(prefixes[Preference.NORMAL]),
+            tuple(prefixes[Preference.REDUCED]),
+            tuple(prefixes[Preference.LEAVING]),
+        )
+
+    def _observe_sessions(
+        self, node: Node, peers: Sequence[BgpPeer], seen_sessions: Sequence[bird_socket.Session], with_bfd_up: set[str]
+    ) -> tuple[BgpSession, ...]:
+        """Return the status of each session that BIRD shows, and forget all others."""
+        peer_by_protocol = {peer.protocol: peer for peer in peers}
+        current: dict[str, _Session] = {}
+        statuses = []
+        for seen in seen_sessions:
+            # BIRD may still have the previous settings.
+            peer = peer_by_protocol.get(seen.name) or BgpPeer(seen.peer, seen.peer_as)
+            # A session whose configuration has changed starts without a history.
+            configuration = repr((peer, node.address_towards(seen.peer), seen.local_as, seen.peer_as))
+            session = self._sessions.get(configuration) or _Session(peer, node.address_towards(peer.address))
+            current[configuration] = session
+            statuses.append(session.observe(seen, self._clock(), bfd_up=seen.peer in with_bfd_up))
+        self._sessions = current
+        return tuple(statuses)
 
     async def _read_routes(self, established: Sequence[bird_socket.Session]) -> None:
-        """Read the routes only after a change, and from one session of each IP family: all have the same filter."""
-        version = established, self._clock() // MEMORY_S
-        if version != self._routes_of:
-            routes: dict[str, Preference] = {}
-            exporting = (each for each in established if each.exported)  # a peer may not have enabled the family
-            for each in {":" in each.peer: each for each in exporting}.values():
-                routes |= bird_socket.routes(await bird_socket.ask(self._socket, f"show route export {each.name} all"))
-            self._routes = dict(sorted(routes.items()))
-            self._routes_of = version
+        """Read the announced routes again if the sessions or their counters have changed, and once in each MEMORY_S."""
+        version = (established, self._clock() // MEMORY_S)
+        if version == self._routes_version:
+            return
+        # All sessions have the same filter, so one of each IP family is enough.
+        session_by_family: dict[int, bird_socket.Session] = {}
+        for session in established:
+            if session.exported:  # a peer may not have enabled the family
+                session_by_family[6 if ":" in session.peer else 4] = session
+        routes: dict[str, Preference] = {}
+        for session in session_by_family.values():
+            routes |= bird_socket.routes(await bird_socket.ask(self._socket, f"show route export {session.name} all"))
+        self._routes = dict(sorted(routes.items()))
+        self._routes_version = version

@@ -24,36 +24,44 @@ _TEMPORARY = 0x1
 _ADDRESS = struct.Struct("=4BI")
 
 
-def source(peer: BgpPeer, own: str) -> str:
-    """Return the source address for a session, or "" if the host cannot reach the peer now. Raises OSError.
+def source(peer: BgpPeer, advertise_address: str | None) -> str | None:
+    """Return the source address for a session, or None if the host cannot reach the peer now. Raises OSError.
 
-    That is the kernel's choice, with two exceptions. The advertise address `own` comes first among several in the
-    peer's subnet. And a peer without `multihop` accepts only an address in its subnet, whatever `src` the route has.
+    That is the kernel's choice, with two exceptions. The advertise address comes first among several in the peer's
+    subnet. And a peer without `multihop` accepts only an address in its subnet, whatever `src` the route has.
     """
-    near = list(adjacent(peer.address))
-    if own and canonical(own) in near:
-        return canonical(own)
-    chosen = by_route(peer.address)
-    return chosen if peer.multihop or chosen in near else min(near, default="")
+    in_peer_subnet = list(adjacent(peer.address))
+    if advertise_address and canonical(advertise_address) in in_peer_subnet:
+        return canonical(advertise_address)
+    kernel_choice = by_route(peer.address)
+    if peer.multihop or kernel_choice in in_peer_subnet:
+        return kernel_choice
+    return min(in_peer_subnet, default=None)
 
 
 def adjacent(peer: str) -> Iterator[str]:
     """Yield the host's addresses whose subnet, or point-to-point peer, has the address. Raises OSError."""
-    wanted = ipaddress.ip_address(peer)
+    peer_address = ipaddress.ip_address(peer)
     family = _family(peer)
     request = raw_netlink.message(_GET_ADDRESS, raw_netlink.DUMP, _ADDRESS.pack(family, 0, 0, 0, 0))
     for body in raw_netlink.query(raw_netlink.ROUTE, request):
-        found, length, flags, _, _ = _ADDRESS.unpack_from(body)
-        if found == family and not (wanted.version == 6 and flags & _TEMPORARY):
-            values = raw_netlink.attributes(body[_ADDRESS.size :])
-            if _REMOTE in values and wanted in ipaddress.ip_network((values[_REMOTE], length), strict=False):
-                yield str(ipaddress.ip_address(values.get(_LOCAL, values[_REMOTE])))
+        address_family, prefix_length, flags, _, _ = _ADDRESS.unpack_from(body)
+        is_temporary = peer_address.version == 6 and flags & _TEMPORARY
+        if address_family != family or is_temporary:
+            continue
+        # On a point-to-point link, _REMOTE is the other end. Elsewhere it is the host's own address.
+        attributes = raw_netlink.attributes(body[_ADDRESS.size :])
+        if _REMOTE not in attributes:
+            continue
+        subnet = ipaddress.ip_network((attributes[_REMOTE], prefix_length), strict=False)
+        if peer_address in subnet:
+            yield str(ipaddress.ip_address(attributes.get(_LOCAL, attributes[_REMOTE])))
 
 
-def by_route(destination: str) -> str:
-    """Return the kernel's source address for a BGP session with an address, or "" if there is no route."""
+def by_route(destination: str) -> str | None:
+    """Return the kernel's source address for a BGP session with an address, or None if there is no route."""
     # With a random port, a multipath route would give changing answers.
-    return own_addresses.source_towards(destination, BGP_PORT, LISTEN_PORT) or ""
+    return own_addresses.source_towards(destination, BGP_PORT, LISTEN_PORT)
 
 
 def _family(address: str) -> socket.AddressFamily:

@@ -33,8 +33,8 @@ class HealthResponder:
         result = fleet_pb2.ReportHealthRequest(id=asked.id)
         if asked.connectivity:
             request = decode(asked.connectivity, ConnectivityRequest, "the request for a connectivity check")
-            found = await self._thread.run(self._connectivity.answer(self._scope.require_spec(), request))
-            result.connectivity = bounds.encode(found, bounds.MAX_ANSWER_BYTES)
+            answer = await self._thread.run(self._connectivity.answer(self._scope.require_spec(), request))
+            result.connectivity = bounds.encode(answer, bounds.MAX_ANSWER_BYTES)
         else:
             _, health = await asyncio.gather(_acknowledge(stub, asked.id), self._thread.run(self._watcher.check_now()))
             result.health = bounds.encode(health, bounds.MAX_ANSWER_BYTES)

@@ -7,7 +7,7 @@ import contextlib
 import re
 import ssl
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.certificates import CA_FILES, ETCD_CLIENT, KUBELET_SERVING, SERVED_AT, Certificate, certificates
@@ -32,6 +32,20 @@ PORTS = {**SERVED_AT, KUBELET_SERVING: kubelet.PORT}
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\n?", re.DOTALL)
 
 
+class _CertificateSummary(NamedTuple):
+    issuer: str
+    issuer_key_id: str
+    not_before: float
+    not_after: float
+
+
+class _CertificateOnDisk(NamedTuple):
+    """`bundled_with` is the name of the first CA in the same file, if this certificate is an additional CA."""
+
+    pem: bytes
+    bundled_with: str | None = None
+
+
 class CertificateWatcher(HostWatcher):
     name = "certificates"
     interval_s = INTERVAL_S
@@ -39,72 +53,97 @@ class CertificateWatcher(HostWatcher):
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
-        self._described: dict[bytes, tuple[str, str, float, float]] = {}
-        self._presented: dict[str, bytes] = {}
+        self._summary_by_pem: dict[bytes, _CertificateSummary] = {}
+        # Certificate name → the PEM that its component serves, or b"" if it serves nothing.
+        self._served: dict[str, bytes] = {}
 
     def forget(self) -> None:
         self._report.publish(certificates=())
 
     async def check(self) -> None:
-        """Parse only new certificates, because parsing starts a subprocess."""
-        if (spec := self._spec()) is None or not spec.reaches("etcd"):
+        spec = self._spec()
+        if spec is None or not spec.reaches("etcd"):
             self.forget()
             return
-        files, bundled_with = self._files(spec)
-        served = await asyncio.gather(
-            *(asyncio.to_thread(self._served, spec.node.address, PORTS[name]) for name in PORTS if name in files)
-        )
-        # A slow server may still serve the old certificate, and a rotation must keep waiting for it.
-        presented = self._presented = {
-            name: self._presented.get(name, b"") if pem is None else pem
-            for name, pem in zip((name for name in PORTS if name in files), served, strict=True)
-        }
-        pems = {*files.values(), *filter(None, presented.values())}
-        new = list(pems - self._described.keys())
-        known = self._described | dict(zip(new, await asyncio.gather(*map(self._host.pki.describe, new)), strict=True))
-        self._described = {pem: known[pem] for pem in pems}
-        states = tuple(
-            self._state(name, pem, presented.get(name), bundled_with.get(name, "")) for name, pem in files.items()
-        )
+        on_disk = self._read_certificates(spec)
+        await self._update_served(spec.node.address, [name for name in PORTS if name in on_disk])
+        pems = {stored.pem for stored in on_disk.values()}
+        pems.update(pem for pem in self._served.values() if pem)
+        await self._update_summaries(pems)
+
+        states = tuple(self._state(name, stored) for name, stored in on_disk.items())
         self._report.publish(certificates=states)
-        self.interval_s = STALE_INTERVAL_S if any(state.served == "another" for state in states) else INTERVAL_S
+        is_any_stale = any(state.served == "another" for state in states)
+        self.interval_s = STALE_INTERVAL_S if is_any_stale else INTERVAL_S
 
-    def _state(self, name: str, pem: bytes, presented: bytes | None, bundled_with: str) -> CertificateState:
-        ca, signer, not_before, not_after = self._described[pem]
-        served: Literal["", "this", "another", "nothing"] = ""
-        served_not_after = 0.0
-        if presented is not None:
-            served = "nothing" if not presented else "this" if _same(presented, pem) else "another"
-            served_not_after = self._described[presented][3] if presented else 0.0
-        return CertificateState(name, ca, signer, not_before, not_after, served, served_not_after, bundled_with)
+    async def _update_served(self, address: str, names: list[str]) -> None:
+        """Ask the component of each named certificate which one it serves."""
+        answers = await asyncio.gather(*(asyncio.to_thread(self._fetch_served, address, PORTS[name]) for name in names))
+        served = {}
+        for name, pem in zip(names, answers, strict=True):
+            # After a timeout, the server may still serve the old certificate, and a rotation must keep waiting for it.
+            served[name] = self._served.get(name, b"") if pem is None else pem
+        self._served = served
 
-    def _files(self, spec: NodeSpec) -> tuple[dict[str, bytes], dict[str, str]]:
-        """Return name → PEM of every certificate on the host, and name → first CA for additional CAs in a bundle."""
-        found: dict[str, bytes] = {}
-        bundled_with: dict[str, str] = {}
+    async def _update_summaries(self, pems: set[bytes]) -> None:
+        """Keep a summary of exactly these certificates. Parse only new ones, because that starts a subprocess."""
+        new_pems = list(pems - self._summary_by_pem.keys())
+        descriptions = await asyncio.gather(*(self._host.pki.describe(pem) for pem in new_pems))
+        for pem, description in zip(new_pems, descriptions, strict=True):
+            self._summary_by_pem[pem] = _CertificateSummary(*description)
+        self._summary_by_pem = {pem: self._summary_by_pem[pem] for pem in pems}
+
+    def _state(self, name: str, stored: _CertificateOnDisk) -> CertificateState:
+        served_pem = self._served.get(name)
+        served: Literal["", "this", "another", "nothing"]
+        if name not in self._served:
+            served = ""  # not a serving certificate
+        elif not served_pem:
+            served = "nothing"
+        elif _is_same_certificate(served_pem, stored.pem):
+            served = "this"
+        else:
+            served = "another"
+        summary = self._summary_by_pem[stored.pem]
+        return CertificateState(
+            name=name,
+            issuer=summary.issuer,
+            issuer_key_id=summary.issuer_key_id,
+            not_before=summary.not_before,
+            not_after=summary.not_after,
+            served=served,
+            served_not_after=self._summary_by_pem[served_pem].not_after if served_pem else 0.0,
+            bundled_with=stored.bundled_with or "",
+        )
+
+    def _read_certificates(self, spec: NodeSpec) -> dict[str, _CertificateOnDisk]:
+        """Return every readable certificate on the host by name. Additional CAs in a file are numbered: "ca (2)"."""
+        on_disk = {}
         for path in CA_FILES.values():
             with contextlib.suppress(OSError):
-                for number, pem in enumerate(_PEM.findall(self._host.path(path).read_bytes())):
-                    first = str(path.relative_to(PKI).with_suffix(""))
-                    name = f"{first} ({number + 1})" if number else first
-                    found[name] = pem
-                    bundled_with[name] = first if number else ""
+                for number, pem in enumerate(_PEM.findall(self._host.path(path).read_bytes()), start=1):
+                    name = str(path.relative_to(PKI).with_suffix(""))
+                    if number == 1:
+                        on_disk[name] = _CertificateOnDisk(pem)
+                    else:
+                        on_disk[f"{name} ({number})"] = _CertificateOnDisk(pem, bundled_with=name)
         for certificate in certificates(spec.cluster, spec.node, spec.peers):
             with contextlib.suppress(OSError, ValueError):
                 if pems := _PEM.findall(self._read(certificate)):
-                    found[certificate.name] = pems[0]
-        return found, bundled_with
+                    on_disk[certificate.name] = _CertificateOnDisk(pems[0])
+        return on_disk
 
     def _read(self, certificate: Certificate) -> bytes:
         if certificate.path is None and certificate.kubeconfig is not None:
-            return parse_kubeconfig(self._host.path(certificate.kubeconfig).read_bytes())[1]
+            _, embedded_pem, _ = parse_kubeconfig(self._host.path(certificate.kubeconfig).read_bytes())
+            return embedded_pem
         return self._host.resolve(certificate.path or Path()).read_bytes()
 
-    def _served(self, address: str, port: int) -> bytes | None:
+    def _fetch_served(self, address: str, port: int) -> bytes | None:
         """Return the served certificate (PEM), b"" if the connection fails, or None on a timeout. This call blocks."""
         client = self._host.path(ETCD_CLIENT) if port in (CLIENT_PORT, PEER_PORT) else None
         return tls.served_certificate(address, port, client, TIMEOUT)
 
 
-def _same(one: bytes, other: bytes) -> bool:
-    return ssl.PEM_cert_to_DER_cert(one.decode().strip()) == ssl.PEM_cert_to_DER_cert(other.decode().strip())
+def _is_same_certificate(first_pem: bytes, second_pem: bytes) -> bool:
+    return ssl.PEM_cert_to_DER_cert(first_pem.decode().strip()) == ssl.PEM_cert_to_DER_cert(second_pem.decode().strip())

@@ -23,38 +23,61 @@ from kubefort_agent.system.runtimes.containerd_config import LoadedContainerdCon
 
 
 async def check_containerd(spec: NodeSpec, root: Path) -> tuple[Check, ...]:
-    """Return at most one error and one warning. The agent's model of the files is compared with containerd's own."""
+    """Check that the configuration that containerd would load has Kubefort's settings.
+
+    Return at most one error and one warning, each with all of its messages.
+    """
     if not spec.reaches("node"):
         return ()
     errors: list[str] = []
     warnings: list[str] = []
     try:
-        if not (version := await Containerd(root).version()):  # the condition of containerd reports this
+        version = await Containerd(root).version()
+        if not version:  # containerd's condition reports that it is missing
             return ()
-        known = planned_facts(spec.running, await facts.gather(root))
-        if "containerd" in known.runtime.bundled and known.runtime.blocker:
-            errors.append(known.runtime.blocker)
-        needs = containerd_needs(Context(spec.running, known))
+        host_facts = planned_facts(spec.running, await facts.gather(root))
+        if "containerd" in host_facts.runtime.bundled and host_facts.runtime.blocker:
+            errors.append(host_facts.runtime.blocker)
+        needs = containerd_needs(Context(spec.running, host_facts))
         planned = containerd_plan.plan(root, needs, version)
         warnings += overriding_drop_ins(planned)
         errors += [*conflicts(planned.wanted), *unusable_registries(planned, spec)]
-        if lacking := list(_lacking(await containerd_plan.effective(planned.binary, planned.wanted), needs)):
-            paths = [each.path for each, _ in planned.changed] or [each.path for each in planned.wanted.effective]
-            errors.append(f"with {', '.join(paths)}, {' and '.join(lacking)}")
+        errors += await _compare_with_containerd(planned, needs)
     except CommandFailed as error:
         return (findings.CONTAINERD_NOT_CHECKED.check(error.message),)
-    except (KubefortError, OSError) as error:
-        errors.append(error.message if isinstance(error, KubefortError) else str(error))
-    return (
-        *((findings.CONTAINERD_CONFIG.check("; ".join(errors)),) if errors else ()),
-        *((findings.CONTAINERD_DROP_IN.check("; ".join(warnings)),) if warnings else ()),
-    )
+    except KubefortError as error:
+        errors.append(error.message)
+    except OSError as error:
+        errors.append(str(error))
+
+    checks = []
+    if errors:
+        checks.append(findings.CONTAINERD_CONFIG.check("; ".join(errors)))
+    if warnings:
+        checks.append(findings.CONTAINERD_DROP_IN.check("; ".join(warnings)))
+    return tuple(checks)
 
 
-def _lacking(config: LoadedContainerdConfig, needs: ContainerdRequirements) -> Iterator[str]:
-    if (image := config.value(("sandbox_image",))) != needs.sandbox_image:
+async def _compare_with_containerd(planned: containerd_plan.ContainerdPlan, needs: ContainerdRequirements) -> list[str]:
+    """Let containerd itself load the planned files, and return an error message if the result misses a need."""
+    effective = await containerd_plan.effective(planned.binary, planned.wanted)
+    unmet = list(_unmet_needs(effective, needs))
+    if not unmet:
+        return []
+    paths = [file.path for file, _ in planned.changed]
+    if not paths:
+        paths = [file.path for file in planned.wanted.effective]
+    return [f"with {', '.join(paths)}, {' and '.join(unmet)}"]
+
+
+def _unmet_needs(config: LoadedContainerdConfig, needs: ContainerdRequirements) -> Iterator[str]:
+    image = config.value(("sandbox_image",))
+    if image != needs.sandbox_image:
         yield f"the sandbox image is {image} (expected {needs.sandbox_image})"
-    if not (shim := config.value((*RUNTIMES, "runc", "runtime_type"))):
+    shim = config.value((*RUNTIMES, "runc", "runtime_type"))
+    if not shim:
         yield "the runtime runc is not defined"
-    elif shim == RUNC and bool(config.value((*RUNTIMES, "runc", "options", "SystemdCgroup"))) != needs.systemd_cgroup:
-        yield "runc and kubelet use different cgroup drivers"
+    elif shim == RUNC:
+        uses_systemd_cgroup = bool(config.value((*RUNTIMES, "runc", "options", "SystemdCgroup")))
+        if uses_systemd_cgroup != needs.systemd_cgroup:
+            yield "runc and kubelet use different cgroup drivers"

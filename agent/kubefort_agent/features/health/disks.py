@@ -6,9 +6,10 @@ import contextlib
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from kubefort import findings
 from kubefort.disks import etcd_can_found
@@ -46,36 +47,55 @@ class Disk:
     device: int = 0
 
 
+class WatchedDirectory(NamedTuple):
+    """`file_system` is the disk's name in the kubelet's eviction signals, or None if the kubelet ignores the disk."""
+
+    path: Path
+    file_system: str | None
+    disk: Disk
+
+
 def spare_bytes(root: Path) -> int | None:
     """Return what the state directory can take until only KEPT_FREE of its disk is free, or None if that is unknown."""
     try:
-        found = os.statvfs(root / STATE.relative_to("/"))
+        stats = os.statvfs(root / STATE.relative_to("/"))
     except OSError:
         return None
-    return int((found.f_bavail - KEPT_FREE * found.f_blocks) * found.f_frsize)
+    return int((stats.f_bavail - KEPT_FREE * stats.f_blocks) * stats.f_frsize)
 
 
-def warnings(directories: Iterable[tuple[Path, str, Disk]], thresholds: eviction.Thresholds) -> Iterator[Check]:
-    """Yield one warning for each nearly full disk. Each directory has the kubelet's name for its disk, or ""."""
-    shared: dict[int, list[tuple[Path, str, Disk]]] = defaultdict(list)
-    for each in directories:
-        shared[each[2].device].append(each)
-    for together in shared.values():
-        names = [str(each[0]) for each in together]
-        disk = together[0][2]
-        space = eviction.limit(thresholds, [f"{each[1]}.available" for each in together], disk.size)
-        inodes = eviction.limit(thresholds, [f"{each[1]}.inodesFree" for each in together], disk.inodes)
-        if disk.free < (space or MIN_FREE * disk.size) + MARGIN * disk.size:
-            free = f"{disk.free >> 20} of {disk.size >> 20} MiB"
-            limit = f"{int(space) >> 20} MiB" if space else ""
-        elif disk.free_inodes < (inodes or MIN_FREE * disk.inodes) + INODE_MARGIN * disk.inodes:
-            free = f"{disk.free_inodes} of {disk.inodes} inodes"
-            limit = f"{inodes:.0f}" if inodes else ""
-        else:
-            continue
-        message = f"only {free} are free for {' and '.join(names)}"
-        message += limit and f"; the kubelet evicts pods below {limit}"
-        yield findings.DISK_SPACE.check(message, parameter=names[0])
+def warnings(directories: Iterable[WatchedDirectory], thresholds: eviction.Thresholds) -> Iterator[Check]:
+    """Yield one warning for each nearly full disk, which names all of the `directories` on it."""
+    by_device: dict[int, list[WatchedDirectory]] = defaultdict(list)
+    for directory in directories:
+        by_device[directory.disk.device].append(directory)
+    for on_one_disk in by_device.values():
+        if warning := _warn_if_nearly_full(on_one_disk, thresholds):
+            yield warning
+
+
+def _warn_if_nearly_full(on_one_disk: Sequence[WatchedDirectory], thresholds: eviction.Thresholds) -> Check | None:
+    disk = on_one_disk[0].disk
+    file_systems = [directory.file_system for directory in on_one_disk if directory.file_system]
+    # A limit is 0 if the kubelet has no threshold for this disk.
+    byte_limit = eviction.limit(thresholds, [f"{name}.available" for name in file_systems], disk.size)
+    inode_limit = eviction.limit(thresholds, [f"{name}.inodesFree" for name in file_systems], disk.inodes)
+    warn_below_bytes = (byte_limit or MIN_FREE * disk.size) + MARGIN * disk.size
+    warn_below_inodes = (inode_limit or MIN_FREE * disk.inodes) + INODE_MARGIN * disk.inodes
+    if disk.free < warn_below_bytes:
+        free = f"{disk.free >> 20} of {disk.size >> 20} MiB"
+        evicts_below = f"{int(byte_limit) >> 20} MiB" if byte_limit else None
+    elif disk.free_inodes < warn_below_inodes:
+        free = f"{disk.free_inodes} of {disk.inodes} inodes"
+        evicts_below = f"{inode_limit:.0f}" if inode_limit else None
+    else:
+        return None
+
+    paths = [str(directory.path) for directory in on_one_disk]
+    message = f"only {free} are free for {' and '.join(paths)}"
+    if evicts_below:
+        message += f"; the kubelet evicts pods below {evicts_below}"
+    return findings.DISK_SPACE.check(message, parameter=paths[0])
 
 
 def low_memory(meminfo: str, thresholds: eviction.Thresholds) -> tuple[Check, ...]:
@@ -108,15 +128,22 @@ class DiskWatcher(HostWatcher):
 
     async def check(self) -> FindingsUpdate:
         host = self._host
-        directories = {KUBELET: "nodefs", ETCD_DATA: "", Path(locations(host.root).root): "imagefs"}
-        disks = [(each, name, _disk(host.path(each))) for each, name in directories.items() if host.path(each).is_dir()]
-        free = next((disk.free >> 20 for each, _, disk in disks if each == ETCD_DATA), None)
-        self._report.publish(etcd_free_mib=free, urgent=False)
+        file_systems = {KUBELET: "nodefs", ETCD_DATA: None, Path(locations(host.root).root): "imagefs"}
+        directories = []
+        etcd_free_mib = None
+        for path, file_system in file_systems.items():
+            if host.path(path).is_dir():
+                disk = _disk(host.path(path))
+                directories.append(WatchedDirectory(path, file_system, disk))
+                if path == ETCD_DATA:
+                    etcd_free_mib = disk.free >> 20
+        self._report.publish(etcd_free_mib=etcd_free_mib, urgent=False)
+
         thresholds = eviction.thresholds(host.root)
-        found = list(warnings(disks, thresholds))
+        checks = list(warnings(directories, thresholds))
         with contextlib.suppress(FileNotFoundError):
-            found += low_memory(host.path("/proc/meminfo").read_text(), thresholds)
-        return found
+            checks += low_memory(host.path("/proc/meminfo").read_text(), thresholds)
+        return checks
 
     def forget(self) -> None:
         self._report.publish(etcd_free_mib=None)
@@ -127,8 +154,8 @@ class EtcdDataWatcher(HostWatcher):
     interval_s = 30.0
 
     async def check(self) -> FindingsUpdate:
-        kept = old_data({path.name: _size(path) for path in old_etcd_data.copies(self._host.path(ETCD_DATA))})
-        return (_FOUNDER, *kept) if etcd_can_found(self._host.root) else kept
+        checks = old_data({path.name: _size(path) for path in old_etcd_data.copies(self._host.path(ETCD_DATA))})
+        return (_FOUNDER, *checks) if etcd_can_found(self._host.root) else checks
 
 
 def _size(directory: Path) -> int:
@@ -138,7 +165,11 @@ def _size(directory: Path) -> int:
 
 
 def _disk(path_on_host: Path) -> Disk:
-    found = os.statvfs(path_on_host)
-    device = path_on_host.stat().st_dev
-    space = found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
-    return Disk(*space, found.f_favail, found.f_files, device)
+    stats = os.statvfs(path_on_host)
+    return Disk(
+        free=stats.f_bavail * stats.f_frsize,
+        size=stats.f_blocks * stats.f_frsize,
+        free_inodes=stats.f_favail,
+        inodes=stats.f_files,
+        device=path_on_host.stat().st_dev,
+    )

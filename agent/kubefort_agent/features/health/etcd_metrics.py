@@ -17,9 +17,9 @@ from kubefort_agent.core.watchers.watcher import FindingsUpdate, HostWatcher, Sc
 SAMPLES = 10
 SLOW_S = 0.512
 """A bucket of etcd's fsync histogram. etcd recommends 10 ms; its alerts start at 0.5 s (etcdHighFsyncDurations)."""
-SLOW_PART = 0.01
+MAX_SLOW_RATIO = 0.01
 MIN_WRITES = 100
-FULL_PART = 0.8
+FULL_RATIO = 0.8
 
 _FSYNC = "etcd_disk_wal_fsync_duration_seconds"
 _LINE = re.compile(
@@ -41,22 +41,26 @@ class Metrics:
     @classmethod
     def of(cls, text: str) -> Metrics:
         """Parse the text that etcd serves at /metrics."""
-        found = {name: float(value) for name, value in _LINE.findall(text)}
-        names = f"{_FSYNC}_count", f'{_FSYNC}_bucket{{le="{SLOW_S}"}}'
-        sizes = "etcd_mvcc_db_total_size_in_bytes", "etcd_server_quota_backend_bytes"
-        return cls(*(found.get(name, 0.0) for name in (*names, *sizes)))
+        values = {name: float(value) for name, value in _LINE.findall(text)}
+        return cls(
+            writes=values.get(f"{_FSYNC}_count", 0.0),
+            fast=values.get(f'{_FSYNC}_bucket{{le="{SLOW_S}"}}', 0.0),
+            size=values.get("etcd_mvcc_db_total_size_in_bytes", 0.0),
+            quota=values.get("etcd_server_quota_backend_bytes", 0.0),
+        )
 
 
 def warnings(before: Metrics, now: Metrics) -> tuple[Check, ...]:
     """Return warnings from two samples taken minutes apart. etcd may have restarted in between."""
     result = []
-    since = before if before.writes <= now.writes else Metrics()
-    writes = now.writes - since.writes
-    slow = (now.writes - now.fast) - (since.writes - since.fast)
-    if writes >= MIN_WRITES and slow > SLOW_PART * writes:
+    has_restarted = now.writes < before.writes
+    baseline = Metrics() if has_restarted else before
+    writes = now.writes - baseline.writes
+    slow = writes - (now.fast - baseline.fast)
+    if writes >= MIN_WRITES and slow > MAX_SLOW_RATIO * writes:
         message = f"etcd's disk is slow: {slow:.0f} of the last {writes:.0f} writes took more than half a second"
         result.append(findings.ETCD_DISK.check(message))
-    if now.quota and now.size > FULL_PART * now.quota:
+    if now.quota and now.size > FULL_RATIO * now.quota:
         message = f"etcd's database uses {now.size / 2**20:.0f} of its {now.quota / 2**20:.0f} MiB quota"
         result.append(findings.ETCD_SPACE.check(message))
     return tuple(result)
@@ -71,15 +75,15 @@ class EtcdMetricsWatcher(HostWatcher):
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
-        self._seen: deque[Metrics] = deque(maxlen=SAMPLES)
+        self._samples: deque[Metrics] = deque(maxlen=SAMPLES)
 
     async def check(self) -> FindingsUpdate:
         spec = self._spec()
         if spec is None or spec.etcd is None:
-            self._seen.clear()
+            self._samples.clear()
             return ()
         try:
-            self._seen.append(Metrics.of(read_metrics(health_address("etcd", spec))))
+            self._samples.append(Metrics.of(read_metrics(health_address("etcd", spec))))
         except (OSError, http.client.HTTPException):
             return None  # etcd's condition already reports this
-        return warnings(self._seen[0], self._seen[-1])
+        return warnings(self._samples[0], self._samples[-1])

@@ -42,6 +42,12 @@ RUNTIMES = {
 }
 """Container runtime → its socket, and a request that only a running process answers."""
 _PROXY_SYNCED = re.compile(r"^kubeproxy_sync_proxy_rules_last_timestamp_seconds(\S*) [1-9]", re.MULTILINE)
+"""Matches the time of kube-proxy's last sync if it is not 0, and captures the metric's labels."""
+_CONTAINERD_FINDINGS = (
+    findings.CONTAINERD_CONFIG.id,
+    findings.CONTAINERD_DROP_IN.id,
+    findings.CONTAINERD_NOT_CHECKED.id,
+)
 
 
 async def check_host(
@@ -51,74 +57,87 @@ async def check_host(
 
     `reported` are the conditions of the last periodic check. They tell since when a component is unhealthy, and why.
     """
-    conditions, vip_status, services, proxy, stale, runtime = await asyncio.gather(
+    conditions, vip_status, service_checks, proxy_checks, proxy_stale, containerd_checks = await asyncio.gather(
         check_components(spec, probes, root, grace),
-        _vip_status(spec, grace),
-        _services(spec, root, grace),
-        _proxy_pod(spec, root, grace),
+        _read_vip_status(spec, grace),
+        _check_cluster_ips(spec, root, grace),
+        _check_proxy_pod(spec, root, grace),
         is_proxy_stale(spec),
         check_containerd(spec, root),
     )
-    known = {each.name: each for each in reported if not each.ok}
-    conditions = tuple(
-        msgspec.structs.replace(
-            condition, since=known[condition.name].since, log=condition.log or known[condition.name].log
-        )
-        if not condition.ok and condition.name in known
-        else condition
-        for condition in conditions
-    )
-    checks = (*runtime, *proxy, *services, *_duplicates(spec, root))
     return HostHealth(
-        conditions, vip_status or {}, checks, vip_unknown=vip_status is None, busy=grace.is_busy(), proxy_stale=stale
+        _with_history(conditions, reported),
+        vip_status or {},
+        (*containerd_checks, *proxy_checks, *service_checks, *_check_duplicate_manifests(spec, root)),
+        vip_unknown=vip_status is None,
+        busy=grace.is_busy(),
+        proxy_stale=proxy_stale,
     )
+
+
+def _with_history(conditions: Sequence[Condition], reported: Sequence[Condition]) -> tuple[Condition, ...]:
+    """Give each bad condition the start time and the log with which it was already `reported` as bad."""
+    bad_before = {condition.name: condition for condition in reported if not condition.ok}
+    completed = []
+    for condition in conditions:
+        earlier = bad_before.get(condition.name)
+        if condition.ok or earlier is None:
+            completed.append(condition)
+        else:
+            completed.append(msgspec.structs.replace(condition, since=earlier.since, log=condition.log or earlier.log))
+    return tuple(completed)
 
 
 async def check_cheaply(
-    spec: NodeSpec, probes: Sequence[Probe], before: Sequence[Check] | None, root: Path, grace: GracePeriods
+    spec: NodeSpec, probes: Sequence[Probe], failed_before: Sequence[Check] | None, root: Path, grace: GracePeriods
 ) -> tuple[Sequence[Condition], tuple[Check, ...]]:
-    """Check the container runtimes, DNS, Services and kube-proxy. The components have periodic probes of their own.
+    """Return the conditions of the container runtimes, and the failed checks of DNS, Services and kube-proxy.
 
-    containerd's configuration takes subprocesses to check, so that is repeated only if it failed `before`.
+    The components have periodic probes of their own. Checking containerd's configuration takes subprocesses, so that
+    is repeated only if it is among the checks that `failed_before`.
     """
-    runtimes, proxy, services = await asyncio.gather(
-        _runtimes(spec, probes, root, grace), _proxy_pod(spec, root, grace), _services(spec, root, grace)
+    runtimes, proxy_checks, service_checks = await asyncio.gather(
+        _check_runtimes(spec, probes, root, grace),
+        _check_proxy_pod(spec, root, grace),
+        _check_cluster_ips(spec, root, grace),
     )
-    again = any(
-        each.name in (findings.CONTAINERD_CONFIG.id, findings.CONTAINERD_DROP_IN.id, findings.CONTAINERD_NOT_CHECKED.id)
-        for each in before or ()
-    )
-    return runtimes, (
-        *(await check_containerd(spec, root) if again else ()),
-        *proxy,
-        *services,
-        *_duplicates(spec, root),
-    )
+    containerd_checks: tuple[Check, ...] = ()
+    if failed_before and any(check.name in _CONTAINERD_FINDINGS for check in failed_before):
+        containerd_checks = await check_containerd(spec, root)
+    return runtimes, (*containerd_checks, *proxy_checks, *service_checks, *_check_duplicate_manifests(spec, root))
 
 
-def _duplicates(spec: NodeSpec, root: Path) -> tuple[Check, ...]:
-    found = "; ".join(manifests.duplicates(root, spec))
-    return (findings.DUPLICATE_MANIFEST.check(found),) if found else ()
+def _check_duplicate_manifests(spec: NodeSpec, root: Path) -> tuple[Check, ...]:
+    message = "; ".join(manifests.duplicates(root, spec))
+    return (findings.DUPLICATE_MANIFEST.check(message),) if message else ()
 
 
 async def check_components(
     spec: NodeSpec, probes: Sequence[Probe], root: Path, grace: GracePeriods
 ) -> tuple[Condition, ...]:
     """Return the current conditions of the components and of the container runtimes that they need."""
-    components, runtimes = await asyncio.gather(_probe(probes, root, grace), _runtimes(spec, probes, root, grace))
-    return (*components, *await TerminationLogs(root, first_read_after_s=0.0).add(spec, runtimes))
+    components, runtimes = await asyncio.gather(_probe(probes, root, grace), _check_runtimes(spec, probes, root, grace))
+    runtimes_with_logs = await TerminationLogs(root, first_read_after_s=0.0).add(spec, runtimes)
+    return (*components, *runtimes_with_logs)
 
 
-async def _runtimes(spec: NodeSpec, probes: Sequence[Probe], root: Path, grace: GracePeriods) -> Sequence[Condition]:
-    names = ["containerd"] if any(probe.component == "kubelet" for probe in probes) else []
+async def _check_runtimes(
+    spec: NodeSpec, probes: Sequence[Probe], root: Path, grace: GracePeriods
+) -> Sequence[Condition]:
+    """Return the condition of each container runtime that one of the probed components needs."""
     modes = run_modes(spec)
-    names += ["docker"] if any(modes.get(probe.component) == "docker" for probe in probes) else []
+    names = []
+    if any(probe.component == "kubelet" for probe in probes):
+        names.append("containerd")
+    if any(modes.get(probe.component) == "docker" for probe in probes):
+        names.append("docker")
 
     async def check(name: str) -> Condition:
-        found = await _runtime(name, root)
-        if found.unknown and not grace.has_failed(name):
-            found = await _runtime(name, root)
-        return http.weighed(found, grace)
+        condition = await _probe_runtime(name, root)
+        # Retry once after a timeout, unless the runtime already counts as failed.
+        if condition.unknown and not grace.has_failed(name):
+            condition = await _probe_runtime(name, root)
+        return http.weighed(condition, grace)
 
     return await asyncio.gather(*map(check, names))
 
@@ -128,7 +147,7 @@ async def _probe(probes: Sequence[Probe], root: Path, grace: GracePeriods) -> tu
         return await prober.check(probes)
 
 
-async def _runtime(name: str, root: Path) -> Condition:
+async def _probe_runtime(name: str, root: Path) -> Condition:
     path, request = RUNTIMES[name]
     if name == "containerd":
         path = locations(root).socket
@@ -142,38 +161,44 @@ async def _runtime(name: str, root: Path) -> Condition:
             writer.close()
 
     try:
-        answered = await within(http.TIMEOUT, exchange())
+        response = await within(http.TIMEOUT, exchange())
     except TimeoutError:
-        return Condition(name, False, f"no response on {path} within {http.TIMEOUT:g} s", unknown=True)
+        return Condition(name, ok=False, message=f"no response on {path} within {http.TIMEOUT:g} s", unknown=True)
     except OSError as error:
-        return Condition(name, False, f"cannot connect to {path}: {describe(error)}")
-    return Condition(name, bool(answered), "" if answered else f"{path} closed the connection without a response")
+        return Condition(name, ok=False, message=f"cannot connect to {path}: {describe(error)}")
+    if not response:
+        return Condition(name, ok=False, message=f"{path} closed the connection without a response")
+    return Condition(name, ok=True)
 
 
-async def _vip_status(spec: NodeSpec, grace: GracePeriods) -> dict[str, object] | None:
+async def _read_vip_status(spec: NodeSpec, grace: GracePeriods) -> dict[str, object] | None:
+    """Return the status of kubefort-vip: {} if it has failed or is not needed, and None if it may only be slow."""
     return await read_status(grace) if spec.reaches("node") and spec.vips else {}
 
 
-async def _services(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[Check, ...]:
+async def _check_cluster_ips(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[Check, ...]:
     ca_file = root / PKI.relative_to("/") / "ca.crt"
     return await check_services(spec.cluster, ca_file, grace) if spec.reaches("node") else ()
 
 
-async def _proxy_pod(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[Check, ...]:
+async def _check_proxy_pod(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[Check, ...]:
     """Probe the DaemonSet's kube-proxy, which has no probes of its own and stays Ready when it hangs.
 
     A closed port is not a failure: the cluster may run without kube-proxy, and the coordinator checks the pods.
     """
     if not _needs_proxy_pod(spec) or await lacks_proxy(spec):
         return ()
-    (found,) = await _probe((Probe(PROXY, proxy_healthz_url(spec.cluster)),), root, grace)
-    if found.unknown:
-        return (findings.HEALTH_UNKNOWN.check(f"{PROXY}: {found.message}"),)
-    return () if found.ok else (findings.PROXY_UNHEALTHY.check(found.message),)
+    (condition,) = await _probe((Probe(PROXY, proxy_healthz_url(spec.cluster)),), root, grace)
+    if condition.unknown:
+        return (findings.HEALTH_UNKNOWN.check(f"{PROXY}: {condition.message}"),)
+    return () if condition.ok else (findings.PROXY_UNHEALTHY.check(condition.message),)
 
 
 async def is_proxy_stale(spec: NodeSpec) -> bool:
-    """Return HostHealth.proxy_stale. Only the metrics tell: /healthz succeeds before the first sync too."""
+    """Return whether the kube-proxy pod has yet to show that it has synced its rules in each IP family of Services.
+
+    Only the metrics tell: /healthz succeeds before the first sync too.
+    """
     if not _needs_proxy_pod(spec):
         return False
     address = host_port(*proxy_address(spec.cluster, "metricsBindAddress"))
@@ -181,9 +206,15 @@ async def is_proxy_stale(spec: NodeSpec) -> bool:
         text = await within(http.TIMEOUT, asyncio.to_thread(http.read_metrics, address, http.TIMEOUT))
     except (OSError, HTTPException):
         return True
-    synced = _PROXY_SYNCED.findall(text)  # older versions have one value, without labels
-    families = {"IPv6" if ":" in subnet else "IPv4" for subnet in spec.cluster.service_subnets}
-    return not all(any(not labels or family in labels for labels in synced) for family in families)
+    synced_labels = _PROXY_SYNCED.findall(text)
+    # Older versions have one value for both families, without labels.
+    if "" in synced_labels:
+        return False
+    for subnet in spec.cluster.service_subnets:
+        family = "IPv6" if ":" in subnet else "IPv4"
+        if not any(family in labels for labels in synced_labels):
+            return True
+    return False
 
 
 def _needs_proxy_pod(spec: NodeSpec) -> bool:

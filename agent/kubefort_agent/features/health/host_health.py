@@ -28,6 +28,23 @@ def _jittered(seconds: float) -> float:
     return random.uniform(0.75, 1.0) * seconds  # noqa: S311 - not a secret
 
 
+def _runtime_checks(conditions: Sequence[Condition]) -> list[Check]:
+    """Return a check for each container runtime whose health is unknown, and one for all that have failed."""
+    checks = []
+    failures = []
+    for condition in conditions:
+        if condition.ok or condition.name not in host_checks.RUNTIMES:
+            continue
+        message = f"{condition.name}: {condition.message}"
+        if condition.unknown:
+            checks.append(findings.HEALTH_UNKNOWN.check(message))
+        if condition.failed:
+            failures.append(message)
+    if failures:
+        checks.append(findings.RUNTIME_UNHEALTHY.check("; ".join(failures)))
+    return checks
+
+
 class HealthWatcher(HostWatcher):
     """Keeps the result of the newest check, periodic or requested, in the status. Only a change is sent at once."""
 
@@ -37,65 +54,78 @@ class HealthWatcher(HostWatcher):
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
         self._probes = scope.probes
-        self._pause = RETRY_S
+        self._pause_s = RETRY_S
         self.delay_s = _jittered(RETRY_S)
-        self._began = self._doubtful_since = 0.0
-        self._found: tuple[Check, ...] | None = None
+        self._recorded_check_began = 0.0
+        # The Unix time since which pods may not work, or None while there is no sign of that.
+        self._doubtful_since: float | None = None
+        # None until the first check has finished.
+        self._failed_checks: tuple[Check, ...] | None = None
         self._running: list[asyncio.Task[HostHealth]] = []
 
     async def check_now(self) -> HostHealth:
         """Check everything now. If AT_ONCE checks are running already, return the result of the newest."""
         if len(self._running) < AT_ONCE:
-            self._running.append(task := asyncio.create_task(self._check()))
+            task = asyncio.create_task(self._check_everything())
+            self._running.append(task)
             task.add_done_callback(self._running.remove)
         return await asyncio.shield(self._running[-1])
 
-    async def _check(self) -> HostHealth:
+    async def _check_everything(self) -> HostHealth:
         spec = self._spec()
         began = time.monotonic()
         if spec is None:
             return HostHealth()
         reported = self._report.last_conditions
         grace = self._report.grace
-        found, tunnel = await asyncio.gather(
-            host_checks.check_host(spec, self._probes(spec), reported, self._host.root, grace), self._tunnel(spec)
+        health, tunnel_checks = await asyncio.gather(
+            host_checks.check_host(spec, self._probes(spec), reported, self._host.root, grace), self._check_tunnel(spec)
         )
-        found = replace(found, checks=(*tunnel, *found.checks), spare_bytes=spare_bytes(self._host.root))
-        self._record(spec, began, found.conditions, found.checks)
-        return found
+        health = replace(health, checks=(*tunnel_checks, *health.checks), spare_bytes=spare_bytes(self._host.root))
+        self._record(spec, began, health.conditions, health.checks)
+        return health
 
     async def check(self) -> None:
-        host = self._host
+        """Run the cheap checks, and tell the coordinator if there is a sign that pods do not work."""
         spec = self._spec()
         began = time.monotonic()
-        before = self._found
+        failed_before = self._failed_checks
         if spec is None or not spec.reaches("node"):
             return
         runtimes, checks = await host_checks.check_cheaply(
-            spec, self._probes(spec), before, host.root, self._report.grace
+            spec, self._probes(spec), failed_before, self._host.root, self._report.grace
         )
-        self._record(spec, began, runtimes, (*await self._tunnel(spec), *checks))
-        is_doubtful = await host_checks.lacks_proxy(spec) or not await connectivity.pods_reach_dns(host, spec)
-        slower = min(2 * self._pause, CHECK_INTERVAL_S) if before or self._doubtful_since else RETRY_S
-        self._pause = slower if self._found or is_doubtful else CHECK_INTERVAL_S
-        self.interval_s = _jittered(self._pause)
-        self._doubtful_since = (self._doubtful_since or time.time()) if is_doubtful else 0.0
-        self._report.publish(doubtful_since=self._doubtful_since)
+        tunnel_checks = await self._check_tunnel(spec)
+        self._record(spec, began, runtimes, (*tunnel_checks, *checks))
+
+        is_doubtful = await host_checks.lacks_proxy(spec) or not await connectivity.pods_reach_dns(self._host, spec)
+        had_problem = bool(failed_before) or self._doubtful_since is not None
+        has_problem = bool(self._failed_checks) or is_doubtful
+        if not has_problem:
+            self._pause_s = CHECK_INTERVAL_S
+        elif had_problem:
+            self._pause_s = min(2 * self._pause_s, CHECK_INTERVAL_S)
+        else:
+            self._pause_s = RETRY_S
+        self.interval_s = _jittered(self._pause_s)
+
+        if not is_doubtful:
+            self._doubtful_since = None
+        elif self._doubtful_since is None:
+            self._doubtful_since = time.time()
+        self._report.publish(doubtful_since=self._doubtful_since or 0.0)
 
     def forget(self) -> None:
-        self._report.publish(checks=self._found or None)
+        self._report.publish(checks=self._failed_checks or None)
 
-    async def _tunnel(self, spec: NodeSpec) -> tuple[Check, ...]:
-        """Its results come first, because they explain failures of cluster DNS."""
+    async def _check_tunnel(self, spec: NodeSpec) -> tuple[Check, ...]:
+        """Return the tunnel's failed checks. Report them first, because they explain failures of cluster DNS."""
         return await tunnel_peers.check_tunnel(self._host, spec.node.address) if spec.reaches("node") else ()
 
     def _record(self, spec: NodeSpec, began: float, conditions: Sequence[Condition], checks: Sequence[Check]) -> None:
-        if began < self._began or not spec.reaches("node"):  # a slow check must not replace a later one
+        """Publish the result of a check, unless one that `began` later has already finished."""
+        if began < self._recorded_check_began or not spec.reaches("node"):
             return
-        bad = [condition for condition in conditions if not condition.ok and condition.name in host_checks.RUNTIMES]
-        runtimes = [findings.HEALTH_UNKNOWN.check(f"{each.name}: {each.message}") for each in bad if each.unknown]
-        if failed := [f"{each.name}: {each.message}" for each in bad if each.failed]:
-            runtimes.append(findings.RUNTIME_UNHEALTHY.check("; ".join(failed)))
-        self._began = began
-        self._found = (*runtimes, *checks)
-        self._report.publish(checks=self._found)
+        self._recorded_check_began = began
+        self._failed_checks = (*_runtime_checks(conditions), *checks)
+        self._report.publish(checks=self._failed_checks)

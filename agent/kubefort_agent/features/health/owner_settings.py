@@ -12,17 +12,21 @@ class SettingsWatcher(HostWatcher):
     interval_s = 30.0
 
     async def check(self) -> None:
-        """Report each check on its own, so that an error hides no other. Results stay while the host takes a change."""
+        """Run and report each check separately, so that an exception in one does not hide the others.
+
+        While the host is applying a change, the previous results stay and exceptions are dropped.
+        """
         spec = self._spec()
-        errors = []
         ignored = spec.ignored_checks if spec else ()
+        errors = []
         for name, checker in REPEATED.items():
             try:
-                found = await checker(self._host, spec) if spec and spec.reaches("node") else []
+                failed = await checker(self._host, spec) if spec and spec.reaches("node") else []
             except Exception as error:  # noqa: BLE001 - raised below
                 errors.append(error)
-            else:
-                if self._report.converged and self._spec() is spec:
-                    self._report.warn(name, tuple(each.unless_ignored(ignored) for each in found))
+                continue
+            is_spec_unchanged = self._spec() is spec
+            if self._report.converged and is_spec_unchanged:
+                self._report.warn(name, tuple(check.unless_ignored(ignored) for check in failed))
         if errors and self._report.converged:
             raise errors[0]

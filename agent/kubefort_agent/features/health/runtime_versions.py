@@ -13,30 +13,38 @@ from kubefort_agent.system.runtimes import installations
 
 
 class RuntimeWatcher(HostWatcher):
-    """The last versions stay after a failure: they say nothing of health, and guards would skip a host without any."""
+    """Publishes the versions of the host's own containerd and of the bundle's. A version is "" if there is none.
+
+    The last versions stay after a failure: they say nothing of health, and guards would skip a host without any.
+    """
 
     name = "runtime-versions"
     interval_s = 10.0
 
-    _own: tuple[object, str] = (None, "")
+    _host_fingerprint: object = None
+    _host_version = ""
 
     async def check(self) -> FindingsUpdate:
         """Check once. containerd is run only if its binary has changed."""
-        binary = installations.own_binary("containerd")
-        token = binary and fingerprint(binary)
-        if token != self._own[0]:
-            self._own = (token, await installations.own_containerd_version())
+        host_binary = installations.own_binary("containerd")
+        current_fingerprint = fingerprint(host_binary) if host_binary else None
+        if current_fingerprint != self._host_fingerprint:
+            self._host_version = await installations.own_containerd_version()
+            self._host_fingerprint = current_fingerprint
+
         spec = self._spec()
-        own = self._own[1]
         installed = installations.installed(self._host.root)
-        bundled = ""
+        bundled_version = ""
         if spec is not None and "containerd" in installed.bundled & from_bundle(spec.running, installed):
-            bundled = version_of("containerd", spec.running.artifacts)
-        self._report.publish(
-            runtime=RuntimeStatus(own, bundled, installations.has_unit_file("docker.service", self._host.root))
-        )
-        unused = bundled and binary and spec and spec.cluster.container_runtime.source == "auto"
-        warning = findings.UNUSED_CONTAINERD.check(
-            f"{binary} ({own}) is installed but not used; Kubernetes and Docker use the bundle's containerd {bundled}"
-        )
-        return (warning,) if unused else ()
+            bundled_version = version_of("containerd", spec.running.artifacts)
+        has_docker = installations.has_unit_file("docker.service", self._host.root)
+        self._report.publish(runtime=RuntimeStatus(self._host_version, bundled_version, has_docker))
+
+        has_both = bool(bundled_version and host_binary)
+        if has_both and spec is not None and spec.cluster.container_runtime.source == "auto":
+            message = (
+                f"{host_binary} ({self._host_version}) is installed but not used; "
+                f"Kubernetes and Docker use the bundle's containerd {bundled_version}"
+            )
+            return (findings.UNUSED_CONTAINERD.check(message),)
+        return ()

@@ -30,10 +30,12 @@ MAX_TARGETS = 16
 PER_SUBNET = 2
 ROUNDS = 10
 ROUND_S = 0.15
-ENOUGH = 8
-"""A fault needs no answer in any round, while the probe that it is compared with has ENOUGH."""
-SMALL = 100
-SHOWN = 3
+MIN_REPLIES = 8
+"""A probe counts as blocked only if it got no reply in any round, while the probe it is compared with got this many."""
+SMALL_PACKET_BYTES = 100
+MAX_NAMED_HOSTS = 3
+_ACCEPTED = 0
+"""The result of a TCP handshake that succeeded. Any other is an errno."""
 
 
 class TunnelTarget(NamedTuple):
@@ -43,106 +45,159 @@ class TunnelTarget(NamedTuple):
     inner: str
 
 
-async def check_tunnel(host: Host, own: str) -> tuple[Check, ...]:
-    """Return the failed checks of the host at `own`: after one round trip if none fails, and otherwise about 2 s."""
-    if not (index := device.index()):
+async def check_tunnel(host: Host, node_address: str) -> tuple[Check, ...]:
+    """Return the failed checks of this host's tunnel. Takes one round trip if none fails, and otherwise about 2 s."""
+    device_index = device.index()
+    if not device_index:
         return ()
     try:
-        return await asyncio.to_thread(_check, host, own, index, await device.mtu())
+        return await asyncio.to_thread(_check_sample, host, node_address, device_index, await device.mtu())
     except (KubefortError, OSError) as error:
         return (findings.TUNNEL_NOT_CHECKED.check(describe(error)),)
 
 
-def _check(host: Host, own: str, index: int, mtu: int) -> tuple[Check, ...]:
-    if not mtu or not (targets := sample(own, host.route_file.routes, host.routes.read(), index)):
+def _check_sample(host: Host, node_address: str, device_index: int, mtu: int) -> tuple[Check, ...]:
+    if not mtu:
         return ()
-    with Pinger(ipv6=":" in own) as prober:
-        _probe(prober, targets, mtu)
-        return tuple(_judge(prober, targets, mtu))
+    targets = sample(node_address, host.route_file.routes, host.routes.read(), device_index)
+    if not targets:
+        return ()
+    with Pinger(ipv6=":" in node_address) as pinger:
+        _probe(pinger, targets, mtu)
+        return tuple(_judge(pinger, targets, mtu))
 
 
-def sample(own: str, table: Mapping[str, str], routes: Sequence[KernelRoute], index: int) -> list[TunnelTarget]:
-    """Choose hosts whose route uses the device `index`. Each host makes another choice, and the same one each time.
+def sample(
+    node_address: str, pod_routes: Mapping[str, str], kernel_routes: Sequence[KernelRoute], device_index: int
+) -> list[TunnelTarget]:
+    """Choose up to PER_SUBNET hosts of each subnet among those whose kernel route uses the tunnel's device.
 
-    The route table has no subnets, so those of other racks are taken to be a /24 or /64, or this host's if smaller.
+    `pod_routes` maps each pod CIDR to the address of its host.
     """
-    local = ipaddress.ip_address(own)
-    as_route = local.packed + bytes((local.max_prefixlen,))
-    near = (
-        route.destination[-1] for route in routes if not route.gateway and is_within(as_route, (route.destination,))
-    )
-    prefix = max((24 if local.version == 4 else 64, *(each for each in near if each < local.max_prefixlen)))
-    tunneled = {route.destination for route in routes if route.device == index}
-    subnets: dict[int, list[str]] = {}
-    for cidr in sorted(table, key=lambda cidr: hashlib.sha256(f"{own} {cidr}".encode()).digest()):
-        destination, gateway = pack_route(cidr, table[cidr])
-        if destination in tunneled and len(gateway) == len(local.packed):
-            subnets.setdefault(int.from_bytes(gateway, "big") >> local.max_prefixlen - prefix, []).append(cidr)
-    chosen = [each[turn] for turn in range(PER_SUBNET) for each in subnets.values() if turn < len(each)]
-    return [TunnelTarget(table[cidr], str(ipaddress.ip_network(cidr)[1])) for cidr in chosen[:MAX_TARGETS]]
+
+    def shuffle_key(cidr: str) -> bytes:
+        # Each host makes another choice, and the same one each time.
+        return hashlib.sha256(f"{node_address} {cidr}".encode()).digest()
+
+    local = ipaddress.ip_address(node_address)
+    host_bits = local.max_prefixlen - _assumed_prefix_length(local, kernel_routes)
+    tunneled = {route.destination for route in kernel_routes if route.device == device_index}
+    cidrs_by_subnet: dict[int, list[str]] = {}
+    for cidr in sorted(pod_routes, key=shuffle_key):
+        destination, gateway = pack_route(cidr, pod_routes[cidr])
+        is_same_family = len(gateway) == len(local.packed)
+        if destination in tunneled and is_same_family:
+            subnet = int.from_bytes(gateway, "big") >> host_bits
+            cidrs_by_subnet.setdefault(subnet, []).append(cidr)
+
+    # Every subnet gets its first target before any gets a second.
+    chosen: list[str] = []
+    for position in range(PER_SUBNET):
+        chosen += [cidrs[position] for cidrs in cidrs_by_subnet.values() if position < len(cidrs)]
+    # Inside the tunnel, a host has the first address of its pod CIDR.
+    return [TunnelTarget(pod_routes[cidr], str(ipaddress.ip_network(cidr)[1])) for cidr in chosen[:MAX_TARGETS]]
 
 
-def _probe(prober: Pinger, targets: Sequence[TunnelTarget], mtu: int) -> None:
+def _assumed_prefix_length(
+    local: ipaddress.IPv4Address | ipaddress.IPv6Address, kernel_routes: Sequence[KernelRoute]
+) -> int:
+    """Guess the size of the other hosts' subnets: a /24 or /64, or that of this host's subnet if it is smaller."""
+    prefix_length = 24 if local.version == 4 else 64
+    # A packed destination is an address, and then one byte with the prefix length.
+    local_destination = local.packed + bytes((local.max_prefixlen,))
+    for route in kernel_routes:
+        is_local_subnet = not route.gateway and is_within(local_destination, (route.destination,))
+        if is_local_subnet and route.destination[-1] < local.max_prefixlen:
+            prefix_length = max(prefix_length, route.destination[-1])
+    return prefix_length
+
+
+def _probe(pinger: Pinger, targets: Sequence[TunnelTarget], mtu: int) -> None:
     """Probe each target until a full-size packet has passed. Do not wait for a host that is down or not a node yet."""
-    for turn in range(ROUNDS):
-        for each in targets:
-            prober.echo(each.inner, mtu)
-            prober.echo(each.inner, SMALL)
-            prober.echo(each.address, SMALL)
-            if turn:  # the kubelet logs each connection, so only if there is a doubt
-                prober.connect(each.inner, kubelet.PORT)
-                prober.connect(each.address, kubelet.PORT)
-        prober.wait(ROUND_S)
-        targets = [target for target in targets if not prober.replies[target.inner, mtu]]
-        if turn:
-            running = (target for target in targets if prober.handshake(target.address) != errno.ECONNREFUSED)
-            targets = [each for each in running if _answers(prober, each.address) or _answers(prober, each.inner)]
+    for round_number in range(ROUNDS):
+        is_retry = round_number > 0
+        for target in targets:
+            pinger.echo(target.inner, mtu)
+            pinger.echo(target.inner, SMALL_PACKET_BYTES)
+            pinger.echo(target.address, SMALL_PACKET_BYTES)
+            # The kubelet logs each connection, so connect only if the first round has left a doubt.
+            if is_retry:
+                pinger.connect(target.inner, kubelet.PORT)
+                pinger.connect(target.address, kubelet.PORT)
+        pinger.wait(ROUND_S)
+        targets = [target for target in targets if not pinger.replies[target.inner, mtu]]
+        if is_retry:
+            targets = [target for target in targets if _may_be_running_node(pinger, target)]
         if not targets:
             return
 
 
-def _answers(prober: Pinger, address: str) -> bool:
-    return bool(prober.replies[address, SMALL]) or prober.handshake(address) in (0, errno.ECONNREFUSED)
+def _may_be_running_node(pinger: Pinger, target: TunnelTarget) -> bool:
+    """Return False for a host whose kubelet port is closed, or that has not answered any probe."""
+    if pinger.handshake(target.address) == errno.ECONNREFUSED:
+        return False
+    return _has_answered(pinger, target.address) or _has_answered(pinger, target.inner)
 
 
-def _is_blocked(prober: Pinger, target: TunnelTarget, mtu: int) -> bool:
-    """A router may drop all ICMP between the subnets. The kubelet's port then shows that the host is reachable."""
-    direct = prober.replies[target.address, SMALL]
-    is_reachable = direct >= ENOUGH or (not direct and prober.handshake(target.address) == 0)
-    return is_reachable and not _answers(prober, target.inner) and not prober.replies[target.inner, mtu]
+def _has_answered(pinger: Pinger, address: str) -> bool:
+    if pinger.replies[address, SMALL_PACKET_BYTES]:
+        return True
+    return pinger.handshake(address) in (_ACCEPTED, errno.ECONNREFUSED)
 
 
-def _judge(prober: Pinger, targets: Sequence[TunnelTarget], mtu: int) -> Iterator[Check]:
-    """A fault towards only some hosts is a warning here. It is theirs, and they report an error."""
-    passing = [target for target in targets if prober.replies[target.inner, mtu]]
-    blocked = [target for target in targets if _is_blocked(prober, target, mtu)]
-    limited = [target for target in targets if target not in passing and prober.replies[target.inner, SMALL] >= ENOUGH]
-    rest = f"; the tunnel works to {_addresses(passing)}" if passing else ""
+def _is_blocked(pinger: Pinger, target: TunnelTarget, mtu: int) -> bool:
+    """Return whether a host answers directly, but not at all through the tunnel."""
+    direct_replies = pinger.replies[target.address, SMALL_PACKET_BYTES]
+    if direct_replies:
+        is_reachable = direct_replies >= MIN_REPLIES
+    else:
+        # A router may drop all ICMP between the subnets. The kubelet's port then shows that the host is reachable.
+        is_reachable = pinger.handshake(target.address) == _ACCEPTED
+    return is_reachable and not _has_answered(pinger, target.inner) and not pinger.replies[target.inner, mtu]
+
+
+def _judge(pinger: Pinger, targets: Sequence[TunnelTarget], mtu: int) -> Iterator[Check]:
+    """Yield a check for each kind of fault that the probes show.
+
+    If the tunnel works to some hosts, a fault is only a warning: it lies with the others, which report an error.
+    """
+    passing = [target for target in targets if pinger.replies[target.inner, mtu]]
+    blocked = [target for target in targets if _is_blocked(pinger, target, mtu)]
+    small_only = [
+        target
+        for target in targets
+        if target not in passing and pinger.replies[target.inner, SMALL_PACKET_BYTES] >= MIN_REPLIES
+    ]
+    suffix = f"; the tunnel works to {_format_addresses(passing)}" if passing else ""
     if blocked:
         # A host that does not run a kubelet may still be joining, and then has no tunnel yet.
-        is_certain = not passing and any(prober.handshake(each.address) == 0 for each in blocked)
-        message = f"answers come from {_addresses(blocked)} directly, but not through UDP port {tunnel.PORT}{rest}"
-        yield findings.TUNNEL_BLOCKED.check(message, severity="error" if is_certain else "warning")
-    if limited:
-        overhead = tunnel.OVERHEAD[6 if ":" in limited[0].address else 4]
+        is_certain = not passing and any(pinger.handshake(target.address) == _ACCEPTED for target in blocked)
+        message = f"answers come from {_format_addresses(blocked)} directly, but not through UDP port {tunnel.PORT}"
+        yield findings.TUNNEL_BLOCKED.check(message + suffix, severity="error" if is_certain else "warning")
+    if small_only:
+        example = small_only[0]
+        overhead = tunnel.OVERHEAD[6 if ":" in example.address else 4]
+        largest = _largest_passing_size(pinger, example.inner, mtu)
         message = (
-            f"packets of {_largest(prober, limited[0].inner, mtu)} bytes pass through the tunnel to "
-            f"{limited[0].address}, but none of {mtu} bytes, which need an MTU of {mtu + overhead} on the path{rest}"
+            f"packets of {largest} bytes pass through the tunnel to {example.address}, "
+            f"but none of {mtu} bytes, which need an MTU of {mtu + overhead} on the path"
         )
-        yield findings.TUNNEL_MTU.check(message, severity="warning" if passing else "error")
-    if not (passing or blocked or any(_answers(prober, target.inner) for target in targets)):
-        message = f"no answer from {_addresses(targets)} through the tunnel, nor directly on TCP port {kubelet.PORT}"
+        yield findings.TUNNEL_MTU.check(message + suffix, severity="warning" if passing else "error")
+    if not passing and not blocked and not any(_has_answered(pinger, target.inner) for target in targets):
+        addresses = _format_addresses(targets)
+        message = f"no answer from {addresses} through the tunnel, nor directly on TCP port {kubelet.PORT}"
         yield findings.TUNNEL_NOT_CHECKED.check(message)
 
 
-def _largest(prober: Pinger, address: str, mtu: int) -> int:
+def _largest_passing_size(pinger: Pinger, address: str, mtu: int) -> int:
     """Return the size of the largest packet that passes, to 10 bytes."""
     sizes = range(mtu - 10, mtu - 500, -10)
     for size in sizes:
-        prober.echo(address, size)
-    prober.wait(ROUND_S)
-    return next((size for size in sizes if prober.replies[address, size]), SMALL)
+        pinger.echo(address, size)
+    pinger.wait(ROUND_S)
+    passing_sizes = [size for size in sizes if pinger.replies[address, size]]
+    return max(passing_sizes, default=SMALL_PACKET_BYTES)
 
 
-def _addresses(targets: Sequence[TunnelTarget]) -> str:
-    return format_names(sorted(target.address for target in targets), SHOWN)
+def _format_addresses(targets: Sequence[TunnelTarget]) -> str:
+    return format_names(sorted(target.address for target in targets), MAX_NAMED_HOSTS)

@@ -24,28 +24,31 @@ if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
 
-async def answer(scope: Scope, preflight: Preflight, stub: FleetServiceAsyncStub, asked: fleet_pb2.RunChecks) -> None:
+async def answer(scope: Scope, preflight: Preflight, stub: FleetServiceAsyncStub, request: fleet_pb2.RunChecks) -> None:
     with contextlib.closing(LoopThread("preflight")) as thread:
-        checks = bounds.encode(await thread.run(_check(scope, preflight, asked)), bounds.MAX_ANSWER_BYTES)
-    await stub.ReportChecks(fleet_pb2.ReportChecksRequest(id=asked.id, checks=checks), timeout=CALL_TIMEOUT)
+        failed = await thread.run(_check(scope, preflight, request))
+        checks = bounds.encode(failed, bounds.MAX_ANSWER_BYTES)
+    await stub.ReportChecks(fleet_pb2.ReportChecksRequest(id=request.id, checks=checks), timeout=CALL_TIMEOUT)
 
 
-async def _check(scope: Scope, preflight: Preflight, asked: fleet_pb2.RunChecks) -> tuple[Check, ...]:
+async def _check(scope: Scope, preflight: Preflight, request: fleet_pb2.RunChecks) -> tuple[Check, ...]:
     # Imported lazily to save memory.
+    """Run the checks for the one setting that the request carries. Without any, check its upgrade."""
     from kubefort_agent.features.bgp.checks import can_use
     from kubefort_agent.features.preflight.machine import modules
     from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, unusable_pools
 
     host = scope.host.for_thread()
     spec = scope.require_spec()
-    what = "the preflight request"
-    if asked.vip:
-        return tuple(await next_virtual_ip(host, spec, decode(asked.vip, VirtualIP, what)))
-    if asked.bgp:
-        return tuple(await can_use(host, spec, decode(asked.bgp, Bgp, what).peers))
-    if asked.pools:
-        return tuple(unusable_pools(host, spec, decode(asked.pools, ServiceLoadBalancer, what)))
-    if asked.modules:
-        names = decode(asked.modules, tuple[str, ...], what)
+    source = "the preflight request"
+    if request.vip:
+        return tuple(await next_virtual_ip(host, spec, decode(request.vip, VirtualIP, source)))
+    if request.bgp:
+        return tuple(await can_use(host, spec, decode(request.bgp, Bgp, source).peers))
+    if request.pools:
+        return tuple(unusable_pools(host, spec, decode(request.pools, ServiceLoadBalancer, source)))
+    if request.modules:
+        names = decode(request.modules, tuple[str, ...], source)
         return tuple(await modules(host, msgspec.structs.replace(spec, modules=names)))
-    return await preflight(host, msgspec.structs.replace(spec, upgrade=decode(asked.upgrade, Upgrade, what)).upgraded)
+    upgrade = decode(request.upgrade, Upgrade, source)
+    return await preflight(host, msgspec.structs.replace(spec, upgrade=upgrade).upgraded)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 
 from kubefort.model.hosts.spec import NodeSpec
-from kubefort.model.hosts.status import Check
+from kubefort.model.hosts.status import Check, Severity
 from kubefort.model.versions import parse
 
 from kubefort_agent.system import Host
@@ -33,20 +33,22 @@ PACKAGES = {
 
 async def existing(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the binaries exist (kubeadm: FileExisting-NAME)."""
-    required = (*REQUIRED, *REQUIRED_BEFORE_1_32) if parse(spec.cluster.kubernetes_version).minor < 32 else REQUIRED
-    # Without nft, connections break when the virtual IP or a Service address moves.
-    moves = spec.vips or spec.cluster.service_load_balancer
-    optional = ("nft",) if moves else ()
-    return [
-        Check(
-            f"FileExisting-{name}",
-            "error" if name in required else "warning",
-            f"{name} not found in PATH",
-            install_command(host, **{"package": name, **PACKAGES.get(name, {})}),
-        )
-        for name in dict.fromkeys((*required, *optional))
-        if shutil.which(name) is None
-    ]
+    required = list(REQUIRED)
+    if parse(spec.cluster.kubernetes_version).minor < 32:
+        required += REQUIRED_BEFORE_1_32
+    recommended = []
+    if spec.vips or spec.cluster.service_load_balancer:
+        # Without nft, connections break when the virtual IP or a Service address moves.
+        recommended.append("nft")
+
+    checks = []
+    for name in (*required, *recommended):
+        if shutil.which(name) is None:
+            packages = {"package": name} | PACKAGES.get(name, {})
+            hint = install_command(host, **packages)
+            severity: Severity = "error" if name in required else "warning"
+            checks.append(Check(f"FileExisting-{name}", severity, f"{name} not found in PATH", hint))
+    return checks
 
 
 CHECKS = {"FileExisting": existing}

@@ -29,9 +29,11 @@ SLOW_FSYNC = 0.010
 
 async def empty_directories(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that no manifests or data of another cluster would be overwritten (kubeadm: DirAvailable)."""
-    wanted = ["/etc/kubernetes/manifests", *(["/var/lib/etcd"] if "etcd" in run_modes(spec) else [])]
-    found = []
-    for directory in wanted:
+    directories = ["/etc/kubernetes/manifests"]
+    if "etcd" in run_modes(spec):
+        directories.append("/var/lib/etcd")
+    checks = []
+    for directory in directories:
         path = host.path(directory)
         names = files.visible(path)
         if directory == "/var/lib/etcd":  # old copies, such as the one that a reset leaves, are not in the way
@@ -40,8 +42,8 @@ async def empty_directories(host: Host, spec: NodeSpec) -> list[Check]:
             name = "DirAvailable-" + re.sub(r"[^a-z0-9]", "-", directory)
             message = f"{directory} is not empty (found {', '.join(names[:5])}); it may belong to another cluster"
             hint = f"mv {directory} {directory}.old   # check its contents first"
-            found.append(Check(name, "error", message, hint))
-    return found
+            checks.append(Check(name, "error", message, hint))
+    return checks
 
 
 async def no_membership(host: Host, spec: NodeSpec) -> list[Check]:
@@ -55,31 +57,37 @@ async def no_membership(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def disk_space(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that there is enough disk space for the bundle, its binaries and images, and etcd (DiskSpace)."""
-    found = executables.lacking_space(host, spec)
-    images = locations(host.root).root
-    size = sum(artifact.size for artifact in spec.artifacts)
-    wanted = MIN_FREE_BYTES | {"/var/lib": MIN_FREE_BYTES["/var/lib"] + 3 * size}
-    if host.path(images).is_dir() and host.path(images).stat().st_dev != host.path("/var/lib").stat().st_dev:
-        wanted[images] = wanted["/var/lib"]
-    for directory, needed in wanted.items():
+    checks = executables.lacking_space(host, spec)
+    bundle_bytes = sum(artifact.size for artifact in spec.artifacts)
+    needed_by_directory = dict(MIN_FREE_BYTES)
+    needed_by_directory["/var/lib"] += 3 * bundle_bytes
+    # If containerd keeps its images on a disk of their own, that needs as much.
+    image_directory = locations(host.root).root
+    image_path = host.path(image_directory)
+    if image_path.is_dir() and image_path.stat().st_dev != host.path("/var/lib").stat().st_dev:
+        needed_by_directory[image_directory] = needed_by_directory["/var/lib"]
+
+    for directory, needed in needed_by_directory.items():
         path = host.path(directory)
-        free = shutil.disk_usage(path).free if path.is_dir() else needed
+        if not path.is_dir():
+            continue
+        free = shutil.disk_usage(path).free
         if free < needed:
             message = f"{directory} has {free // 2**20} MiB free (requires {needed // 2**20} MiB)"
             severity: Severity = "error" if free < needed // 4 else "warning"
-            found.append(findings.DISK_SPACE.check(message, parameter=directory, severity=severity))
-    return found
+            checks.append(findings.DISK_SPACE.check(message, parameter=directory, severity=severity))
+    return checks
 
 
 async def etcd_latency(host: Host, spec: NodeSpec) -> list[Check]:
     """Check the second-highest latency of 50 small synced writes (EtcdDiskLatency)."""
     if not spec.is_control_plane:
         return []
-    directory = next(each for each in ("/var/lib/etcd", "/var/lib") if host.path(each).is_dir())
-    worst = await asyncio.to_thread(_fsync_latency, host.path(directory))
-    if worst <= SLOW_FSYNC:
+    directory = next(candidate for candidate in ("/var/lib/etcd", "/var/lib") if host.path(candidate).is_dir())
+    latency = await asyncio.to_thread(_fsync_latency, host.path(directory))
+    if latency <= SLOW_FSYNC:
         return []
-    took = f"{worst * 1000:.0f} ms"
+    took = f"{latency * 1000:.0f} ms"
     wanted = f"{SLOW_FSYNC * 1000:.0f} ms"
     message = f"fsync in {directory} takes up to {took} (etcd recommends less than {wanted})"
     return [Check("EtcdDiskLatency", "warning", message, "move /var/lib/etcd to a faster disk (SSD)")]
@@ -87,7 +95,7 @@ async def etcd_latency(host: Host, spec: NodeSpec) -> list[Check]:
 
 def _fsync_latency(directory: Path, writes: int = 50) -> float:
     """Return the second-highest fsync latency in seconds. Stop measuring after two seconds."""
-    took = []
+    latencies = []
     with tempfile.TemporaryFile(dir=directory) as file:
         deadline = time.monotonic() + 2.0
         for _ in range(writes):
@@ -95,10 +103,10 @@ def _fsync_latency(directory: Path, writes: int = 50) -> float:
             file.flush()
             before = time.monotonic()
             os.fdatasync(file.fileno())
-            took.append(time.monotonic() - before)
+            latencies.append(time.monotonic() - before)
             if time.monotonic() > deadline:
                 break
-    return sorted(took)[-2] if len(took) > 1 else took[0]
+    return sorted(latencies)[-2] if len(latencies) > 1 else latencies[0]
 
 
 CHECKS = {

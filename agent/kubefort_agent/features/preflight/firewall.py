@@ -52,12 +52,13 @@ async def forward_policy(host: Host, spec: NodeSpec) -> list[Check]:
     """Warn if the FORWARD policy is DROP (ForwardDrop). Kubefort adds ACCEPT rules for routed pods and in ufw."""
     if spec.cluster.pod_network == "routed" or "ufw" in firewalls.active(host.root):
         return []
-    found = []
-    for binary in ("iptables", *(("ip6tables",) if has_ipv6(spec) else ())):
+    checks = []
+    binaries = ["iptables", "ip6tables"] if has_ipv6(spec) else ["iptables"]
+    for binary in binaries:
         if "-P FORWARD DROP" in await output_or_empty(binary, "-w", "-S", "FORWARD"):
             message = f"the {binary} FORWARD policy is DROP (Docker sets this); pods may not reach other hosts"
-            found.append(Check("ForwardDrop", "warning", message, f"{binary} -P FORWARD ACCEPT"))
-    return found
+            checks.append(Check("ForwardDrop", "warning", message, f"{binary} -P FORWARD ACCEPT"))
+    return checks
 
 
 CHECKS = {"Firewalld": services, "Firewall": other_firewall, "ForwardDrop": forward_policy}

@@ -17,7 +17,7 @@ from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, unit_name
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.hosts.spec import NodeSpec
-from kubefort.model.hosts.status import Check
+from kubefort.model.hosts.status import Check, Severity
 from kubefort.model.settings.cluster import arguments
 from kubefort.system import own_addresses
 from kubefort.system.own_addresses import AddressSuitability
@@ -39,7 +39,9 @@ from kubefort_agent.system.runtimes import containerd_config
 SYSTEMD_OPEN_FILES = 1024
 """The soft limit of a unit without LimitNOFILE, such as that of containerd 2."""
 DNS_TIMEOUT_S = 3.0
-_REFUSED = 5
+_RCODE_REFUSED = 5
+_OPEN_FILES_TOKEN = "open files"  # noqa: S105 - a key of the check cache
+_OPEN_FILES_RESULT = "open files found"
 
 _STATES = {
     AddressSuitability.TENTATIVE: "is tentative: duplicate address detection has not finished",
@@ -51,42 +53,65 @@ _STATES = {
 
 async def lasting_address(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the node's addresses stay. Certificates and etcd's member list contain them (LastingAddress)."""
-    own = await own_addresses.assigned()
-    found = []
-    for each in (each for each in own if each.address in (spec.node.address, spec.node.second_address)):
-        if each.state in _STATES:
-            hint = f"use a static address; `ip address show dev {each.device}` lists the host's"
-            is_error = not each.state.is_usable and not spec.adopted and not spec.reaches("prepared")
-            message = f"the node's address {each.address} {_STATES[each.state]}"
-            found.append(Check("LastingAddress", "error" if is_error else "warning", message, hint))
-        elif each.leased:
-            message = f"the node's address {each.address} is a lease from DHCP or a router, so it can change"
-            found.append(Check("LastingAddress", "warning", message, "reserve it for this host, or make it static"))
-        name = f"net/ipv6/conf/{each.device}/use_tempaddr"
-        has_peers = spec.is_control_plane and not spec.cluster.external_etcd and each.address == spec.node.address
-        if has_peers and ":" in each.address and kernel.read_sysctl(name, host.root) == "2":
-            message = f"connections from {each.device} use temporary addresses, which other etcd members can reject"
-            hint = f"turn off IPv6 privacy extensions in the network's configuration, and run `sysctl -w {name}=0`"
-            found.append(Check("LastingAddress", "warning", message, hint))
-    return found
+    checks = []
+    for assigned in await own_addresses.assigned():
+        if assigned.address not in (spec.node.address, spec.node.second_address):
+            continue
+        if assigned.state in _STATES:
+            is_new_host = not spec.adopted and not spec.reaches("prepared")
+            severity: Severity = "error" if is_new_host and not assigned.state.is_usable else "warning"
+            message = f"the node's address {assigned.address} {_STATES[assigned.state]}"
+            hint = f"use a static address; `ip address show dev {assigned.device}` lists the host's"
+            checks.append(Check("LastingAddress", severity, message, hint))
+        elif assigned.leased:
+            message = f"the node's address {assigned.address} is a lease from DHCP or a router, so it can change"
+            checks.append(Check("LastingAddress", "warning", message, "reserve it for this host, or make it static"))
+        is_etcd_address = (
+            spec.is_control_plane and not spec.cluster.external_etcd and assigned.address == spec.node.address
+        )
+        if is_etcd_address and ":" in assigned.address:
+            checks += _check_privacy_extensions(host, assigned.device)
+    return checks
+
+
+def _check_privacy_extensions(host: Host, device: str) -> list[Check]:
+    """Warn if the kernel prefers temporary IPv6 addresses as the source of connections from a device."""
+    name = f"net/ipv6/conf/{device}/use_tempaddr"
+    if kernel.read_sysctl(name, host.root) != "2":
+        return []
+    message = f"connections from {device} use temporary addresses, which other etcd members can reject"
+    hint = f"turn off IPv6 privacy extensions in the network's configuration, and run `sysctl -w {name}=0`"
+    return [Check("LastingAddress", "warning", message, hint)]
 
 
 async def pod_name_servers(host: Host, spec: NodeSpec) -> list[Check]:
     """Warn if the host has name servers, but its pods get none that they can use (PodNameServers)."""
-    copy = pod_resolv_conf(spec)
-    own = kubelet.chosen(spec.cluster).get("resolvConf")
-    if own == "":
+    pod_copy = pod_resolv_conf(spec)
+    configured_path = kubelet.chosen(spec.cluster).get("resolvConf")
+    # An empty resolvConf means that pods are meant to inherit no name servers.
+    if configured_path == "":
         return []
-    listed = resolv_conf.parse(host.path(own or resolv_conf.SOURCES[0]))[0]
-    usable = copy.usable(listed) if own else copy.upstream(host)[0] or [copy.fallback]
-    if not listed or (usable and (usable != [copy.fallback] or await _serves_dns(copy.fallback))):
+    path = configured_path or resolv_conf.SOURCES[0]
+    listed, _ = resolv_conf.parse(host.path(path))
+    if not listed:
+        return []
+    if configured_path:
+        pod_servers = pod_copy.usable(listed)
+    else:
+        upstream_servers, _ = pod_copy.upstream(host)
+        pod_servers = upstream_servers or [pod_copy.fallback]
+
+    if not pod_servers:
+        reason = "which pods cannot reach"
+    elif pod_servers == [pod_copy.fallback] and not await _serves_dns(pod_copy.fallback):
+        reason = f"and no resolver serves queries at {pod_copy.fallback}"
+    else:
         return []
     message = (
         "pods have no upstream name server, so they cannot resolve names outside the cluster: "
-        f"{own or resolv_conf.SOURCES[0]} lists {', '.join(listed[:3])}"
-        + (f", and no resolver serves queries at {copy.fallback}" if usable else ", which pods cannot reach")
+        f"{path} lists {', '.join(listed[:3])}, {reason}"
     )
-    return [findings.POD_NAME_SERVERS.check(message, parameter=copy.fallback)]
+    return [findings.POD_NAME_SERVERS.check(message, parameter=pod_copy.fallback)]
 
 
 async def _serves_dns(address: str) -> bool:
@@ -94,88 +119,132 @@ async def _serves_dns(address: str) -> bool:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     loop = asyncio.get_running_loop()
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as udp:
-        udp.setblocking(False)
+        udp.setblocking(False)  # noqa: FBT003 - it takes no keyword
         udp.bind((address, 0))
         udp.connect((address, dns.PORT))
         await loop.sock_sendall(udp, dns.query(1, "localhost", ipv6=False))
         response = await within(DNS_TIMEOUT_S, loop.sock_recv(udp, 512))
-        return len(response) > 3 and response[3] & 0xF != _REFUSED
+        # The response code is the low four bits of the fourth byte (RFC 1035 section 4.1.1).
+        return len(response) > 3 and response[3] & 0xF != _RCODE_REFUSED
     return False
 
 
 async def open_files(host: Host, spec: NodeSpec) -> list[Check]:
     """Warn if pods inherit systemd's default limit from the host's own containerd (OpenFiles)."""
-    unit = containerd_config.UNIT
-
-    async def check() -> tuple[Check, ...]:
-        # The process does not tell: Go raises its own soft limit, and restores it for its children.
-        shown = await run("systemctl", "show", "--property=LimitNOFILESoft", "--value", unit, check=False)
-        limit = shown.stdout.strip()
-        if not limit.isdecimal() or int(limit) > SYSTEMD_OPEN_FILES or not (await host.systemd.show(unit)).exists:
-            return ()
-        config = containerd_config.current(host.root, await host.containerd.version())
-        if config.value((*RUNTIMES, "runc", "base_runtime_spec")):  # the owner sets the limits there
-            return ()
-        message = f"pods can open only {limit} files, the limit of {unit}; the bundle's containerd allows 1048576"
-        return (findings.OPEN_FILES.check(message),)
-
-    if spec.cluster.container_runtime.source == "bundle" and not containerd_config.has_bundled_unit(host.root):
+    will_use_bundled_unit = spec.cluster.container_runtime.source == "bundle"
+    if will_use_bundled_unit and not containerd_config.has_bundled_unit(host.root):
         return []
-    token = systemd.change_token(unit, host.root)
-    if token is None or host.check_cache.get("open files") != token:  # `cached_check` would repeat a failed check
-        host.check_cache["open files found"] = await check()
-        host.check_cache["open files"] = token
-    return list(cast("tuple[Check, ...]", host.check_cache["open files found"]))
+    # Check again only if the unit has changed. `Host.cached_check` does not suit, because it repeats a failed check.
+    token = systemd.change_token(containerd_config.UNIT, host.root)
+    if token is None or host.check_cache.get(_OPEN_FILES_TOKEN) != token:
+        host.check_cache[_OPEN_FILES_RESULT] = await _check_open_files_limit(host)
+        host.check_cache[_OPEN_FILES_TOKEN] = token
+    return list(cast("tuple[Check, ...]", host.check_cache[_OPEN_FILES_RESULT]))
+
+
+async def _check_open_files_limit(host: Host) -> tuple[Check, ...]:
+    unit = containerd_config.UNIT
+    # The process does not tell: Go raises its own soft limit, and restores it for its children.
+    shown = await run("systemctl", "show", "--property=LimitNOFILESoft", "--value", unit, check=False)
+    limit = shown.stdout.strip()
+    is_low = limit.isdecimal() and int(limit) <= SYSTEMD_OPEN_FILES
+    if not is_low or not (await host.systemd.show(unit)).exists:
+        return ()
+    config = containerd_config.current(host.root, await host.containerd.version())
+    if config.value((*RUNTIMES, "runc", "base_runtime_spec")):  # the owner sets the limits there
+        return ()
+    message = f"pods can open only {limit} files, the limit of {unit}; the bundle's containerd allows 1048576"
+    return (findings.OPEN_FILES.check(message),)
 
 
 async def kernel_parameters(host: Host, spec: NodeSpec) -> list[Check]:
     """Warn if another file undoes a kernel parameter at each boot, until the agent sets it again (SysctlOverride)."""
     written = dict(re.findall(r"^(\S+) = (.*)$", unit_files.read(host.root, sysctl.PATH), re.MULTILINE))
-    wanted = written | {sysctl.name: sysctl.value for sysctl in kernel_settings.sysctls(spec)}
-    return [
-        findings.SYSCTL_OVERRIDE.check(
-            f"{file} sets {name} to {value[:40]} at boot and at `sysctl --system`, but the node needs {wanted[name]}",
-            parameter=str(file),
+    wanted = written | {parameter.name: parameter.value for parameter in kernel_settings.sysctls(spec)}
+    checks = []
+    for name, value, file in overrides.sysctls(host.root, sysctl.PATH, wanted):
+        message = (
+            f"{file} sets {name} to {value[:40]} at boot and at `sysctl --system`, but the node needs {wanted[name]}"
         )
-        for name, value, file in overrides.sysctls(host.root, sysctl.PATH, wanted)
-    ]
+        checks.append(findings.SYSCTL_OVERRIDE.check(message, parameter=str(file)))
+    return checks
 
 
 async def overridden_settings(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that nothing on the host takes the place of a setting of a component (SettingOverride)."""
-    cluster = spec.running.cluster
-    fields = cluster.kubelet
-    flags = cluster.component("kubelet").extra_args
-    if spec.adopted and not started_with(host, UNIT):  # the checks of an adoption judge kubeadm's kubelet
+    # While kubeadm's kubelet still runs, the checks of the adoption judge it.
+    if spec.adopted and not started_with(host, UNIT):
         return []
-    if spec.reaches("node"):
-        pid, words = overrides.kubelet_process(host.root)
-        found = overrides.kubelet(host.root, words, fields, flags) if pid else {}
-        return list(_warnings(host, spec, list(found.values())))
-    flags = {"hostname-override": spec.node.name, **flags}
-    own = [f"--{flag}={value}" for flag, value in arguments(flags)]
+    if not spec.reaches("node"):
+        return _check_planned_kubelet(host, spec)
+    return [*_check_running_kubelet(host, spec), *_check_replaced_commands(host, spec), *_check_http_proxy(host)]
+
+
+def _check_planned_kubelet(host: Host, spec: NodeSpec) -> list[Check]:
+    """Return an error for each setting that the owner's files will override once the kubelet starts."""
+    cluster = spec.running.cluster
+    flags = {"hostname-override": spec.node.name, **cluster.component("kubelet").extra_args}
     service = running_kubelet.planned(host.root, spec)
-    words = [each for word in service.command[1:] for each in (own if word == running_kubelet.PLACEHOLDER else [word])]
-    found = overrides.kubelet(host.root, [word.replace("%H", spec.node.name) for word in words], fields, flags)
-    lines = (line for line in service.lines if line.path or line.key == "EnvironmentFile")
-    paths = ", ".join(sorted({line.path or line.value.lstrip("-") for line in lines} - {str(FLAGS_FILE)}))
-    messages = (f"on this host, {fromkey}; see {paths}" for fromkey in dict.fromkeys(found.values()))
-    return [findings.SETTING_OVERRIDE.check(message, parameter="kubelet", severity="error") for message in messages]
+    words: list[str] = []
+    for word in service.command[1:]:
+        if word == running_kubelet.PLACEHOLDER:  # stands for Kubefort's flags
+            words += [f"--{flag}={value}" for flag, value in arguments(flags)]
+        else:
+            words.append(word)
+    # systemd replaces %H with the hostname.
+    words = [word.replace("%H", spec.node.name) for word in words]
+    reasons = overrides.kubelet(host.root, words, cluster.kubelet, flags)
+
+    owner_files = set()
+    for line in service.lines:
+        if line.path:
+            owner_files.add(line.path)
+        elif line.key == "EnvironmentFile":
+            owner_files.add(line.value.lstrip("-"))
+    owner_files.discard(str(FLAGS_FILE))
+    paths = ", ".join(sorted(owner_files))
+    return [
+        findings.SETTING_OVERRIDE.check(f"on this host, {reason}; see {paths}", parameter="kubelet", severity="error")
+        for reason in dict.fromkeys(reasons.values())
+    ]
 
 
-def _warnings(host: Host, spec: NodeSpec, of_kubelet: list[str]) -> Iterator[Check]:
-    warning = findings.SETTING_OVERRIDE.check
-    yield from (warning(fromkey, parameter="kubelet") for fromkey in dict.fromkeys(of_kubelet))
-    own = (*PORTS, PROXY, *BALANCERS)
-    for name in (name for name, mode in run_modes(spec).items() if mode == "systemd" and name in own):
+def _check_running_kubelet(host: Host, spec: NodeSpec) -> list[Check]:
+    """Warn about each setting that the command line of the running kubelet overrides."""
+    cluster = spec.running.cluster
+    pid, words = overrides.kubelet_process(host.root)
+    if not pid:
+        return []
+    reasons = overrides.kubelet(host.root, words, cluster.kubelet, cluster.component("kubelet").extra_args)
+    return [findings.SETTING_OVERRIDE.check(reason, parameter="kubelet") for reason in dict.fromkeys(reasons.values())]
+
+
+def _check_replaced_commands(host: Host, spec: NodeSpec) -> Iterator[Check]:
+    """Warn about each drop-in that replaces the command of a component that runs as a systemd unit."""
+    components = (*PORTS, PROXY, *BALANCERS)
+    for name, mode in run_modes(spec).items():
+        if mode != "systemd" or name not in components:
+            continue
         for path in overrides.command_drop_ins(host.root, f"{unit_name(name)}.service"):
-            yield warning(f"{path} replaces the command of {name}; use extraArgs instead", parameter=unit_name(name))
-    proxies = re.findall(r"^(HTTPS?_PROXY)=(.*)$", unit_files.read(host.root, PROXY_ENVIRONMENT), re.MULTILINE)
-    for name in ("containerd", "kubelet") if proxies else ():
-        for pid in processes.masters(name, "", host.root)[:1]:
-            with contextlib.suppress(OSError):
-                if not set(proxies) <= processes.environment(pid, host.root).items():
-                    yield warning(f"{name} does not run with the proxy in cluster.yaml", parameter=name)
+            message = f"{path} replaces the command of {name}; use extraArgs instead"
+            yield findings.SETTING_OVERRIDE.check(message, parameter=unit_name(name))
+
+
+def _check_http_proxy(host: Host) -> Iterator[Check]:
+    """Warn if containerd or the kubelet runs without the proxy variables that Kubefort has written for it."""
+    variables = re.findall(r"^(HTTPS?_PROXY)=(.*)$", unit_files.read(host.root, PROXY_ENVIRONMENT), re.MULTILINE)
+    if not variables:
+        return
+    for name in ("containerd", "kubelet"):
+        pids = processes.masters(name, "", host.root)
+        if not pids:
+            continue
+        try:
+            environment = processes.environment(pids[0], host.root)
+        except OSError:
+            continue
+        if any(environment.get(variable) != value for variable, value in variables):
+            yield findings.SETTING_OVERRIDE.check(f"{name} does not run with the proxy in cluster.yaml", parameter=name)
 
 
 REPEATED = {

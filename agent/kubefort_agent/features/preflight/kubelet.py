@@ -28,18 +28,22 @@ from kubefort_agent.system.kubelet import own_flags
 from kubefort_agent.system.packages import install_command
 
 NFTABLES_KERNEL = (5, 13)
+_PROXY_TOOLS = {"nftables": ("nft", "nftables"), "ipvs": ("ipset", "ipset")}
+"""kube-proxy's mode → the binary that it runs, and the package that has it."""
 _NO_LOGS = "`kubectl logs` and `kubectl exec` will fail for pods on this host"
 
 
 async def named_files(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the files that the kubelet's settings name exist. Without its resolvConf, no pod can start."""
-    chosen = kubelet.chosen(spec.cluster)
-    provided = {file.path for file in spec.cluster.files}
-    return [
-        Check("KubeletFile", "error", f"{path} not found (kubelet.{field})", "create the file, or remove the setting")
-        for field in kubelet.FILE_FIELDS
-        if (path := chosen.get(field)) and path not in provided and not host.path(path).exists()
-    ]
+    settings = kubelet.chosen(spec.cluster)
+    provided_by_cluster = {file.path for file in spec.cluster.files}
+    checks = []
+    for field in kubelet.FILE_FIELDS:
+        path = settings.get(field)
+        if path and path not in provided_by_cluster and not host.path(path).exists():
+            message = f"{path} not found (kubelet.{field})"
+            checks.append(Check("KubeletFile", "error", message, "create the file, or remove the setting"))
+    return checks
 
 
 async def flags(host: Host, spec: NodeSpec) -> list[Check]:
@@ -48,37 +52,66 @@ async def flags(host: Host, spec: NodeSpec) -> list[Check]:
     A new host downloads the kubelet for this. A member tries a new one in the smoke test of its upgrade.
     """
     unit = planned_unit(host.root, spec)
-    own = own_flags.read(host.root, unit)
+    owner_flags = own_flags.read(host.root, unit)
     version = parse(spec.cluster.kubernetes_version)
-    given = tuple(f"--{flag}={value}" for flag, value in arguments(spec.cluster.component("kubelet").extra_args))
-    removed = (each for each in flags_in(own.words) if REMOVED_FLAGS["kubelet"].get(each, 1000) <= version.minor)
-    failure: str | None = ", ".join(f"no longer has {own.locate(f'--{each}')}" for each in removed)
-    artifact = next((each for each in spec.artifacts if (each.kind, each.name) == ("binary", "kubelet")), None)
-    unchecked = list(own.unchecked)
-    if artifact and (own.words or given) and not (failure or spec.adopted or spec.reaches("prepared")):
+    extra_args = spec.cluster.component("kubelet").extra_args
+    cluster_flags = tuple(f"--{flag}={value}" for flag, value in arguments(extra_args))
+    failure = _describe_removed_flags(owner_flags, version.minor)
+    unchecked = list(owner_flags.unchecked)
+
+    artifact = _kubelet_binary(spec)
+    has_flags = bool(owner_flags.words or cluster_flags)
+    is_new_host = not spec.adopted and not spec.reaches("prepared")
+    if artifact and has_flags and is_new_host and not failure:
         try:
-            failure, unchecked = await _try_kubelet(host, artifact, given, unit)
+            failure, unchecked = await _try_kubelet(host, artifact, cluster_flags, unit)
         except (KubefortError, OSError) as error:
             unchecked.append(f"its flags: {error}")
+
+    checks = []
+    if failure:
+        checks.append(
+            Check("KubeletFlags", "error", f"kubelet {version} {failure}", "remove or correct each named flag")
+        )
     hint = "if the kubelet does not start, see `journalctl -u kubelet`"
-    found = [Check("KubeletFlags", "warning", f"not checked: the kubelet with {each}", hint) for each in unchecked]
-    error_check = Check("KubeletFlags", "error", f"kubelet {version} {failure}", "remove or correct each named flag")
-    return [error_check, *found] if failure else found
+    for subject in unchecked:
+        checks.append(Check("KubeletFlags", "warning", f"not checked: the kubelet with {subject}", hint))
+    return checks
 
 
-async def _try_kubelet(host: Host, artifact: Artifact, given: tuple[str, ...], unit: str) -> SmokeTestVerdict:
-    """Run the smoke test in the directory for binaries, and leave nothing there."""
+def _describe_removed_flags(owner_flags: own_flags.OwnFlags, minor: int) -> str | None:
+    """Name the owner's flags that the kubelet of Kubernetes 1.`minor` no longer has, or return None."""
+    descriptions = []
+    for flag in flags_in(owner_flags.words):
+        removed_in = REMOVED_FLAGS["kubelet"].get(flag)
+        if removed_in is not None and removed_in <= minor:
+            descriptions.append(f"no longer has {owner_flags.locate(f'--{flag}')}")
+    return ", ".join(descriptions) or None
+
+
+def _kubelet_binary(spec: NodeSpec) -> Artifact | None:
+    for artifact in spec.artifacts:
+        if artifact.kind == "binary" and artifact.name == "kubelet":
+            return artifact
+    return None
+
+
+async def _try_kubelet(host: Host, artifact: Artifact, cluster_flags: tuple[str, ...], unit: str) -> SmokeTestVerdict:
+    """Install the kubelet temporarily, run its smoke test, and leave nothing behind."""
     source = await host.source.artifact(artifact)
     path = binary.Binary(artifact, "smoke-test").path
-    created = [host.path(parent) for parent in path.parents if not host.path(parent).exists()]
+    new_directories = [host.path(parent) for parent in path.parents if not host.path(parent).exists()]
     try:
         await asyncio.to_thread(binary.install, source, host.path(path))
-        return await SmokeTest("", artifact, "host", (str(path), "--version"), flags=given, unit=unit).verdict(host)
+        smoke_test = SmokeTest(
+            id="", artifact=artifact, runner="host", command=(str(path), "--version"), flags=cluster_flags, unit=unit
+        )
+        return await smoke_test.verdict(host)
     finally:
         with contextlib.suppress(OSError):
             host.path(path).unlink(missing_ok=True)
-            for each in created:
-                each.rmdir()
+            for directory in new_directories:
+                directory.rmdir()
 
 
 async def graceful_shutdown(host: Host, spec: NodeSpec) -> list[Check]:
@@ -95,9 +128,9 @@ async def graceful_shutdown(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 async def serving_certificate(host: Host, spec: NodeSpec) -> list[Check]:
-    """Warn if the kubelet's certificate may not have the host's address, because the API is reached at it."""
-    if other := kubelet.unverifiable_address(spec.cluster, spec.node.address):
-        message = f"the kubelet's --node-ip is {other}, but its certificate is for {spec.node.address}; {_NO_LOGS}"
+    """Warn if the kubelet's serving certificate will lack the address at which the API server reaches the kubelet."""
+    if node_ip := kubelet.unverifiable_address(spec.cluster, spec.node.address):
+        message = f"the kubelet's --node-ip is {node_ip}, but its certificate is for {spec.node.address}; {_NO_LOGS}"
         hint = "set the host's address in cluster.yaml instead, or set kubeletServingCertificates: signed"
         return [Check("KubeletCertificate", "warning", message, hint)]
     serving = certificate(KUBELET_SERVING, spec.cluster, spec.node, spec.peers)
@@ -112,14 +145,16 @@ async def proxy(host: Host, spec: NodeSpec) -> list[Check]:
     """Check the kernel for kube-proxy's mode, and the tool that kube-proxy runs if it has no image."""
     mode = proxy_mode(spec.cluster)
     release = platform.release()
-    found = []
-    if mode == "nftables" and tuple(map(int, re.findall(r"\d+", release)[:2])) < NFTABLES_KERNEL:
+    kernel_version = tuple(int(part) for part in re.findall(r"\d+", release)[:2])
+    checks = []
+    if mode == "nftables" and kernel_version < NFTABLES_KERNEL:
         message = f"kernel {release} is too old for kube-proxy's nftables mode (requires 5.13 or later)"
-        found.append(Check("KubeProxy", "error", message, "upgrade the kernel, or set kubeProxy.mode: iptables"))
-    tool, package = {"nftables": ("nft", "nftables"), "ipvs": ("ipset", "ipset")}.get(mode, ("", ""))
-    if tool and spec.cluster.component(PROXY).run_mode == "systemd" and shutil.which(tool) is None:
-        found.append(Check("KubeProxy", "error", f"{tool} not found in PATH", install_command(host, package)))
-    return found
+        checks.append(Check("KubeProxy", "error", message, "upgrade the kernel, or set kubeProxy.mode: iptables"))
+    if mode in _PROXY_TOOLS and spec.cluster.component(PROXY).run_mode == "systemd":
+        tool, package = _PROXY_TOOLS[mode]
+        if shutil.which(tool) is None:
+            checks.append(Check("KubeProxy", "error", f"{tool} not found in PATH", install_command(host, package)))
+    return checks
 
 
 CHECKS = {

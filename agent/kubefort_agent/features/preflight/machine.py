@@ -41,45 +41,46 @@ async def privileges(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def processors(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that a control-plane host has two CPUs (kubeadm: NumCPU)."""
-    found = len(os.sched_getaffinity(0))
-    if not spec.is_control_plane or found >= CONTROL_PLANE_CPUS:
+    cpus = len(os.sched_getaffinity(0))
+    if not spec.is_control_plane or cpus >= CONTROL_PLANE_CPUS:
         return []
-    return [findings.NUM_CPU.check(f"found {found} CPU (a control-plane host requires {CONTROL_PLANE_CPUS})")]
+    return [findings.NUM_CPU.check(f"found {cpus} CPU (a control-plane host requires {CONTROL_PLANE_CPUS})")]
 
 
 async def memory(host: Host, spec: NodeSpec) -> list[Check]:
     """Check the amount of memory: 1700 MB on a control-plane host (kubeadm: Mem)."""
-    found = facts.memory(host.root)
+    total = facts.memory(host.root)
     needed = CONTROL_PLANE_MEMORY if spec.is_control_plane else WORKER_MEMORY
-    if found >= needed:
+    if total >= needed:
         return []
-    message = f"found {found // 10**6} MB of memory (requires {needed // 10**6} MB)"
+    message = f"found {total // 10**6} MB of memory (requires {needed // 10**6} MB)"
     return [findings.MEM.check(message, severity="error" if spec.is_control_plane else "warning")]
 
 
 async def system(host: Host, spec: NodeSpec) -> list[Check]:
     """Check the kernel version and the cgroup controllers (kubeadm: SystemVerification)."""
-    found = []
+    checks = []
     release = platform.release()
     version = tuple(int(part) for part in re.findall(r"\d+", release)[:2])
     if version < OLDEST_KERNEL:
         wanted = ".".join(map(str, OLDEST_KERNEL))
         message = f"kernel {release} is too old (requires {wanted} or later)"
-        found.append(Check("SystemVerification", "error", message, "upgrade the kernel"))
-    missing = [name for name in CONTROLLERS if name not in _controllers(host.root)]
+        checks.append(Check("SystemVerification", "error", message, "upgrade the kernel"))
+    missing = [name for name in CONTROLLERS if name not in _enabled_controllers(host.root)]
     if missing:
         message = f"missing cgroup controllers: {', '.join(missing)}"
         hint = "enable them on the kernel command line, for example with cgroup_enable=memory"
-        found.append(Check("SystemVerification", "error", message, hint))
-    return found
+        checks.append(Check("SystemVerification", "error", message, hint))
+    return checks
 
 
-def _controllers(root: Path) -> set[str]:
-    version_2 = root / "sys/fs/cgroup/cgroup.controllers"
-    if version_2.exists():
-        return set(version_2.read_text().split())
-    rows = unit_files.read(root, "/proc/cgroups").splitlines()[1:]
-    return {row.split()[0] for row in rows if row.split()[-1] == "1"}
+def _enabled_controllers(root: Path) -> set[str]:
+    cgroup_v2_list = root / "sys/fs/cgroup/cgroup.controllers"
+    if cgroup_v2_list.exists():
+        return set(cgroup_v2_list.read_text().split())
+    # After the header, each row starts with a controller's name, and ends with 1 if it is enabled.
+    rows = [line.split() for line in unit_files.read(root, "/proc/cgroups").splitlines()[1:]]
+    return {row[0] for row in rows if row[-1] == "1"}
 
 
 async def time_sync(host: Host, spec: NodeSpec) -> list[Check]:
@@ -104,12 +105,12 @@ async def swap_areas(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def modules(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the required kernel modules are available. The next stage loads them."""
-    found = []
+    checks = []
     for name in (*MODULES, *proxy_modules(spec.cluster), *spec.modules):
         if not kernel.has_module(name, host.root) and not await _can_load(name):
             hint = install_command(host, "linux", **MODULE_PACKAGES)
-            found.append(Check(f"Module-{name}", "error", f"kernel module {name} not found", hint))
-    return found
+            checks.append(Check(f"Module-{name}", "error", f"kernel module {name} not found", hint))
+    return checks
 
 
 async def _can_load(name: str) -> bool:

@@ -23,32 +23,41 @@ async def host_name(host: Host, spec: NodeSpec) -> list[Check]:
     if not is_name(name) or len(name) > MAX_NAME_LENGTH:
         message = f"invalid node name {name!r}: must be a lowercase DNS name of at most {MAX_NAME_LENGTH} characters"
         return [Check("Hostname", "error", message, f"hostnamectl set-hostname {suggest_host_name(name)}")]
-    found = await _resolution(host, spec, actual)
+    checks = await _check_resolution(host, spec, actual)
     if actual.lower() != name and not spec.adopted:  # kubeadm's kubelet may have --hostname-override
         message = f"the hostname is {actual}, but this host joined as {name}"
-        found.append(Check("Hostname", "warning", message, f"hostnamectl set-hostname {name}"))
-    return found
+        checks.append(Check("Hostname", "warning", message, f"hostnamectl set-hostname {name}"))
+    return checks
 
 
-async def _resolution(host: Host, spec: NodeSpec, name: str) -> list[Check]:
+async def _check_resolution(host: Host, spec: NodeSpec, name: str) -> list[Check]:
+    """Warn unless `name` resolves to an address of this host."""
     entry = f"{spec.node.address} {name}"
-    answers = _in_hosts_file(host, name)
-    # The first matching entry wins.
-    hint = f"sed -i '1i {entry}' /etc/hosts" if answers else f"echo '{entry}' >> /etc/hosts"
-    answers = answers or await _resolve(name)
-    if {spec.node.address, *facts.addresses()} & set(answers):
+    if listed_address := _address_in_hosts_file(host, name):
+        addresses = [listed_address]
+        # The first matching entry wins, so the right one goes to the top.
+        hint = f"sed -i '1i {entry}' /etc/hosts"
+    else:
+        addresses = await _resolve(name)
+        hint = f"echo '{entry}' >> /etc/hosts"
+    if {spec.node.address, *facts.addresses()} & set(addresses):
         return []
-    message = f"{name} resolves to {', '.join(answers)}" if answers else f"{name} not found in /etc/hosts or DNS"
-    if answers:
-        loopback = all(ipaddress.ip_address(answer.partition("%")[0]).is_loopback for answer in answers)
-        message += ", which is a loopback address" if loopback else ", which is not this host"
+
+    if not addresses:
+        message = f"{name} not found in /etc/hosts or DNS"
+    elif all(ipaddress.ip_address(address.partition("%")[0]).is_loopback for address in addresses):
+        message = f"{name} resolves to {', '.join(addresses)}, which is a loopback address"
+    else:
+        message = f"{name} resolves to {', '.join(addresses)}, which is not this host"
     return [Check("Hostname", "warning", f"{message} (expected {spec.node.address})", hint)]
 
 
-def _in_hosts_file(host: Host, name: str) -> list[str]:
-    lines = unit_files.read(host.root, "/etc/hosts").splitlines()
-    entries = (line.partition("#")[0].split() for line in lines)
-    return next(([words[0]] for words in entries if name in words[1:]), [])
+def _address_in_hosts_file(host: Host, name: str) -> str | None:
+    for line in unit_files.read(host.root, "/etc/hosts").splitlines():
+        words = line.partition("#")[0].split()
+        if name in words[1:]:
+            return words[0]
+    return None
 
 
 async def _resolve(name: str) -> list[str]:

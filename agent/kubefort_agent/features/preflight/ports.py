@@ -16,24 +16,17 @@ from kubefort_agent.system.processes import listening
 async def free(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the ports are free (kubeadm: Port-NUMBER). The coordinator already listens on its own."""
     taken = await listening(host.root)
-    wanted = [
-        port.number
-        for port in of_host(spec)
-        if port.protocol == "tcp" and port.owner not in ("coordinator", "node-ports")
-    ]
-    return [
-        Check(
-            f"Port-{port}",
-            "error",
-            f"port {port} is in use by {await _owner(port)}",
-            f"ss -ltnp 'sport = :{port}'   # find the process, then stop it",
-        )
-        for port in wanted
-        if port in taken
-    ]
+    checks = []
+    for port in of_host(spec):
+        must_be_free = port.protocol == "tcp" and port.owner not in ("coordinator", "node-ports")
+        if must_be_free and port.number in taken:
+            message = f"port {port.number} is in use by {await _describe_listener(port.number)}"
+            hint = f"ss -ltnp 'sport = :{port.number}'   # find the process, then stop it"
+            checks.append(Check(f"Port-{port.number}", "error", message, hint))
+    return checks
 
 
-async def _owner(port: int) -> str:
+async def _describe_listener(port: int) -> str:
     output = await output_or_empty("ss", "-H", "-l", "-t", "-n", "-p", f"sport = :{port}")
     match = re.search(r'users:\(\("([^"]+)",pid=(\d+)', output)
     return f"{match[1]} (process {match[2]})" if match else "another process"

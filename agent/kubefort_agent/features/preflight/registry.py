@@ -38,8 +38,16 @@ NEW_HOST_CHECKS = (*BARE_HOST_CHECKS, "VirtualIP")
 SIZE_CHECKS = ("NumCPU", "Mem")
 """Checks that are only warnings on an adopted host, which already runs its components."""
 EARLY_CHECKS = (
-    *(*BARE_HOST_CHECKS, "NumCPU", "Mem", "SystemVerification", "Module", "Hostname"),
-    *("AppArmor", "SELinux", "NoExecMount", "Fapolicyd"),
+    *BARE_HOST_CHECKS,
+    "NumCPU",
+    "Mem",
+    "SystemVerification",
+    "Module",
+    "Hostname",
+    "AppArmor",
+    "SELinux",
+    "NoExecMount",
+    "Fapolicyd",
 )
 """Quick checks that need neither a bundle nor the coordinator."""
 NOT_RUN_HINT = "check the requirement by hand"
@@ -47,20 +55,39 @@ NOT_RUN_HINT = "check the requirement by hand"
 
 def checkers() -> dict[str, Checker]:
     """Return all checks by name. Each reports failures under that name, optionally with a suffix, as in Port-6443."""
-    modules = [import_module(f"kubefort_agent.features.{name}") for name in MODULES]
-    return {name: checker for module in modules for name, checker in module.CHECKS.items()}
+    by_name: dict[str, Checker] = {}
+    for module_name in MODULES:
+        by_name.update(import_module(f"kubefort_agent.features.{module_name}").CHECKS)
+    return by_name
 
 
 async def preflight(host: Host, spec: NodeSpec, only: tuple[str, ...] = ()) -> tuple[Check, ...]:
-    """Run all checks concurrently, without changing the host. Errors that the operator ignores become warnings."""
-    skipped = NEW_HOST_CHECKS if spec.reaches("prepared") else BARE_HOST_CHECKS if spec.adopted else ()
-    chosen = {
-        name: checker for name, checker in checkers().items() if name not in skipped and (not only or name in only)
-    }
-    results = await asyncio.gather(*(_run(name, checker, host, spec) for name, checker in chosen.items()))
-    ignored = (*spec.ignored_checks, *(SIZE_CHECKS if spec.adopted else ()))
-    found = [check.unless_ignored(ignored) for checks in results for check in checks]
-    return tuple(sorted(found, key=lambda check: (check.severity, check.name)))
+    """Run all checks, or `only` the named ones, concurrently and without changing the host.
+
+    Return the failed ones, errors first. Errors that the operator ignores become warnings.
+    """
+    skipped = _skipped_checks(spec)
+    runs = []
+    for name, checker in checkers().items():
+        is_selected = not only or name in only
+        if is_selected and name not in skipped:
+            runs.append(_run(name, checker, host, spec))
+    ignored = list(spec.ignored_checks)
+    if spec.adopted:
+        ignored += SIZE_CHECKS
+    failed: list[Check] = []
+    for checks in await asyncio.gather(*runs):
+        failed += [check.unless_ignored(ignored) for check in checks]
+    return tuple(sorted(failed, key=lambda check: (check.severity, check.name)))
+
+
+def _skipped_checks(spec: NodeSpec) -> tuple[str, ...]:
+    """Return the checks that would only detect the host's own components."""
+    if spec.reaches("prepared"):
+        return NEW_HOST_CHECKS
+    if spec.adopted:
+        return BARE_HOST_CHECKS
+    return ()
 
 
 async def _run(name: str, checker: Checker, host: Host, spec: NodeSpec) -> list[Check]:

@@ -27,15 +27,15 @@ async def runtime(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def cgroup_driver(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that kubelet and containerd use the same cgroup driver. A mismatch kills pods later, under load."""
-    known = await facts.gather(host.root)
-    wanted = kubelets_cgroup_driver(Context(spec, known))
-    found = []
-    options = DEFAULTS.get(known.os_family, "/etc/default/kubelet")
-    if any(value != wanted for value in _KUBELET_DRIVER.findall(unit_files.read(host.root, options))):
-        message = f"{options} sets a different cgroup driver for kubelet (containerd uses {wanted})"
-        hint = f"sed -Ei 's/--cgroup-driver[= ]\\w+//' {options}"
-        found.append(Check("CgroupDriver", "error", message, hint))
-    return found
+    host_facts = await facts.gather(host.root)
+    wanted = kubelets_cgroup_driver(Context(spec, host_facts))
+    defaults_file = DEFAULTS.get(host_facts.os_family, "/etc/default/kubelet")
+    configured = _KUBELET_DRIVER.findall(unit_files.read(host.root, defaults_file))
+    if all(driver == wanted for driver in configured):
+        return []
+    message = f"{defaults_file} sets a different cgroup driver for kubelet (containerd uses {wanted})"
+    hint = f"sed -Ei 's/--cgroup-driver[= ]\\w+//' {defaults_file}"
+    return [Check("CgroupDriver", "error", message, hint)]
 
 
 async def docker(host: Host, spec: NodeSpec) -> list[Check]:

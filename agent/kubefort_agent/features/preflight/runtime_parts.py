@@ -42,56 +42,69 @@ async def available(host: Host, spec: NodeSpec) -> list[Check]:
         return [Check("ContainerRuntime", "error", message, _NEW_BUNDLE)]
     missing = lacking(spec, installed)
     if "containerd" in missing:
-        return [_missing("ContainerRuntime", "containerd", host, spec)]
-    found = []
-    if "containerd" in from_bundle(spec, installed) and installed.blocker:
-        found.append(Check("ContainerRuntime", "error", installed.blocker, BLOCKER_HINT))
-    present = {name: installations.own_binary(name) is not None for name in ("containerd", "ctr")}
-    present[UNIT] = (await host.systemd.show(UNIT)).exists
-    if "containerd" not in from_bundle(spec, installed) and not all(present.values()):
-        message = f"the host's containerd is incomplete: {', '.join(n for n in present if not present[n])} not found"
-        found.append(Check("ContainerRuntime", "error", message, f"reinstall containerd, or {_USE_BUNDLE}"))
-    if "runc" in missing and ("runc" in installed.bundled or not installations.own_binary("crun")):
-        found.append(_missing("ContainerRuntime", "runc", host, spec))
-    return found
+        return [_missing_part_error("ContainerRuntime", "containerd", host, spec)]
+    checks = []
+    is_from_bundle = "containerd" in from_bundle(spec, installed)
+    if is_from_bundle and installed.blocker:
+        checks.append(Check("ContainerRuntime", "error", installed.blocker, BLOCKER_HINT))
+    absent = await _absent_containerd_files(host)
+    if not is_from_bundle and absent:
+        message = f"the host's containerd is incomplete: {', '.join(absent)} not found"
+        checks.append(Check("ContainerRuntime", "error", message, f"reinstall containerd, or {_USE_BUNDLE}"))
+    if "runc" in missing:
+        # crun can stand in for runc, unless the host has been using the runc of an earlier bundle.
+        uses_crun = "runc" not in installed.bundled and installations.own_binary("crun")
+        if not uses_crun:
+            checks.append(_missing_part_error("ContainerRuntime", "runc", host, spec))
+    return checks
+
+
+async def _absent_containerd_files(host: Host) -> list[str]:
+    """Return the binaries and the unit of containerd that the host does not have."""
+    absent = [name for name in ("containerd", "ctr") if installations.own_binary(name) is None]
+    if not (await host.systemd.show(UNIT)).exists:
+        absent.append(UNIT)
+    return absent
 
 
 async def network_plugins(host: Host, spec: NodeSpec) -> list[Check]:
     """Check for the CNI plugins, if the routed pod network needs them or the host has those of an earlier bundle."""
     installed = installations.installed(host.root)
     needed = spec.cluster.pod_network == "routed" or "cni" in installed.bundled
-    return [_missing("CNI", "cni", host, spec)] if needed and "cni" in lacking(spec, installed) else []
+    return [_missing_part_error("CNI", "cni", host, spec)] if needed and "cni" in lacking(spec, installed) else []
 
 
-def _missing(check: str, part: Part, host: Host, spec: NodeSpec) -> Check:
+def _missing_part_error(check_name: str, part: Part, host: Host, spec: NodeSpec) -> Check:
     package, by_family = _PACKAGES[part]
     if artifacts_of(part, spec.artifacts):
-        why = "containerRuntime.source is host"
-        other = "set containerRuntime.source to auto in cluster.yaml"
+        reason = "containerRuntime.source is host"
+        alternative = "set containerRuntime.source to auto in cluster.yaml"
     else:
-        why = f"bundle {spec.cluster.kubernetes_version} has none"
-        other = _NEW_BUNDLE
-    message = f"the host has no {TITLES[part]} of its own, and {why}"
-    return Check(check, "error", message, f"{install_command(host, package, **by_family)}   # or {other}")
+        reason = f"bundle {spec.cluster.kubernetes_version} has none"
+        alternative = _NEW_BUNDLE
+    message = f"the host has no {TITLES[part]} of its own, and {reason}"
+    return Check(check_name, "error", message, f"{install_command(host, package, **by_family)}   # or {alternative}")
 
 
 async def containerd_version(host: Host, spec: NodeSpec) -> list[Check]:
     """Check the containerd that will run. Before an upgrade, the spec has the target version and its bundle."""
-    known = planned_facts(spec, await facts.gather(host.root))
+    host_facts = planned_facts(spec, await facts.gather(host.root))
     kubernetes = parse(spec.cluster.kubernetes_version)
-    required = unmet_requirement(kubernetes, known.containerd_version)
+    required = unmet_requirement(kubernetes, host_facts.containerd_version)
     if not required:
         return []
-    offered = version_of("containerd", spec.artifacts)
-    if "containerd" in from_bundle(spec, known.runtime):
+    bundled_version = version_of("containerd", spec.artifacts)
+    if "containerd" in from_bundle(spec, host_facts.runtime):
         owner = "bundle"
         hint = f"use a bundle with containerd {required}"
     else:
         owner = "host"
         hint = f"install containerd {required}"
-        if offered and not unmet_requirement(kubernetes, offered):
+        if bundled_version and not unmet_requirement(kubernetes, bundled_version):
             hint += f", or {_USE_BUNDLE}"
-    message = f"the {owner} has containerd {known.containerd_version} (Kubernetes {kubernetes} requires {required})"
+    message = (
+        f"the {owner} has containerd {host_facts.containerd_version} (Kubernetes {kubernetes} requires {required})"
+    )
     return [Check("ContainerdVersion", "error", message, hint)]
 
 
@@ -101,7 +114,7 @@ async def apparmor(host: Host, spec: NodeSpec) -> list[Check]:
     if not enabled.exists() or not enabled.read_text().startswith("Y"):
         return []
     if host.path("/sbin/apparmor_parser").exists():
-        return _denied_signals(host)
+        return _check_exec_signals(host)
     hint = install_command(host, "apparmor", suse="apparmor-parser")
     message = "AppArmor is enabled, but apparmor_parser is not installed"
     version = numbers(planned_facts(spec, await facts.gather(host.root)).containerd_version)
@@ -111,9 +124,13 @@ async def apparmor(host: Host, spec: NodeSpec) -> list[Check]:
     return [Check("AppArmor", "warning", f"{message}; pods will run without an AppArmor profile", hint)]
 
 
-def _denied_signals(host: Host) -> list[Check]:
-    """Warn only: pods run, and most of them send no signal from an exec."""
-    if _read(kernel.sysctl_path(STACKING, host.root)).strip() != "1" or "//&" in _read(host.path(OWN_PROFILE)):
+def _check_exec_signals(host: Host) -> list[Check]:
+    """Warn if AppArmor will deny signals from `kubectl exec`. That is no error, because most pods send none."""
+    stacks_profiles = _read_or_empty(kernel.sysctl_path(STACKING, host.root)).strip() == "1"
+    if not stacks_profiles:
+        return []
+    # The owner's own profile has a rule for stacked labels.
+    if "//&" in _read_or_empty(host.path(OWN_PROFILE)):
         return []
     message = (
         f"{STACKING} is 1, so containerd's default AppArmor profile denies signals from `kubectl exec` and "
@@ -123,7 +140,7 @@ def _denied_signals(host: Host) -> list[Check]:
     return [Check("AppArmor", "warning", message, hint)]
 
 
-def _read(path: Path) -> str:
+def _read_or_empty(path: Path) -> str:
     return path.read_text(errors="replace") if path.is_file() else ""
 
 
@@ -137,6 +154,7 @@ async def selinux(host: Host, spec: NodeSpec) -> list[Check]:
     except CommandFailed as error:
         hint = install_command(host, "libselinux-utils", debian="selinux-utils", suse="selinux-tools")
         return [Check("SELinux", "error", f"SELinux is enabled, but labels cannot be looked up: {error.message}", hint)]
+    # A policy for containers gives containerd an executable type, such as container_runtime_exec_t.
     if "_exec_t" in label:
         return []
     message = "SELinux is enabled, but its policy has no rules for containerd and containers"

@@ -33,16 +33,22 @@ async def read_status(spec: NodeSpec, root: Path) -> ServiceAddressStatus | None
         status = msgspec.convert(document, ServicesStatus)
     except msgspec.ValidationError:
         return None
-    # An invalid address would make the coordinator refuse the whole NodeStatus.
-    known = {address.address for address in spec.service_addresses}
-    listed = {*status.held, *status.draining, *status.unable, *status.silent_peers} - known
-    if not document or not all(map(is_address, listed)):
+    if not document:
         return None
-    leaving = {address.address for address in spec.service_addresses if address.bgp}.intersection(status.draining)
-    handed_over = tuple(each for each in status.draining if each not in leaving)
+    # An invalid address would make the coordinator refuse the whole NodeStatus. Those in the spec are valid.
+    listed = {*status.held, *status.draining, *status.unable, *status.silent_peers}
+    not_in_spec = listed - {address.address for address in spec.service_addresses}
+    if not all(map(is_address, not_in_spec)):
+        return None
+
+    # A layer 2 address counts as draining only while it has connections. For BGP, kubefort-vip's word is taken.
+    bgp_addresses = {address.address for address in spec.service_addresses if address.bgp}
+    draining_bgp = bgp_addresses.intersection(status.draining)
+    handed_over = tuple(address for address in status.draining if address not in bgp_addresses)
+    draining_layer2 = await _with_connections(spec, handed_over)
     return ServiceAddressStatus(
         held=status.held,
-        draining=(*await _with_connections(spec, handed_over), *sorted(leaving)),
+        draining=(*draining_layer2, *sorted(draining_bgp)),
         unable=status.unable,
         conflicts=status.conflicts,
         silent_peers=status.silent_peers,
@@ -57,9 +63,11 @@ async def _with_connections(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple
     if not addresses:
         return ()
     # The connections of the host and its pods do not depend on the holder.
-    own = [each for each in (spec.node.address, spec.node.second_address, *spec.cluster.pod_subnets) if each]
+    local_sources = [
+        source for source in (spec.node.address, spec.node.second_address, *spec.cluster.pod_subnets) if source
+    ]
     try:
-        used = await asyncio.to_thread(destinations_in_use, addresses, own)
+        used = await asyncio.to_thread(destinations_in_use, addresses, local_sources)
     except OSError:
         return addresses
     return tuple(address for address in addresses if address in used)
@@ -70,11 +78,11 @@ def problems(status: ServiceAddressStatus | None) -> tuple[Check, ...]:
     if status is None:
         message = f"{VIP} does not respond, so this host can neither hold Service addresses nor update their routes"
         return (findings.ADDRESSES_NOT_SERVED.check(message),)
-    found = [findings.ADDRESSES_DEGRADED.check(warning) for warning in status.warnings]
+    checks = [findings.ADDRESSES_DEGRADED.check(warning) for warning in status.warnings]
     if status.silent_peers:
         message = f"no advertisements for Service addresses arrive from {', '.join(status.silent_peers[:5])}"
-        found.append(findings.ADDRESS_PEERS_SILENT.check(message))
-    return tuple(found)
+        checks.append(findings.ADDRESS_PEERS_SILENT.check(message))
+    return tuple(checks)
 
 
 class ServiceAddressWatcher(HostWatcher):
@@ -85,8 +93,8 @@ class ServiceAddressWatcher(HostWatcher):
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
         self._bad_polls = 0
-        self._pool: ServiceLoadBalancer | None = None
-        self._networks_at = 0.0
+        self._settings: ServiceLoadBalancer | None = None
+        self._networks_due_at = 0.0
 
     def forget(self) -> None:
         self._report.publish(service_addresses=None)
@@ -95,7 +103,7 @@ class ServiceAddressWatcher(HostWatcher):
         spec = self._spec()
         self._report_networks(spec.cluster.service_load_balancer if spec else None)
         status = None
-        found = tuple[Check, ...]()
+        checks: tuple[Check, ...] = ()
         if spec is not None and holds_service_addresses(spec):
             timed_out = False
             try:
@@ -104,13 +112,13 @@ class ServiceAddressWatcher(HostWatcher):
                 timed_out = True
             if self._report.grace.is_unknown(self.name, ok=status is not None, timed_out=timed_out):
                 return None  # the last report stays
-            found = problems(status)
-        self._bad_polls = self._bad_polls + 1 if found else 0
+            checks = problems(status)
+        self._bad_polls = self._bad_polls + 1 if checks else 0
         self._report.publish(service_addresses=status)
-        return found if self._bad_polls >= _GRACE_POLLS else ()
+        return checks if self._bad_polls >= _GRACE_POLLS else ()
 
-    def _report_networks(self, pool: ServiceLoadBalancer | None) -> None:
-        if pool != self._pool or time.monotonic() >= self._networks_at:
-            self._pool = pool
-            self._networks_at = time.monotonic() + _NETWORKS_INTERVAL_S
-            self._report.publish(service_networks=usable_networks(pool, self._host.root) if pool else None)
+    def _report_networks(self, settings: ServiceLoadBalancer | None) -> None:
+        if settings != self._settings or time.monotonic() >= self._networks_due_at:
+            self._settings = settings
+            self._networks_due_at = time.monotonic() + _NETWORKS_INTERVAL_S
+            self._report.publish(service_networks=usable_networks(settings, self._host.root) if settings else None)

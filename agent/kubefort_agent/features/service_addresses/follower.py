@@ -52,21 +52,29 @@ class AddressFollower:
         while True:
             await asyncio.sleep(INTERVAL_S)
             spec = self._specs.spec
-            if spec is None or is_paused(spec) or not spec.reaches("node") or CLUSTER not in self._ledger:
+            if spec is None or not self._should_apply(spec):
                 continue
-            if spec is not self._spec and (spec.service_addresses or self._spec.service_addresses):
-                self.acted = True
-                try:
-                    if await self._apply(spec):
-                        self._spec = spec
-                except (KubefortError, OSError) as error:
-                    _log.warning("cannot apply the Service addresses", error=str(error))
+            self.acted = True
+            try:
+                if await self._apply(spec):
+                    self._spec = spec
+            except (KubefortError, OSError) as error:
+                _log.warning("cannot apply the Service addresses", error=str(error))
+
+    def _should_apply(self, spec: NodeSpec) -> bool:
+        if is_paused(spec) or not spec.reaches("node") or CLUSTER not in self._ledger:
+            return False
+        is_newer = spec is not self._spec
+        has_or_had_addresses = bool(spec.service_addresses or self._spec.service_addresses)
+        return is_newer and has_or_had_addresses
 
     async def _apply(self, spec: NodeSpec) -> bool:
+        """Converge only the resources for the Service addresses of `spec`. Return whether they are in sync."""
         resources = tuple(service_addresses(Context(spec.running, HostFacts())))
         if not resources:
-            others = {each.key for each in self._ledger.newest_first()} - {ServicesConfig(spec).key}
-            await remove_unwanted(self._host, others, self._ledger, late=False)
+            # Remove the addresses' configuration, and keep everything else.
+            kept_keys = {entry.key for entry in self._ledger.newest_first()} - {ServicesConfig(spec).key}
+            await remove_unwanted(self._host, kept_keys, self._ledger, late=False)
         await record_undo_steps(self._host, resources, self._ledger)
         outcome = await converge(
             self._host, resources, self._ledger, lambda _: contextlib.nullcontext(), is_due=lambda _: True, repair=False

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 import msgspec
 import structlog
@@ -35,6 +35,7 @@ _PER_HEALTH_CHECK_S = 0.02
 _WAIT_S = 0.25
 """How long a check waits for answers. A later check uses those that come after that."""
 _MAX_CONNECTIONS = 64
+_MAX_RESPONSE_BYTES = 8192
 _XTABLES_BUSY = 4
 """The exit code of iptables if another process holds its lock, or keeps changing the rules."""
 _DESTINATION = re.compile(r"(?:-d |inet6? )([0-9a-f.:]+)/(?:32|128)\b|([0-9a-f.:]+) \. (?:tcp|udp|sctp) \. ")
@@ -59,21 +60,24 @@ def listings(mode: str, *, ipv6: bool) -> list[tuple[str, ...]]:
 
 def destinations(listing: str) -> set[str]:
     """Return the addresses for which the output of one of the `listings` has a rule."""
-    return {first or second for first, second in _DESTINATION.findall(listing)}
+    return {from_cidr or from_nft_map for from_cidr, from_nft_map in _DESTINATION.findall(listing)}
 
 
 async def programmed(mode: str, addresses: Collection[str]) -> set[str]:
     """Return the addresses for which kube-proxy has rules. Raises CommandFailed if that cannot be found out."""
+    if mode == "none":  # The replacement of kube-proxy is unknown, so assume that it has rules for all.
+        return set(addresses)
     missing = set(addresses)
-    if mode == "none":  # The replacement of kube-proxy is unknown.
-        return missing
     for ipv6 in (False, True):
         for argv in listings(mode, ipv6=ipv6):
-            if any((":" in address) == ipv6 for address in missing):
-                output = await run(*argv, check=False)  # It also fails if kube-proxy has not created the chain.
-                if output.code == _XTABLES_BUSY or output.code < 0:
-                    raise CommandFailed(argv, output.code, "", output.stderr)
-                missing -= destinations(output.stdout)
+            if not any((":" in address) == ipv6 for address in missing):
+                break
+            # The command also fails if kube-proxy has not created the chain, which only means that there are no rules.
+            output = await run(*argv, check=False)
+            was_killed = output.code < 0
+            if output.code == _XTABLES_BUSY or was_killed:
+                raise CommandFailed(argv, output.code, "", output.stderr)
+            missing -= destinations(output.stdout)
     return set(addresses) - missing
 
 
@@ -83,15 +87,44 @@ async def has_endpoint(address: str, port: int) -> bool | None:
         reader, writer = await asyncio.open_connection(address, port)
         try:
             writer.write(b"GET /healthz HTTP/1.0\r\n\r\n")
-            data = b""
-            while len(data) < 8192 and (chunk := await reader.read(4096)):
-                data += chunk
+            response = b""
+            while len(response) < _MAX_RESPONSE_BYTES:
+                chunk = await reader.read(4096)
+                if not chunk:
+                    break
+                response += chunk
         finally:
             writer.close()
-        # Not the status code: it is also 503 if kube-proxy is behind with other Services.
-        return msgspec.json.decode(data.partition(b"\r\n\r\n")[2], type=_Health).local_endpoints > 0
+        # Ignore the status code: it is also 503 if kube-proxy is behind with other Services.
+        _, _, body = response.partition(b"\r\n\r\n")
+        return msgspec.json.decode(body, type=_Health).local_endpoints > 0
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return None
+
+
+def _decide_forwarding(
+    health_ports: Mapping[str, int | None], answers: Mapping[int, bool | None], previous: Forwarding
+) -> Forwarding:
+    """Decide which of the addresses that have rules are ready, and about which the host is unsure.
+
+    `health_ports` has each address with its health check node port, if any. `answers` has the result of
+    `has_endpoint` for each port whose question has finished.
+    """
+    ready = set()
+    unsure = set()
+    for address, port in health_ports.items():
+        if port is None or answers.get(port):
+            ready.add(address)
+        elif port not in answers:
+            # kube-proxy is slow, so the last answer stays.
+            if address in previous.ready:
+                ready.add(address)
+            if address in previous.unsure:
+                unsure.add(address)
+        elif answers[port] is None and (address in previous.ready or address in previous.unsure):
+            # kube-proxy does not answer while it restarts, but its rules keep working.
+            unsure.add(address)
+    return Forwarding(ready=frozenset(ready), unsure=frozenset(unsure))
 
 
 class ForwardingWatcher(HostWatcher):
@@ -104,49 +137,62 @@ class ForwardingWatcher(HostWatcher):
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
         self._path = self._host.path(vip_services.FORWARDING_PATH)
-        self._ports: dict[str, int] = {}
-        self._given: object = None
+        # Each Service address → its health check node port, or None unless its externalTrafficPolicy is Local.
+        self._health_ports: dict[str, int | None] = {}
+        self._addresses_in_spec: object = None
+        # The addresses for which kube-proxy has rules. None until a listing has succeeded.
         self._programmed: set[str] | None = None
-        self._rules_at = self._delay = self._touch_at = 0.0
+        self._rules_due_at = 0.0
+        self._retry_delay_s = 0.0
+        self._touch_due_at = 0.0
         self._listing: asyncio.Task[None] | None = None
+        # Health check node port → the question to kube-proxy whose answer has not been used yet.
         self._questions: dict[int, asyncio.Task[bool | None]] = {}
         self._connections = asyncio.Semaphore(_MAX_CONNECTIONS)
 
     async def check(self) -> None:
-        if (spec := self._spec()) is not None and holds_service_addresses(spec):
-            await self.poll(spec)
-            checks_s = sum(map(bool, self._ports.values())) * _PER_HEALTH_CHECK_S
-            self.interval_s = max(INTERVAL_S, min(checks_s, spec.cluster.failover.reset_after_seconds / 5))
+        spec = self._spec()
+        if spec is None or not holds_service_addresses(spec):
+            return
+        await self.poll(spec)
+        # Poll less often with many health checks, but several times within the failover timeout.
+        health_checks = sum(1 for port in self._health_ports.values() if port is not None)
+        longest_interval_s = spec.cluster.failover.reset_after_seconds / 5
+        self.interval_s = max(INTERVAL_S, min(health_checks * _PER_HEALTH_CHECK_S, longest_interval_s))
 
     async def poll(self, spec: NodeSpec) -> None:
         """Check once. Write the file if the answer has changed, and otherwise touch it."""
-        if spec.service_addresses != self._given:
-            ports = {canonical(address.address): address.health_check_node_port for address in spec.service_addresses}
-            if ports.keys() - self._ports.keys():
-                self._rules_at = self._delay = 0.0
-            self._given = spec.service_addresses
-            self._ports = ports
-        before = vip_services.load_forwarding(self._path)
-        known = before.ready | before.unsure
-        await self._follow_rules(proxy_mode(spec.cluster))
-        addresses = (known if self._programmed is None else self._programmed) & self._ports.keys()
-        answers = {0: True, **await self._answers(spec, {self._ports[address] for address in addresses} - {0})}
-        late = {address for address in addresses if self._ports[address] not in answers}
-        # kube-proxy does not answer while it restarts, but its rules keep working.
-        unanswered = {each for each in addresses - late if answers[self._ports[each]] is None}
-        result = Forwarding(
-            ready=before.ready & late | {address for address in addresses if answers.get(self._ports[address])},
-            unsure=before.unsure & late | known & unanswered,
-        )
+        self._update_addresses(spec)
+        previous = vip_services.load_forwarding(self._path)
+        await self._list_rules_if_due(proxy_mode(spec.cluster))
+        # Until the rules have been listed, assume that they are as they were.
+        with_rules = previous.ready | previous.unsure if self._programmed is None else self._programmed
+        health_ports = {address: port for address, port in self._health_ports.items() if address in with_rules}
+        answers = await self._collect_answers(spec, {port for port in health_ports.values() if port is not None})
+        current = _decide_forwarding(health_ports, answers, previous)
+
         if not self._path.parent.is_dir():  # systemd creates it for kubefort-vip.
             return
-        if result != before or not self._path.exists():
-            files.write(self._path, msgspec.json.encode(result), 0o600)
-        elif time.monotonic() >= self._touch_at:
-            self._touch_at = time.monotonic() + spec.cluster.failover.reset_after_seconds / 10
+        if current != previous or not self._path.exists():
+            files.write(self._path, msgspec.json.encode(current), 0o600)
+        elif time.monotonic() >= self._touch_due_at:
+            self._touch_due_at = time.monotonic() + spec.cluster.failover.reset_after_seconds / 10
             self._path.touch()
 
-    async def _answers(self, spec: NodeSpec, ports: set[int]) -> dict[int, bool | None]:
+    def _update_addresses(self, spec: NodeSpec) -> None:
+        """Take the Service addresses from the spec. If one is new, a listing of the rules is due at once."""
+        if spec.service_addresses == self._addresses_in_spec:
+            return
+        health_ports = {
+            canonical(address.address): address.health_check_node_port or None for address in spec.service_addresses
+        }
+        if health_ports.keys() - self._health_ports.keys():
+            self._rules_due_at = 0.0
+            self._retry_delay_s = 0.0
+        self._addresses_in_spec = spec.service_addresses
+        self._health_ports = health_ports
+
+    async def _collect_answers(self, spec: NodeSpec, ports: set[int]) -> dict[int, bool | None]:
         """Ask kube-proxy on each port that has no open question, and return the answers that have arrived."""
         for port in self._questions.keys() - ports:
             self._questions.pop(port).cancel()
@@ -154,39 +200,54 @@ class ForwardingWatcher(HostWatcher):
             self._questions[port] = asyncio.ensure_future(self._ask(spec, port))
         if self._questions:
             await asyncio.wait(self._questions.values(), timeout=_WAIT_S)
-        return {port: self._questions.pop(port).result() for port in ports if self._questions[port].done()}
+        answers = {}
+        for port in ports:
+            if self._questions[port].done():
+                answers[port] = self._questions.pop(port).result()
+        return answers
 
     async def _ask(self, spec: NodeSpec, port: int) -> bool | None:
         async def ask() -> bool | None:
             async with self._connections:
                 answer = await has_endpoint(spec.node.address, port)
                 # In nftables mode or with nodePortAddresses, kube-proxy listens only in the IP families of the Service.
-                second = spec.node.second_address
-                return await has_endpoint(second, port) if answer is None and second else answer
+                if answer is None and spec.node.second_address:
+                    return await has_endpoint(spec.node.second_address, port)
+                return answer
 
         try:
             return await within(spec.cluster.failover.reset_after_seconds, ask())
         except TimeoutError:
             return None
 
-    async def _follow_rules(self, mode: str) -> None:
-        if self._listing is None and time.monotonic() >= self._rules_at:
+    async def _list_rules_if_due(self, mode: str) -> None:
+        """Start a listing of kube-proxy's rules if one is due, and wait briefly for the one that is running."""
+        if self._listing is None and time.monotonic() >= self._rules_due_at:
             self._listing = asyncio.ensure_future(self._check_rules(mode))
-        if self._listing is not None and (await asyncio.wait({self._listing}, timeout=_WAIT_S))[0]:
-            finished = self._listing
+        listing = self._listing
+        if listing is None:
+            return
+        done, _ = await asyncio.wait({listing}, timeout=_WAIT_S)
+        if done:
             self._listing = None
-            finished.result()
+            listing.result()  # raises if the listing has failed
 
     async def _check_rules(self, mode: str) -> None:
+        """Find out which addresses have rules, and schedule the next listing."""
         try:
-            found = await programmed(mode, self._ports)
+            with_rules = await programmed(mode, self._health_ports)
             # A listing can fail while the rules are being replaced. Give up an address only after a second look.
-            if (self._programmed or set()) & self._ports.keys() - found:
+            without_rules = self._health_ports.keys() - with_rules
+            if self._programmed and self._programmed & without_rules:
                 await asyncio.sleep(INTERVAL_S)
-                found |= await programmed(mode, self._ports)
-            self._programmed = found
+                with_rules |= await programmed(mode, self._health_ports)
+            self._programmed = with_rules
         except KubefortError as error:
             _log.warning("cannot list the rules of kube-proxy", error=error.message)
-        complete = self._programmed == set(self._ports)
-        self._delay = 0.0 if complete else min(self._delay + INTERVAL_S / 2, _MISSING_RULES_INTERVAL_S)
-        self._rules_at = time.monotonic() + (RULES_INTERVAL_S if complete else self._delay)
+
+        if self._programmed == set(self._health_ports):
+            self._retry_delay_s = 0.0
+            self._rules_due_at = time.monotonic() + RULES_INTERVAL_S
+        else:
+            self._retry_delay_s = min(self._retry_delay_s + INTERVAL_S / 2, _MISSING_RULES_INTERVAL_S)
+            self._rules_due_at = time.monotonic() + self._retry_delay_s

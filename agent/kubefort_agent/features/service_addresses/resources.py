@@ -15,7 +15,9 @@ from kubefort.model.hosts.spec import NodeSpec, VipKeyReference
 from kubefort.model.network import vip, vip_services
 from kubefort.model.network.service_addresses import (
     ALL_NETWORKS,
+    AddressPool,
     AddressRange,
+    ServiceAddress,
     ServiceLoadBalancer,
     parse_address,
     parse_range,
@@ -47,85 +49,125 @@ def canonical(address: str) -> str:
 
 
 def services_file(spec: NodeSpec, secrets: dict[int, str], root: Path) -> ServicesFile:
-    """Build vip-services.json. `secrets` maps key ID → hexadecimal secret. Raises Unavailable without an interface.
-
-    An address in none of the host's subnets gets no interface, unless the pool names one: a host that answered for it
-    in the wrong network would keep it from a host in the right one.
-    """
-    pool = spec.cluster.service_load_balancer or ServiceLoadBalancer(())
-    own = _own_interface(spec, root)
-    shared = [address for address in spec.service_addresses if not address.bgp]
-    interfaces = on_subnets_of([each.address for each in shared], root)
-    announced = tuple(
-        AnnouncedAddress(
-            address=canonical(address.address),
-            local=bool(address.health_check_node_port),
-            leaving=not address.candidates,
-            peers=tuple(canonical(peer) for peer in address.peers if (":" in peer) == (":" in address.address)),
-        )
-        for address in spec.service_addresses
-        if address.bgp
-    )
+    """Build vip-services.json. `secrets` maps key ID → hexadecimal secret. Raises Unavailable without an interface."""
+    settings = spec.cluster.service_load_balancer or ServiceLoadBalancer(())
+    vrrp_interface = _vrrp_interface(spec, root)
+    layer2 = [address for address in spec.service_addresses if not address.bgp]
+    interfaces_by_address = on_subnets_of([address.address for address in layer2], root)
+    shared = []
+    for address, on_subnet in zip(layer2, interfaces_by_address, strict=True):
+        interface = _choose_interface(settings, address.address, on_subnet, vrrp_interface)
+        shared.append(_shared_address(spec, address, interface))
+    announced = tuple(_announced_address(address) for address in spec.service_addresses if address.bgp)
     keys = tuple(vip.VipKey(id=number, secret=secret) for number, secret in sorted(secrets.items()))
     return ServicesFile(
-        interface=own,
+        interface=vrrp_interface,
         source=canonical(spec.node.address),
-        second_address=spec.node.second_address and canonical(spec.node.second_address),
-        vrid=pool.vrid,
+        second_address=canonical(spec.node.second_address) if spec.node.second_address else "",
+        vrid=settings.vrid,
         unresponsive_s=float(spec.cluster.failover.reset_after_seconds),
         auth=vip.VipAuth(mode="enforce", keys=keys, send_key_id=service_keys(spec)[0].id),
-        addresses=tuple(
-            SharedAddress(
-                address=canonical(each.address),
-                interface=_named_interface(pool, each.address) or (own if own in found else next(iter(found), "")),
-                candidates=_nodes(spec, each.candidates),
-                draining=_nodes(spec, each.draining),
-                revision=each.revision,
-                local=bool(each.health_check_node_port),
-            )
-            for each, found in zip(shared, interfaces, strict=True)
-        ),
+        addresses=tuple(shared),
         announced=announced or msgspec.UNSET,
     )
 
 
-def _named_interface(settings: ServiceLoadBalancer, address: str) -> str:
-    pool = pool_of(settings, address)
-    return (pool or settings).interface
+def _shared_address(spec: NodeSpec, address: ServiceAddress, interface: str | None) -> SharedAddress:
+    return SharedAddress(
+        address=canonical(address.address),
+        interface=interface or "",
+        candidates=_in_node_family(spec, address.candidates),
+        draining=_in_node_family(spec, address.draining),
+        revision=address.revision,
+        local=bool(address.health_check_node_port),
+    )
+
+
+def _announced_address(address: ServiceAddress) -> AnnouncedAddress:
+    ipv6 = ":" in address.address
+    return AnnouncedAddress(
+        address=canonical(address.address),
+        local=bool(address.health_check_node_port),
+        leaving=not address.candidates,
+        peers=tuple(canonical(peer) for peer in address.peers if (":" in peer) == ipv6),
+    )
+
+
+def _choose_interface(
+    settings: ServiceLoadBalancer, address: str, on_subnet: list[str], vrrp_interface: str
+) -> str | None:
+    """Choose the interface for a layer 2 address. `on_subnet` are those whose subnet contains it.
+
+    An address in none of the host's subnets gets None, unless its pool names an interface: a host that answered for it
+    in the wrong network would keep it from a host in the right one.
+    """
+    pool = pool_of(settings, address) or settings
+    if pool.interface:
+        return pool.interface
+    if vrrp_interface in on_subnet:
+        return vrrp_interface
+    return on_subnet[0] if on_subnet else None
 
 
 def usable_networks(settings: ServiceLoadBalancer, root: Path) -> tuple[str, ...]:
-    """Return the CIDRs whose addresses `services_file` gives an interface that exists, as far as a pool has any."""
+    """Return the CIDRs in which this host can hold the addresses of layer 2 pools.
+
+    Those are the host's subnets that overlap a pool, and the ranges of the pools that name one of its interfaces.
+    """
     pools = [pool for pool in settings.all_pools if pool.mode == "layer2"]
-    named = [pool for pool in pools if pool.interface and (root / "sys/class/net" / pool.interface).exists()]
-    if len(named) == len(pools):
-        return ALL_NETWORKS if pools else ()
-    ranges = [parse_range(address) for pool in pools if not pool.interface for address in pool.addresses]
-    own = {route.network: AddressRange(route.network[0], route.network[-1]) for route in subnets(root)}
-    found = sorted(str(network) for network, whole in own.items() if any(map(whole.overlaps, ranges)))
-    for first, last in (parse_range(address) for pool in named for address in pool.addresses):
-        found += map(str, ipaddress.summarize_address_range(first, last))
-    return tuple(found[:256])  # the limit of NodeStatus.service_networks
+    if not pools:
+        return ()
+    on_named_interface = [
+        pool for pool in pools if pool.interface and (root / "sys/class/net" / pool.interface).exists()
+    ]
+    if len(on_named_interface) == len(pools):
+        return ALL_NETWORKS
+
+    networks = _subnets_overlapping(_ranges_of([pool for pool in pools if not pool.interface]), root)
+    for first, last in _ranges_of(on_named_interface):
+        networks += [str(network) for network in ipaddress.summarize_address_range(first, last)]
+    return tuple(networks[:256])  # the limit of NodeStatus.service_networks
 
 
-def _nodes(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple[str, ...]:
+def _ranges_of(pools: list[AddressPool]) -> list[AddressRange]:
+    ranges = []
+    for pool in pools:
+        ranges += [parse_range(address) for address in pool.addresses]
+    return ranges
+
+
+def _subnets_overlapping(ranges: list[AddressRange], root: Path) -> list[str]:
+    overlapping = set()
+    for route in subnets(root):
+        subnet_range = AddressRange(route.network[0], route.network[-1])
+        if any(subnet_range.overlaps(pool_range) for pool_range in ranges):
+            overlapping.add(str(route.network))
+    return sorted(overlapping)
+
+
+def _in_node_family(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple[str, ...]:
     """Leave out nodes of the other IP family. Probes keep them from holding an address together with this host."""
     return tuple(canonical(address) for address in addresses if (":" in address) == (":" in spec.node.address))
 
 
-def _own_interface(spec: NodeSpec, root: Path) -> str:
+def _vrrp_interface(spec: NodeSpec, root: Path) -> str:
+    """Return the interface on which this host exchanges advertisements with the others. Raises Unavailable."""
     try:
         return interface_of(spec.node.address, root)
     except Unavailable as error:
-        # A subnet disappears while its link is down.
+        # A subnet disappears while its link is down, so keep the interface of the current file.
         with contextlib.suppress(InvalidInput):
-            if (before := vip_services.load(root / CONFIG_PATH.relative_to("/"))) and before.interface != "lo":
-                return before.interface
-        if (pool := spec.cluster.service_load_balancer) and pool.named_interface:
-            return pool.named_interface
+            current = vip_services.load(root / CONFIG_PATH.relative_to("/"))
+            if current and current.interface != "lo":
+                return current.interface
+        settings = spec.cluster.service_load_balancer
+        if settings and settings.named_interface:
+            return settings.named_interface
         # The address is on lo, or is a /32. BGP needs no advertisements between the hosts.
-        if all(address.bgp for address in spec.service_addresses) and (device := device_with(spec.node.address)):
-            return device
+        if all(address.bgp for address in spec.service_addresses):
+            device = device_with(spec.node.address)
+            if device:
+                return device
         raise Unavailable(error.message, ADVERTISEMENT_HINT) from error
 
 

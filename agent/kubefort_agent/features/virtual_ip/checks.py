@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Iterator
 
 import msgspec
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
-from kubefort.model.network.service_addresses import ServiceLoadBalancer, parse_range
+from kubefort.model.network.service_addresses import AddressPool, ServiceLoadBalancer, parse_range
 from kubefort.model.network.vip import VipProbe
 from kubefort.model.settings.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, VirtualIP
 
 from kubefort_agent.core.resources.route_choice import pack
 from kubefort_agent.features.service_addresses.resources import ADVERTISEMENT_HINT
-from kubefort_agent.features.virtual_ip.resources import interfaces, vip_file
+from kubefort_agent.features.virtual_ip.resources import VipInterfaces, interfaces, vip_file
 from kubefort_agent.system import Host, facts
 from kubefort_agent.system.network import neighbors
 from kubefort_agent.system.network.interfaces import assigned, interface_of, on_subnet_of
@@ -30,33 +31,47 @@ _WITHOUT_LAYER_2 = "set `vip.mode: bgp` and `bgp`, or use `loadBalancer: local` 
 async def virtual_ip(host: Host, spec: NodeSpec) -> list[Check]:
     """Listen for VRRP advertisements and probe the address (VirtualIP). The probe is not repeated once it passes."""
     vip = spec.cluster.vip
-    pools = list(unusable_pools(host, spec, spec.cluster.service_load_balancer))
+    checks = list(unusable_pools(host, spec, spec.cluster.service_load_balancer))
     if vip is None:
-        return pools
-    if not spec.is_control_plane:
-        return pools + (inside_subnets(host, spec, vip) if vip.mode == "bgp" else [])
-    # The members of a running cluster hold the address, and monitor it.
-    return pools + await _check(host, spec, vip, held=len(spec.control_planes()) > 1, own=False)
+        return checks
+    if spec.is_control_plane:
+        # The members of a running cluster hold the address, and monitor it.
+        has_other_members = len(spec.control_planes()) > 1
+        checks += await _check_vip(host, spec, vip, member_may_hold=has_other_members, this_host_may_hold=False)
+    elif vip.mode == "bgp":
+        checks += inside_subnets(host, spec, vip)
+    return checks
 
 
 async def next_virtual_ip(host: Host, spec: NodeSpec, vip: VirtualIP) -> list[Check]:
     """Check on a member of a running cluster that it can serve `vip`, together with the address that it serves now."""
-    held = any(each.address == vip.address for each in spec.vips)
-    found = await _check(host, msgspec.structs.replace(spec, other_vips=()), vip, held=held, own=held)
-    if held or not spec.runs_vrrp or any(each.severity == "error" for each in found):
-        return found
-    old, new = (interfaces(spec, each, host.root)[0] for each in (spec.vips[0], vip))
+    is_served = any(served.address == vip.address for served in spec.vips)
+    spec_with_one_vip = msgspec.structs.replace(spec, other_vips=())
+    checks = await _check_vip(host, spec_with_one_vip, vip, member_may_hold=is_served, this_host_may_hold=is_served)
+    if is_served or not spec.runs_vrrp or _has_error(checks):
+        return checks
+    current_vip = spec.vips[0]
+    current_interface = interfaces(spec, current_vip, host.root).address
+    new_interface = interfaces(spec, vip, host.root).address
+    if new_interface == current_interface:
+        return checks
     message = (
-        f"virtual IP {vip.address} would be on {new}, but {spec.vips[0].address} is on {old}; "
+        f"virtual IP {vip.address} would be on {new_interface}, but {current_vip.address} is on {current_interface}; "
         "to change both the address and the interface, apply `vip: null` first"
     )
-    return [Check("VirtualIP-Interface", "error", message)] if old != new else found
+    return [Check("VirtualIP-Interface", "error", message)]
 
 
-async def _check(host: Host, spec: NodeSpec, vip: VirtualIP, *, held: bool, own: bool) -> list[Check]:
-    """Check `vip`, whose address another member may have (`held`), or this host (`own`)."""
+def _has_error(checks: list[Check]) -> bool:
+    return any(check.severity == "error" for check in checks)
+
+
+async def _check_vip(
+    host: Host, spec: NodeSpec, vip: VirtualIP, *, member_may_hold: bool, this_host_may_hold: bool
+) -> list[Check]:
+    """Check that this host can serve `vip`. The flags say who may have its address without that being a conflict."""
     address = vip.address.partition("/")[0]
-    if not own and address in facts.addresses():
+    if not this_host_may_hold and address in facts.addresses():
         message = f"virtual IP {address} is already assigned to this host"
         return [Check("VirtualIP-Address", "error", message, f"ip address del {address} dev DEVICE")]
     if (":" in address) != (":" in spec.node.address):
@@ -65,101 +80,129 @@ async def _check(host: Host, spec: NodeSpec, vip: VirtualIP, *, held: bool, own:
         return [Check("VirtualIP-Address", "error", message, hint)]
     if vip.mode == "bgp":
         return inside_subnets(host, spec, vip)
-    if found := await across_subnets(host, spec, vip):
-        return found
+    if subnet_errors := await across_subnets(host, spec, vip):
+        return subnet_errors
     try:
-        interface, vrrp = interfaces(spec, vip, host.root)
-        found = unusable_link(host, spec, vip, interface)
-        if any(each.severity == "error" for each in found):
-            return found
-        heard = await host.cached_check(address, (vip, interface), lambda: _listen(spec, vip, interface, vrrp, held))
-        return [*found, *outside_subnets(host, vip), *heard]
+        chosen = interfaces(spec, vip, host.root)
+        link_checks = unusable_link(host, spec, vip, chosen.address)
+        if _has_error(link_checks):
+            return link_checks
+        listen = functools.partial(_listen_for_conflicts, spec, vip, chosen, member_may_hold=member_may_hold)
+        conflicts = await host.cached_check(address, (vip, chosen.address), listen)
+        return [*link_checks, *outside_subnets(host, vip), *conflicts]
     except KubefortError as error:
         return [Check("VirtualIP-Interface", "error", error.message, error.hint)]
 
 
-def _route(host: Host, spec: NodeSpec, address: str) -> Match | None:
-    own = pack(spec.node.address)
-    other = pack(address.partition("/")[0])
-    return host.routes.lookup(own, (other,)).get(other) if len(own) == len(other) else None
+def _route_to(host: Host, spec: NodeSpec, address: str) -> Match | None:
+    """Return the route from the advertise address to `address`, or None if there is none or the IP families differ."""
+    source = pack(spec.node.address)
+    destination = pack(address.partition("/")[0])
+    if len(source) != len(destination):
+        return None
+    return host.routes.lookup(source, (destination,)).get(destination)
 
 
 def _other_control_planes(spec: NodeSpec) -> dict[str, str]:
+    """Return address → name."""
     return {node.address: node.name for node in (*spec.peers, *spec.candidates) if node.role == CONTROL_PLANE}
 
 
 async def across_subnets(host: Host, spec: NodeSpec, vip: VirtualIP) -> list[Check]:
     """Report control-plane hosts that VRRP does not reach, so that two hosts would hold the address."""
-    own = pack(spec.node.address)
-    names = _other_control_planes(spec)
-    if not (home := assigned().get(own)):
+    local_device = assigned().get(pack(spec.node.address))
+    if not local_device:  # the check Address reports that
         return []
-    if not on_subnet_of(spec.node.address, host.root):  # VRRP then runs on `vip.interface`
-        if home == "lo" and not vip.interface:
+    # If the advertise address is in no subnet, VRRP runs on `vip.interface`.
+    if not on_subnet_of(spec.node.address, host.root):
+        if local_device == "lo" and not vip.interface:
             message = f"a layer 2 virtual IP needs a shared subnet, but the address {spec.node.address} is on lo"
             return [Check("VirtualIP-Subnet", "error", message, _WITHOUT_LAYER_2)]
-        if vip.interface and vip.transport == "multicast":  # which needs no route
+        if vip.interface and vip.transport == "multicast":  # multicast needs no route
             return []
+    return await _check_paths_to_control_planes(host, spec, vip)
+
+
+async def _check_paths_to_control_planes(host: Host, spec: NodeSpec, vip: VirtualIP) -> list[Check]:
+    """Report the first other control-plane host that is behind a router, or that multicast does not reach."""
+    names = _other_control_planes(spec)
     if not names:
         return []
-    routes = {address: _route(host, spec, address) for address in names}
-    probed = [pack(address) for address, route in routes.items() if route]
-    is_on_link = all(route and not route.has_gateway for route in routes.values())
-    routed = await asyncio.to_thread(
-        neighbors.probe, own, probed, neighbors.FIRST_WAIT_S if is_on_link else neighbors.WAIT_S
-    )
+    routes = {address: _route_to(host, spec, address) for address in names}
+    routable = [pack(address) for address, route in routes.items() if route]
+    are_all_direct = all(route and not route.has_gateway for route in routes.values())
+    wait_s = neighbors.FIRST_WAIT_S if are_all_direct else neighbors.WAIT_S
+    # For each host that answers: whether a router has lowered the TTL on the way.
+    passed_router = await asyncio.to_thread(neighbors.probe, pack(spec.node.address), routable, wait_s)
+
     for address, route in routes.items():
-        start = f"a layer 2 virtual IP cannot move to {names[address]} ({address})"
-        # The gateway of some clouds does not lower the TTL, and then unicast advertisements pass it.
-        if route is None or routed.get(pack(address), route.has_gateway):
-            message = f"{start}, which this host reaches only through a router"
+        problem = f"a layer 2 virtual IP cannot move to {names[address]} ({address})"
+        # An answer outweighs the route: the gateway of some clouds keeps the TTL, so unicast advertisements pass it.
+        if route is None or passed_router.get(pack(address), route.has_gateway):
+            message = f"{problem}, which this host reaches only through a router"
             return [Check("VirtualIP-Subnet", "error", message, ACROSS_SUBNETS_HINT)]
         if vip.transport == "multicast" and not route.is_on_link:
-            message = f"{start}, to which {route.devices[0].name} delivers no multicast"
+            message = f"{problem}, to which {route.devices[0].name} delivers no multicast"
             return [Check("VirtualIP-Subnet", "error", message, "set `vip.transport: unicast` in cluster.yaml")]
     return []
 
 
 def unusable_link(host: Host, spec: NodeSpec, vip: VirtualIP, interface: str) -> list[Check]:
-    """Report an interface on which the address cannot be announced or moved. One host alone needs neither."""
+    """Report an interface on which the address cannot be announced or moved. A single host may get only a warning."""
     device = host.routes.device(interface)
-    is_alone = not _other_control_planes(spec)
+    is_only_control_plane = not _other_control_planes(spec)
     if device and not device.has_neighbors:
         message = f"virtual IP {vip.address} would be on {interface}, which has no ARP to tell others who holds it"
-        is_meant = is_alone and vip.interface  # the operator may have routed it here
-        return [Check("VirtualIP-Interface", "warning" if is_meant else "error", message, _WITHOUT_LAYER_2)]
-    route = _route(host, spec, vip.address)
-    if is_alone and route and route.has_gateway and interface in on_subnet_of(vip.address.partition("/")[0], host.root):
+        may_be_intended = is_only_control_plane and vip.interface  # the operator may have routed it here
+        return [Check("VirtualIP-Interface", "warning" if may_be_intended else "error", message, _WITHOUT_LAYER_2)]
+    route = _route_to(host, spec, vip.address)
+    is_behind_gateway = route is not None and route.has_gateway
+    address = vip.address.partition("/")[0]
+    if is_only_control_plane and is_behind_gateway and interface in on_subnet_of(address, host.root):
         message = f"the subnet of virtual IP {vip.address} is routed through a gateway, so it may never leave this host"
         return [Check("VirtualIP-Subnet", "warning", message, f"for more control-plane hosts, {_WITHOUT_LAYER_2}")]
     return []
 
 
 def unusable_pools(host: Host, spec: NodeSpec, settings: ServiceLoadBalancer | None) -> Iterator[Check]:
-    """Report layer 2 pools of Service addresses in a subnet of this host in which it cannot share them."""
+    """Report the layer 2 pools of Service addresses that this host cannot share with the others."""
     if settings is None:
         return
+    for pool in settings.all_pools:
+        if pool.mode != "layer2":
+            continue
+        if check := _check_layer2_pool(host, spec, settings, pool):
+            yield check
+
+
+def _check_layer2_pool(host: Host, spec: NodeSpec, settings: ServiceLoadBalancer, pool: AddressPool) -> Check | None:
+    interface = _interface_of_pool(host, pool)
+    device = host.routes.device(interface) if interface else None
+    if not device:  # this host holds none of the pool's addresses
+        return None
+    location = f"the layer 2 pool {pool.name} is on {device.name}"
     hint = "use a pool with `mode: bgp`, or one on another network"
-    for pool in (each for each in settings.all_pools if each.mode == "layer2"):
-        found = (
-            name for address in pool.addresses for name in on_subnet_of(str(parse_range(address).first), host.root)
-        )
-        if not (device := host.routes.device(pool.interface or next(found, ""))):
-            continue
-        start = f"the layer 2 pool {pool.name} is on {device.name}"
-        if not device.has_neighbors:
-            yield Check("VirtualIP-Interface", "error", f"{start}, which has no ARP to announce its addresses", hint)
-            continue
-        if not settings.named_interface and _is_on_no_link(host, spec.node.address):
-            message = f"{start}, but {spec.node.address}, from which VRRP is sent, is in the subnet of no interface"
-            yield Check("VirtualIP-Interface", "error", message, ADVERTISEMENT_HINT)
-            continue
-        for node in (*spec.peers, *spec.candidates):
-            route = _route(host, spec, node.address)
-            if route and route.has_gateway and device.name in on_subnet_of(node.address, host.root):
-                message = f"{start}, where {node.name} is behind a gateway, so both hosts would hold an address"
-                yield Check("VirtualIP-Subnet", "error", message, hint)
-                break
+    if not device.has_neighbors:
+        return Check("VirtualIP-Interface", "error", f"{location}, which has no ARP to announce its addresses", hint)
+    if not settings.named_interface and _is_on_no_link(host, spec.node.address):
+        message = f"{location}, but {spec.node.address}, from which VRRP is sent, is in the subnet of no interface"
+        return Check("VirtualIP-Interface", "error", message, ADVERTISEMENT_HINT)
+    for node in (*spec.peers, *spec.candidates):
+        route = _route_to(host, spec, node.address)
+        if route and route.has_gateway and device.name in on_subnet_of(node.address, host.root):
+            message = f"{location}, where {node.name} is behind a gateway, so both hosts would hold an address"
+            return Check("VirtualIP-Subnet", "error", message, hint)
+    return None
+
+
+def _interface_of_pool(host: Host, pool: AddressPool) -> str | None:
+    """Return the interface that the pool names, or else the first one in whose subnet a range of the pool begins."""
+    if pool.interface:
+        return pool.interface
+    for address_range in pool.addresses:
+        if names := on_subnet_of(str(parse_range(address_range).first), host.root):
+            return names[0]
+    return None
 
 
 def _is_on_no_link(host: Host, address: str) -> bool:
@@ -173,10 +216,14 @@ def _is_on_no_link(host: Host, address: str) -> bool:
 
 def inside_subnets(host: Host, spec: NodeSpec, vip: VirtualIP) -> list[Check]:
     """Report an address for BGP that the host's neighbours would look for with ARP or NDP, instead of at a router."""
-    route = _route(host, spec, vip.address)
-    if not (found := on_subnet_of(vip.address, host.root)) or (route and route.has_gateway):
+    route = _route_to(host, spec, vip.address)
+    devices = on_subnet_of(vip.address, host.root)
+    is_behind_gateway = route is not None and route.has_gateway
+    if not devices or is_behind_gateway:
         return []
-    message = f"virtual IP {vip.address} is in the subnet of {found[0]}, where no host answers for it with vip.mode bgp"
+    message = (
+        f"virtual IP {vip.address} is in the subnet of {devices[0]}, where no host answers for it with vip.mode bgp"
+    )
     return [Check("VirtualIP-Subnet", "error", message, "set vip.address to an address outside the hosts' subnets")]
 
 
@@ -190,33 +237,38 @@ def outside_subnets(host: Host, vip: VirtualIP) -> list[Check]:
     return [Check("VirtualIP-Subnet", "warning" if vip.interface else "error", message, hint)]
 
 
-async def _listen(spec: NodeSpec, vip: VirtualIP, interface: str, vrrp: str, held: bool) -> tuple[Check, ...]:
+async def _listen_for_conflicts(
+    spec: NodeSpec, vip: VirtualIP, chosen: VipInterfaces, *, member_may_hold: bool
+) -> tuple[Check, ...]:
+    """Report foreign routers with the cluster's VRID, and a machine that has the address."""
     from kubefort_agent.vip.probe import probe  # imported lazily to save memory
 
-    observed = await asyncio.to_thread(probe, vip_file(spec, vip, interface, {}, vrrp), LISTEN_S)
-    return (*foreign_routers(spec, vip, observed), *(() if held else holder(observed)))
+    config = vip_file(spec, vip, chosen.address, secrets={}, vrrp_interface=chosen.vrrp)
+    observed = await asyncio.to_thread(probe, config, LISTEN_S)
+    conflicts = foreign_routers(spec, vip, observed)
+    if not member_may_hold:
+        conflicts += holder(observed)
+    return tuple(conflicts)
 
 
 def foreign_routers(spec: NodeSpec, vip: VirtualIP, observed: VipProbe) -> list[Check]:
     """Report VRRP routers outside the cluster that use the cluster's VRID."""
     members = {peer.address for peer in spec.peers}
-    taken = {router.vrid for router in observed.speakers}
-    free = next((number for number in range(vip.vrid + 1, 256) if number not in taken), 1)
-    hint = (
-        "change the VRID of that router (keepalived: virtual_router_id)"
-        if members
-        else f"set `vrid: {free}` under `vip:` in cluster.yaml, then run `kfctl init --config=cluster.yaml`"
-    )
-    return [
-        Check(
-            "VirtualIP-VRID",
-            "error",
-            f"VRID {vip.vrid} is already in use by VRRP router {router.address} for {', '.join(router.addresses)}",
-            hint,
-        )
-        for router in observed.speakers
-        if router.vrid == vip.vrid and router.address not in members
-    ]
+    if members:
+        hint = "change the VRID of that router (keepalived: virtual_router_id)"
+    else:
+        taken = {router.vrid for router in observed.speakers}
+        higher_free = [vrid for vrid in range(vip.vrid + 1, 256) if vrid not in taken]
+        suggestion = min(higher_free, default=1)
+        hint = f"set `vrid: {suggestion}` under `vip:` in cluster.yaml, then run `kfctl init --config=cluster.yaml`"
+    checks = []
+    for router in observed.speakers:
+        if router.vrid == vip.vrid and router.address not in members:
+            message = (
+                f"VRID {vip.vrid} is already in use by VRRP router {router.address} for {', '.join(router.addresses)}"
+            )
+            checks.append(Check("VirtualIP-VRID", "error", message, hint))
+    return checks
 
 
 def holder(observed: VipProbe) -> list[Check]:

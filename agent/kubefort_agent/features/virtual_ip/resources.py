@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import InvalidInput
@@ -36,47 +36,79 @@ BALANCED_FALL = 4
 """Consecutive failed checks, each on a new connection, that point to the load balancer rather than one API server."""
 
 
-def interfaces(spec: NodeSpec, vip: VirtualIP, root: Path) -> tuple[str, str]:
-    """Return the interface for the virtual IP, and the one for VRRP ("" if it is the same).
+class VipInterfaces(NamedTuple):
+    """The interface that gets the virtual IP, and the one on which VRRP runs (None if that is the same)."""
+
+    address: str
+    vrrp: str | None = None
+
+
+def interfaces(spec: NodeSpec, vip: VirtualIP, root: Path) -> VipInterfaces:
+    """Choose the interfaces for the virtual IP and for VRRP. Raises Unavailable if the host has no suitable one yet.
 
     VRRP always runs between the hosts' advertise addresses, even if the virtual IP is in another of their networks.
-    Raises Unavailable if the host has no suitable interface yet.
     """
-    own = on_subnet_of(spec.node.address, root)
-    subnets = on_subnet_of(vip.address.partition("/")[0], root)
-    if not own or not (vip.interface or subnets):
-        # A subnet disappears while its link is down. That must not move the address to another network.
-        with contextlib.suppress(InvalidInput):
-            before = vipfile.load(root / vipfile.CONFIG_PATH.relative_to("/"))
-            if vip.interface in ("", before.interface):
-                return before.interface, before.vrrp_interface
+    # The interfaces with a subnet that contains each address, the smallest subnet first.
+    node_interfaces = on_subnet_of(spec.node.address, root)
+    vip_interfaces = on_subnet_of(vip.address.partition("/")[0], root)
+
+    # A subnet disappears while its link is down. That must not move the address to another network.
+    is_vip_placed = bool(vip.interface or vip_interfaces)
+    if not node_interfaces or not is_vip_placed:
+        previous = _previous_interfaces(vip, root)
+        if previous is not None:
+            return previous
+
     if vip.interface:
-        return vip.interface, own[0] if own and vip.interface not in own else ""
-    first = interface_of(spec.node.address, root)
-    return (first, "") if not subnets or (subnets[0] in own and first in subnets) else (subnets[0], first)
+        if node_interfaces and vip.interface not in node_interfaces:
+            return VipInterfaces(vip.interface, vrrp=node_interfaces[0])
+        return VipInterfaces(vip.interface)
+
+    node_interface = interface_of(spec.node.address, root)
+    if not vip_interfaces:
+        return VipInterfaces(node_interface)
+    vip_interface = vip_interfaces[0]
+    are_in_same_network = vip_interface in node_interfaces and node_interface in vip_interfaces
+    if are_in_same_network:
+        return VipInterfaces(node_interface)
+    return VipInterfaces(vip_interface, vrrp=node_interface)
+
+
+def _previous_interfaces(vip: VirtualIP, root: Path) -> VipInterfaces | None:
+    """Return the interfaces in the current vip.json, or None if there is none or `vip.interface` names another."""
+    try:
+        current = vipfile.load(root / vipfile.CONFIG_PATH.relative_to("/"))
+    except InvalidInput:
+        return None
+    if vip.interface and vip.interface != current.interface:
+        return None
+    return VipInterfaces(current.interface, vrrp=current.vrrp_interface or None)
 
 
 def vip_file(
-    spec: NodeSpec, vip: VirtualIP, interface: str, secrets: dict[int, str], vrrp_interface: str = ""
+    spec: NodeSpec, vip: VirtualIP, interface: str, secrets: dict[int, str], vrrp_interface: str | None = None
 ) -> vipfile.VipFile:
-    """Build vip.json. `secrets` maps key ID → hexadecimal secret. Close priorities make planned moves fast.
+    """Build vip.json. `secrets` maps key ID → hexadecimal secret.
 
     The preferred holder has the highest priority and is the only host that preempts: it takes the address from a
     running holder, which releases it on receiving the advertisement.
     """
     control_planes = spec.control_planes()
-    order = sorted((node.name for node in control_planes), key=lambda name: (name != spec.vip_holder, name))
-    rank = order.index(spec.node.name)
+    # The preferred holder is first, and the others follow by name. Close priorities make planned moves fast.
+    by_priority = sorted((node.name for node in control_planes), key=lambda name: (name != spec.vip_holder, name))
+    priority = HIGHEST_PRIORITY - by_priority.index(spec.node.name)
     peers = tuple(node.address for node in control_planes if node.name != spec.node.name)
-    length = "128" if ":" in vip.address else "32"
-    addresses = sorted({each.address for each in (vip, *spec.other_vips)})
+    default_prefix = "/128" if ":" in vip.address else "/32"
+    addresses = sorted({served.address for served in (vip, *spec.other_vips)})
+    cidrs = tuple(address if "/" in address else address + default_prefix for address in addresses)
+    other_vrids = {other_vip.vrid for other_vip in spec.other_vips} - {vip.vrid}
     return vipfile.VipFile(
         interface=interface,
-        vrrp_interface=vrrp_interface,
-        addresses=tuple(address if "/" in address else f"{address}/{length}" for address in addresses),
+        vrrp_interface=vrrp_interface or "",
+        addresses=cidrs,
         vrid=vip.vrid,
-        other_vrids=tuple(sorted({each.vrid for each in spec.other_vips} - {vip.vrid})),
-        priority=HIGHEST_PRIORITY - rank,
+        other_vrids=tuple(sorted(other_vrids)),
+        priority=priority,
         source=spec.node.address,
         peers=peers if vip.transport == "unicast" else (),
         interval_ms=vip.interval_ms,
@@ -89,13 +121,16 @@ def vip_file(
 def anycast_file(spec: NodeSpec, root: Path) -> vipfile.AnycastFile:
     """Build vip.json for `vip.mode: bgp`."""
     addresses = tuple(dict.fromkeys(canonical(vip.address) for vip in spec.vips))
-    neighbours = (spec.node.address, *addresses, *(peer.address for peer in peers_of(spec.cluster.bgp, spec.node)))
+    routers = [peer.address for peer in peers_of(spec.cluster.bgp, spec.node)]
+    interface_names: set[str] = set()
+    for names in on_subnets_of((spec.node.address, *addresses, *routers), root):
+        interface_names.update(names)
     return vipfile.AnycastFile(
         mode="bgp",
         addresses=addresses,
         source=canonical(spec.node.address),
         peers=tuple(canonical(node.address) for node in spec.control_planes() if node.name != spec.node.name),
-        interfaces=tuple(sorted({name for names in on_subnets_of(neighbours, root) for name in names})),
+        interfaces=tuple(sorted(interface_names)),
         health=vip_health(spec),
         leaving=spec.vip_leaving and len(spec.control_planes()) > 1,
     )
@@ -104,28 +139,28 @@ def anycast_file(spec: NodeSpec, root: Path) -> vipfile.AnycastFile:
 def vip_health(spec: NodeSpec) -> vipfile.VipHealth:
     """Return a health check that follows the clients' path: through the load balancer, once clients use it."""
     cluster = spec.cluster
-    move = cluster.failover.move_after_seconds
-    reset = cluster.failover.reset_after_seconds
-    own_etcd = not cluster.external_etcd and "etcd-servers" not in cluster.component("kube-apiserver").extra_args
-    direct = vipfile.VipHealth(
+    move_after_s = cluster.failover.move_after_seconds
+    reset_after_s = cluster.failover.reset_after_seconds
+    uses_local_etcd = not cluster.external_etcd and "etcd-servers" not in cluster.component("kube-apiserver").extra_args
+    direct_check = vipfile.VipHealth(
         url=f"{local_api(spec.node)}/readyz",
         ca_file=f"{PKI}/ca.crt",
         ca_digest=spec.secrets.get("pki/ca.crt", ""),
-        move_after_s=move,
-        reset_after_s=reset,
-        etcd=local_etcd(cluster, spec.node.address) if own_etcd else None,
+        move_after_s=move_after_s,
+        reset_after_s=reset_after_s,
+        etcd=local_etcd(cluster, spec.node.address) if uses_local_etcd else None,
     )
     if spec.balancer is None or cluster.load_balancer not in BALANCERS:
-        return direct
+        return direct_check
     # The load balancer first gets the time to avoid a slow API server, and a retry must not wait long for that server.
     return msgspec.structs.replace(
-        direct,
+        direct_check,
         url=f"https://{host_port(spec.node.address, spec.balancer.port)}/readyz",
         server_name="kubernetes",
         retry_timeout_ms=2000,
         fall=BALANCED_FALL,
-        move_after_s=2 * move,
-        reset_after_s=move + reset,
+        move_after_s=2 * move_after_s,
+        reset_after_s=move_after_s + reset_after_s,
         etcd=None,
     )
 
@@ -135,8 +170,10 @@ def vip_auth(spec: NodeSpec, secrets: dict[int, str]) -> vipfile.VipAuth:
     if not secrets:
         return vipfile.VipAuth()
     keys = tuple(vipfile.VipKey(id=number, secret=secret) for number, secret in sorted(secrets.items()))
-    sent = None if spec.vip_auth == "receive-only" else spec.vip_send_key or spec.vip_keys[-1].id
-    return vipfile.VipAuth(mode=spec.vip_auth, keys=keys, send_key_id=sent)
+    send_key_id = None
+    if spec.vip_auth != "receive-only":
+        send_key_id = spec.vip_send_key or spec.vip_keys[-1].id
+    return vipfile.VipAuth(mode=spec.vip_auth, keys=keys, send_key_id=send_key_id)
 
 
 @dataclass(frozen=True)

@@ -59,59 +59,72 @@ class VipWatcher(HostWatcher):
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
         self._started = time.time()
-        self._reported: tuple[object, ...] = ()
-        self._events: tuple[VipEvent, ...] | None = None
-        self._held = False
+        self._reported_fields: tuple[object, ...] = ()
+        # None until the first status has been read.
+        self._seen_events: tuple[VipEvent, ...] | None = None
+        self._is_holder = False
 
     def forget(self) -> None:
         spec = self._spec()
-        self._reported = ()
+        self._reported_fields = ()
         self._report.publish(vip={}, vip_unknown=bool(spec and spec.vips and spec.reaches("node")))
 
     async def check(self) -> None:
         spec = self._spec()
-        self.interval_s = MOVING_INTERVAL_S if spec and (spec.vip_holder or spec.vip_leaving) else INTERVAL_S
+        is_moving = spec is not None and bool(spec.vip_holder or spec.vip_leaving)
+        self.interval_s = MOVING_INTERVAL_S if is_moving else INTERVAL_S
         if spec is None or not spec.vips or not spec.reaches("node"):
-            self._events = None
+            self._seen_events = None
             self.forget()
             return
-        if (status := await read_status(self._report.grace)) is None:
+        status = await read_status(self._report.grace)
+        if status is None:
             self.forget()
             return
         self._report.publish(vip=status, vip_unknown=False, urgent=False)
         self._report_events(status, spec.vips[0].address.partition("/")[0])
         significant = tuple(status.get(name) for name in _SIGNIFICANT)
-        if significant != self._reported:
-            self._reported = significant
+        if significant != self._reported_fields:
+            self._reported_fields = significant
             self._report.changed.set()
 
     def _report_events(self, status: Mapping[str, object], address: str) -> None:
+        """Report the events in kubefort-vip's status that have not been seen yet."""
         try:
             events = msgspec.convert(status.get("events"), tuple[VipEvent, ...])
         except msgspec.ValidationError:  # kubefort-vip does not respond, or runs another version
             return
-        if self._events is None:
+        if self._seen_events is None:
             # The previous agent process already reported the events from before this one started.
-            old = tuple(event for event in events if event.time < self._started - 1)
-            states = [event.reason for event in old if event.reason in _STATES]
-            self._held = states[-1] == "Active" if states else bool(status.get("holder")) and not events[len(old) :]
-            self._events = old
-        for event in new_events(self._events, events):
-            if event.reason == "Active" and not self._held:
+            self._seen_events = tuple(event for event in events if event.time < self._started - 1)
+            earlier_states = [event.reason for event in self._seen_events if event.reason in _STATES]
+            if earlier_states:
+                self._is_holder = earlier_states[-1] == "Active"
+            else:
+                # The current status tells what was before only if nothing has happened since.
+                has_later_events = len(events) > len(self._seen_events)
+                self._is_holder = bool(status.get("holder")) and not has_later_events
+        for event in new_events(self._seen_events, events):
+            self._report_event(event, address)
+        self._seen_events = events
+
+    def _report_event(self, event: VipEvent, address: str) -> None:
+        if event.reason == "Active":
+            if not self._is_holder:
                 self._report.event("VipAcquired", f"acquired the virtual IP {address} ({event.message})")
-            elif event.reason in ("Backup", "Initialize") and self._held:
+            self._is_holder = True
+        elif event.reason in ("Backup", "Initialize"):
+            if self._is_holder:
                 self._report.event("VipReleased", f"released the virtual IP {address} ({event.message})")
-            elif event.reason in ("Healthy", "Unhealthy"):
-                kind: Literal["Normal", "Warning"] = "Warning" if event.reason == "Unhealthy" else "Normal"
-                self._report.event("VipHealth", f"virtual IP {address}: {event.message}", kind=kind)
-            if event.reason in _STATES:
-                self._held = event.reason == "Active"
-        self._events = events
+            self._is_holder = False
+        elif event.reason in ("Healthy", "Unhealthy"):
+            kind: Literal["Normal", "Warning"] = "Warning" if event.reason == "Unhealthy" else "Normal"
+            self._report.event("VipHealth", f"virtual IP {address}: {event.message}", kind=kind)
 
 
 def new_events(before: Sequence[T], after: Sequence[T]) -> Sequence[T]:
     """Return the items of `after` that follow `before`. Both are tails of one list, unless the process restarted."""
-    for size in range(min(len(before), len(after)), 0, -1):
-        if list(before[-size:]) == list(after[:size]):
-            return after[size:]
+    for overlap in range(min(len(before), len(after)), 0, -1):
+        if list(before[-overlap:]) == list(after[:overlap]):
+            return after[overlap:]
     return after

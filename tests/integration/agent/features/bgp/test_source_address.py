@@ -132,7 +132,7 @@ def test_a_routed_peer_needs_multihop(fabric: Fabric, major: int) -> None:
 
 
 def test_the_source_is_in_the_subnet_of_the_peer_or_else_that_of_the_route(host: Speaker) -> None:
-    def source(address: str, own: str = OWN, multihop: int = 0) -> str:
+    def source(address: str, own: str = OWN, multihop: int = 0) -> str | None:
         return inside(host.namespace, lambda: source_address.source(BgpPeer(address, 1, multihop=multihop), own))
 
     host.ip("address add 10.99.1.5/24 dev eth0", "address add 10.99.3.11 peer 10.99.4.1/32 dev eth1")
@@ -143,8 +143,8 @@ def test_the_source_is_in_the_subnet_of_the_peer_or_else_that_of_the_route(host:
         "10.99.3.11",
     ]
     assert source("10.99.1.1", "10.99.1.5") == "10.99.1.5"
-    assert [source("169.254.0.1", multihop=hops) for hops in (0, 2)] == ["", "10.99.1.11"]
-    assert source("198.51.100.1", multihop=2) == ""
+    assert [source("169.254.0.1", multihop=hops) for hops in (0, 2)] == [None, "10.99.1.11"]
+    assert source("198.51.100.1", multihop=2) is None
     host.inside("sysctl", "-qw", "net.ipv6.conf.eth0.use_tempaddr=2", "net.ipv6.conf.eth0.accept_dad=0")
     host.ip("address add fd99:1::11/64 dev eth0 mngtmpaddr nodad", "route add fd98::/64 via fd99:1::1")
     wait_for(lambda: host.inside("ip", "-6", "address", "show", "temporary", "-tentative"), "a temporary address")

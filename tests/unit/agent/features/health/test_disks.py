@@ -10,7 +10,7 @@ import pytest
 from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health import disks
-from kubefort_agent.features.health.disks import Disk, DiskWatcher, warnings
+from kubefort_agent.features.health.disks import Disk, DiskWatcher, WatchedDirectory, warnings
 from kubefort_agent.system import Host
 from kubefort_agent.system.kubelet import eviction
 
@@ -31,22 +31,30 @@ HALF_FULL = Disk(50 * GIB, 100 * GIB, 900, 1000)
     ],
 )
 def test_nearly_full_disk_is_reported(disk: Disk, expected: str) -> None:
-    messages = [check.message for check in warnings([(KUBELET, "nodefs", disk), (IMAGES, "imagefs", disk)], DEFAULTS)]
+    messages = [
+        check.message
+        for check in warnings(
+            [WatchedDirectory(KUBELET, "nodefs", disk), WatchedDirectory(IMAGES, "imagefs", disk)], DEFAULTS
+        )
+    ]
     assert [expected in message and str(KUBELET) in message for message in messages] == ([True] if expected else [])
 
 
 def test_directories_on_one_disk_share_a_warning() -> None:
     full = Disk(GIB, 100 * GIB, 900, 1000)
-    (one,) = warnings([(KUBELET, "nodefs", full), (ETCD, "", full)], DEFAULTS)
+    (one,) = warnings([WatchedDirectory(KUBELET, "nodefs", full), WatchedDirectory(ETCD, None, full)], DEFAULTS)
     assert "/var/lib/kubelet and /var/lib/etcd" in one.message
-    (one,) = warnings([(KUBELET, "nodefs", HALF_FULL), (ETCD, "", replace(full, device=1))], DEFAULTS)
+    (one,) = warnings(
+        [WatchedDirectory(KUBELET, "nodefs", HALF_FULL), WatchedDirectory(ETCD, None, replace(full, device=1))],
+        DEFAULTS,
+    )
     assert "/var/lib/kubelet" not in one.message
 
 
 async def test_warning_clears_without_affecting_other_warnings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "var/lib/kubelet").mkdir(parents=True)
     report = StatusReporter("n1", tmp_path)
-    (other,) = warnings([(ETCD, "", Disk(0, GIB, 1, 1))], DEFAULTS)
+    (other,) = warnings([WatchedDirectory(ETCD, None, Disk(0, GIB, 1, 1))], DEFAULTS)
     report.warn("etcd", (other,))
     monkeypatch.setattr(disks, "_disk", lambda place: Disk(0, 1, 1, 1))
     await DiskWatcher(Scope(Host(tmp_path), report, lambda: None)).check_and_report()

@@ -19,7 +19,7 @@ class SlowWatch(HealthWatcher):
         super().__init__(Scope(Host(root), StatusReporter("w1", root), lambda: None))
         self.started, self.finish = 0, asyncio.Event()
 
-    async def _check(self) -> HostHealth:
+    async def _check_everything(self) -> HostHealth:
         number = self.started = self.started + 1
         await self.finish.wait()
         return HostHealth(spare_bytes=number)

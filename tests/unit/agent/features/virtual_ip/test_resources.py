@@ -57,16 +57,16 @@ SECOND = "bond0.7\t0007A8C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n"
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
-        (VIP, ("eth0", "")),
+        (VIP, ("eth0", None)),
         (VirtualIP("192.168.7.100"), ("bond0.7", "eth0")),
         (VirtualIP("10.9.9.9"), ("bond7", "eth0")),
-        (VirtualIP("203.0.113.9"), ("eth0", "")),
+        (VirtualIP("203.0.113.9"), ("eth0", None)),
         (VirtualIP("203.0.113.9", "bond0.7"), ("bond0.7", "eth0")),
-        (VirtualIP("192.168.7.100", "eth0"), ("eth0", "")),
+        (VirtualIP("192.168.7.100", "eth0"), ("eth0", None)),
     ],
 )
 def test_virtual_ip_goes_on_the_interface_of_its_network(
-    root: Path, given: VirtualIP, expected: tuple[str, str]
+    root: Path, given: VirtualIP, expected: tuple[str, str | None]
 ) -> None:
     (root / "proc/net/route").write_text(ROUTES + SECOND)
     assert interfaces(make_spec(), given, root) == expected
