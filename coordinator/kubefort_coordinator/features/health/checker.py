@@ -15,7 +15,7 @@ from kubefort import findings
 from kubefort.diagnosis import host_rows
 from kubefort.model.hosts.status import Check
 from kubefort.model.reports import fleet, health
-from kubefort.model.reports.health import ClusterHealth, HostHealth
+from kubefort.model.reports.health import ClusterHealth, Finding, HostHealth
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 from msgspec.structs import replace
@@ -42,7 +42,7 @@ API_REUSE_S = 5.0
 API_MAX_AGE_S = 300.0
 """A large fleet reuses the result of the API check, and falls back on it while the API is slow, for this long."""
 
-_FINE = ("Ready", "Paused", "Unknown")
+_HEALTHY_STATES = ("Ready", "Paused", "Unknown")
 
 
 class Checker:
@@ -51,8 +51,11 @@ class Checker:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._api: Latest[cluster.ApiResult] = Latest()
-        self._turn = 0
-        self._first_skipped = ""
+        # Where the last quick check of a large fleet began in the list of workers.
+        self._worker_offset = 0
+        # The host with which the next thorough check begins, because the last one ran out of time there.
+        self._first_skipped: str | None = None
+        # The times of the first and the last in a series of API timeouts, or None if the API has answered since.
         self._api_timeouts: tuple[float, float] | None = None
 
     async def check(
@@ -61,66 +64,91 @@ class Checker:
         """Return the agents' answers by host, and the problems. `thorough` asks every host that `query` matches."""
         coordinator = self._coordinator
         began = time.monotonic()
-        small = _is_small(rows)
-        unhealthy = any(map(_has_error, rows))
-        timeouts = THOROUGH if thorough else SMALL if small else LARGE_AND_UNHEALTHY if unhealthy else LARGE
-        if small:
-            timeouts = dataclasses.replace(timeouts, silent_s=self._silence_s(rows, {}))
-        fresh = thorough or small
+        timeouts = self._choose_timeouts(rows, thorough=thorough)
+
+        # The API is read while the hosts are asked. Only a quick check of a large fleet may use an earlier result.
+        may_reuse = not thorough and not _is_small_fleet(rows)
         reading = None
-        if fresh or self._api.age > API_REUSE_S:
-            reading = self._api.refresh(lambda: self._read_api(thorough=thorough), share=not fresh)
-        chosen = self._choose(rows, query, thorough=thorough)
-        answers = await hosts.ask(coordinator, chosen, timeouts)
-        self._first_skipped = next(iter(answers.skipped), self._first_skipped)
-        answers.timed_out += self._still_silent(rows, set(chosen))
-        failed, unchecked = _host_checks(rows, answers, {host.name for host in coordinator.hosts.members()})
+        if not may_reuse or self._api.age > API_REUSE_S:
+            reading = self._api.refresh(lambda: self._read_api(thorough=thorough), share=may_reuse)
+
+        answers = await self._ask_hosts(rows, query, timeouts, thorough=thorough)
+        failed, never_checked = _host_checks(rows, answers, {host.name for host in coordinator.hosts.members()})
         problems = hosts.unchecked(coordinator, answers, self._silence_s(rows, answers.answered))
-        found = hosts.failed_checks(failed)
+        host_problems = hosts.failed_checks(failed)
 
         if reading is not None:
             await asyncio.wait({reading}, timeout=None if thorough else began + timeouts.checking_s - time.monotonic())
-            has_previous = not fresh and self._api.age < API_MAX_AGE_S
-            answered = answers.answered.values()
-            decided = (
-                any(_is_certain(each.reason, each.severity) for each in (*problems, *found))
-                or any(condition.failed for answer in answered for condition in answer.conditions)
-                or any(row.state not in _FINE for row in rows if row.name not in answers.answered)
-            )
-            if not reading.done() and not has_previous and not decided:
+            # Wait for a slow API only if the verdict depends on it, and no earlier result can stand in.
+            has_previous = may_reuse and self._api.age < API_MAX_AGE_S
+            if (
+                not reading.done()
+                and not has_previous
+                and not _is_unhealthy(rows, answers, [*problems, *host_problems])
+            ):
                 await asyncio.wait({reading})
-        api, age = self._api_result(reading, fresh=fresh)
+        api, age = self._api_result(reading, may_reuse=may_reuse)
         if self._is_api_only_slow(api, rows, answers):
-            api = api._replace(problems=[replace(problem, severity="warning") for problem in api.problems])
-        problems += (*api.problems, *await cluster.downgrade_dns_failures(coordinator, api.states, found))
-        if unchecked:
-            message = f"not checked yet: {format_names(unchecked)}"
+            problems += [replace(problem, severity="warning") for problem in api.problems]
+        else:
+            problems += api.problems
+        problems += await cluster.downgrade_dns_failures(coordinator, api.states, host_problems)
+
+        if never_checked:
+            message = f"not checked yet: {format_names(never_checked)}"
             detail = "the agent has just started"
-            problems.append(findings.CHECK_PENDING.report(message, detail, hosts=tuple(unchecked)))
-        if any(row.checks is not None and row.name not in answers.answered for row in rows):
+            problems.append(findings.CHECK_PENDING.report(message, detail, hosts=tuple(never_checked)))
+        uses_periodic_results = any(row.checks is not None and row.name not in answers.answered for row in rows)
+        if uses_periodic_results:
             age = max(age, health.MAX_RESULT_AGE_S)
         return answers.answered, ClusterHealth(tuple(problems), len(answers.answered), round(age))
 
+    def _choose_timeouts(self, rows: Sequence[host_rows.Row], *, thorough: bool) -> AnswerTimeouts:
+        if _is_small_fleet(rows):
+            return dataclasses.replace(THOROUGH if thorough else SMALL, silent_s=self._silence_s(rows, answered={}))
+        if thorough:
+            return THOROUGH
+        return LARGE_AND_UNHEALTHY if any(map(_has_error, rows)) else LARGE
+
+    async def _ask_hosts(
+        self, rows: Sequence[host_rows.Row], query: fleet.HostQuery, timeouts: AnswerTimeouts, *, thorough: bool
+    ) -> hosts.HealthAnswers:
+        chosen = self._choose_hosts(rows, query, thorough=thorough)
+        answers = await hosts.ask(self._coordinator, chosen, timeouts)
+        if answers.skipped:
+            self._first_skipped = answers.skipped[0]
+        answers.timed_out += self._still_silent(rows, set(chosen))
+        return answers
+
     def _silence_s(self, rows: Sequence[host_rows.Row], answered: Mapping[str, HostHealth]) -> float:
-        """Return how long an agent must be silent to count as failed. Any busy host may be the coordinator's own."""
-        reports = (answered.get(row.name) or self._coordinator.sessions.session(row.name).status for row in rows)
-        idle = _is_small(rows) and not any(report and report.busy for report in reports)
-        return hosts.IDLE_SILENT_ERROR_S if idle else hosts.SILENT_ERROR_S
+        """Return how long an agent must be silent to count as failed: less in a small fleet in which no host is
+        busy.
+        """
+        if not _is_small_fleet(rows):
+            return hosts.SILENT_ERROR_S
+        for row in rows:
+            report = answered.get(row.name) or self._coordinator.sessions.session(row.name).status
+            # The busy host may be the coordinator's own, which delays the answers of all.
+            if report and report.busy:
+                return hosts.SILENT_ERROR_S
+        return hosts.IDLE_SILENT_ERROR_S
 
     def _is_api_only_slow(
         self, api: cluster.ApiResult, rows: Sequence[host_rows.Row], answers: hosts.HealthAnswers
     ) -> bool:
-        """Return whether a busy control-plane host explains that the API timed out, and has not done so for long."""
+        """Record a timeout of the API, and return whether a busy control-plane host excuses it for now."""
         if not api.timed_out:
             return False
         now = self._coordinator.monotonic()
-        first, last = self._api_timeouts or (now, now)
-        first = first if now - last < health.BUSY_GRACE_S else now  # no check ran in between
-        self._api_timeouts = first, now
-        planes = [row.name for row in rows if row.traits.role == CONTROL_PLANE and row.state in _FINE]
-        found = [answers.answered.get(name) for name in planes]
-        busy = any(each is None or (each.busy and not any(c.failed for c in each.conditions)) for each in found)
-        return busy and now - first < health.BUSY_GRACE_S
+        first_timeout, last_timeout = self._api_timeouts or (now, now)
+        # After a long time without a check, nothing shows that the API was slow in between.
+        if now - last_timeout >= health.BUSY_GRACE_S:
+            first_timeout = now
+        self._api_timeouts = (first_timeout, now)
+        if now - first_timeout >= health.BUSY_GRACE_S:
+            return False
+        control_planes = [row.name for row in rows if row.traits.role == CONTROL_PLANE and row.state in _HEALTHY_STATES]
+        return any(_is_only_busy(answers.answered.get(name)) for name in control_planes)
 
     async def _read_api(self, *, thorough: bool) -> cluster.ApiResult:
         result = await cluster.check_api(self._coordinator, "thorough" if thorough else "quick")
@@ -129,96 +157,125 @@ class Checker:
         return result
 
     def _api_result(
-        self, reading: asyncio.Task[cluster.ApiResult] | None, *, fresh: bool
+        self, reading: asyncio.Task[cluster.ApiResult] | None, *, may_reuse: bool
     ) -> tuple[cluster.ApiResult, float]:
-        """Return the best result that there is, and its age in seconds."""
+        """Return the result of `reading` if it has finished, or else an earlier one, and its age in seconds.
+
+        `reading` is None if the earlier result was so recent that no new one was started.
+        """
         if reading is not None and reading.done():
             return reading.result(), 0.0
-        previous = self._api.result if not fresh and self._api.age < API_MAX_AGE_S else None
-        if reading is None and previous is not None:
-            return previous, self._api.age
+        previous = self._api.result if may_reuse and self._api.age < API_MAX_AGE_S else None
         message = "nodes and add-ons are still being checked through the Kubernetes API"
-        detail = f"the result shown is {self._api.age:.0f} s old" if previous else "there is no result yet"
-        pending = findings.CHECK_PENDING.report(message, detail)
         if previous is None:
-            return cluster.ApiResult([], [pending]), 0.0
+            return cluster.ApiResult([], [findings.CHECK_PENDING.report(message, "there is no result yet")]), 0.0
+        if reading is None:
+            return previous, self._api.age
+        pending = findings.CHECK_PENDING.report(message, f"the result shown is {self._api.age:.0f} s old")
         return previous._replace(problems=[*previous.problems, pending]), self._api.age
 
-    def _choose(self, rows: Sequence[host_rows.Row], query: fleet.HostQuery, *, thorough: bool) -> list[str]:
-        """Return the hosts to ask. In a large fleet, workers take turns after those that are selected or suspect."""
-        if _is_small(rows):
+    def _choose_hosts(self, rows: Sequence[host_rows.Row], query: fleet.HostQuery, *, thorough: bool) -> list[str]:
+        """Return the hosts to ask: all of a small fleet, or else the control-plane hosts and the selected workers."""
+        if _is_small_fleet(rows):
             return [row.name for row in rows]
         connected = [row for row in rows if row.state not in fleet.DISCONNECTED]
-        planes = [row.name for row in connected if row.traits.role == CONTROL_PLANE]
+        control_planes = [row.name for row in connected if row.traits.role == CONTROL_PLANE]
         workers = [row for row in connected if row.traits.role != CONTROL_PLANE]
-        # A host's state may change with its answer, so the states do not choose.
+        # Ignore the query's filter on states, because a host's state may change with its answer.
         selected = host_rows.matching(workers, replace(query, states=()))
-        if thorough:
-            names = [row.name for row in selected]
-            start = names.index(self._first_skipped) if self._first_skipped in names else 0
-            return [*planes, *names[start:], *names[:start]]
-        failing = [row for row in selected if row.checks][: LIVE_WORKERS // 2]
-        self._turn = (self._turn + LIVE_WORKERS) % max(1, len(selected))
-        in_turn = (*failing, *selected[self._turn : self._turn + LIVE_WORKERS], *selected[:LIVE_WORKERS])
-        silent = self._coordinator.questions.health.silent
-        suspects = [row.name for row in selected if row.name in silent][: LIVE_WORKERS // 4]
-        return [*planes, *list(dict.fromkeys((*suspects, *(row.name for row in in_turn))))[:LIVE_WORKERS]]
+        if not thorough:
+            return control_planes + self._sample_workers(selected)
+        names = [row.name for row in selected]
+        start = 0
+        if self._first_skipped is not None and self._first_skipped in names:
+            start = names.index(self._first_skipped)
+        return control_planes + names[start:] + names[:start]
+
+    def _sample_workers(self, workers: Sequence[host_rows.Row]) -> list[str]:
+        """Choose LIVE_WORKERS workers: some silent ones, some failing ones, and then the next of a rotation."""
+        names = [row.name for row in workers]
+        silent = [name for name in names if name in self._coordinator.questions.health.silent]
+        failing = [row.name for row in workers if row.checks]
+        self._worker_offset = (self._worker_offset + LIVE_WORKERS) % max(1, len(names))
+        # At the end of the list, the rotation continues with its start.
+        rotation = names[self._worker_offset : self._worker_offset + LIVE_WORKERS] + names[:LIVE_WORKERS]
+        candidates = silent[: LIVE_WORKERS // 4] + failing[: LIVE_WORKERS // 2] + rotation
+        return list(dict.fromkeys(candidates))[:LIVE_WORKERS]
 
     def _still_silent(self, rows: Sequence[host_rows.Row], asked: Collection[str]) -> list[str]:
         """Return the connected hosts that were not asked now, and have not even acknowledged an earlier check."""
-        silent = self._coordinator.questions.health.silent
-        since = time.monotonic() - STILL_SILENT_S
-        others = (row.name for row in rows if row.name in silent and row.state not in fleet.DISCONNECTED)
-        return [name for name in others if name not in asked and silent[name] <= since]
+        silent_since = self._coordinator.questions.health.silent
+        cutoff = time.monotonic() - STILL_SILENT_S
+        connected_silent = (
+            row.name for row in rows if row.name in silent_since and row.state not in fleet.DISCONNECTED
+        )
+        return [name for name in connected_silent if name not in asked and silent_since[name] <= cutoff]
 
     def with_reconnected(
-        self, found: ClusterHealth, rows: Sequence[host_rows.Row], answered: Collection[str]
+        self, result: ClusterHealth, rows: Sequence[host_rows.Row], answered: Collection[str]
     ) -> ClusterHealth:
-        """Report the nodes of a small fleet that are connected now, but were not when the check reached them."""
-        if not _is_small(rows):
-            return found
-        reasons = (findings.AGENT_TIMEOUT.id, findings.CHECK_PENDING.id)
-        asked = {*answered, *(name for each in found.problems if each.reason in reasons for name in each.hosts)}
-        others = (row.name for row in rows if row.state not in fleet.DISCONNECTED and row.name not in asked)
-        names = tuple(name for name in others if self._coordinator.records.require_host(name).stage == "node")
+        """Add a finding for the nodes of a small fleet that are connected now, but were not when the check began."""
+        if not _is_small_fleet(rows):
+            return result
+        asked = set(answered)
+        for problem in result.problems:
+            if problem.reason in (findings.AGENT_TIMEOUT.id, findings.CHECK_PENDING.id):
+                asked.update(problem.hosts)
+        reconnected = [row.name for row in rows if row.state not in fleet.DISCONNECTED and row.name not in asked]
+        names = tuple(name for name in reconnected if self._coordinator.records.require_host(name).stage == "node")
         if not names:
-            return found
+            return result
         message = f"could not check {format_names(names)}"
-        why = "kubefort-agent was disconnected when the check began"
-        problem = findings.AGENT_TIMEOUT.report(message, why, hosts=names)
-        return replace(found, problems=(problem, *found.problems))
+        detail = "kubefort-agent was disconnected when the check began"
+        not_checked = findings.AGENT_TIMEOUT.report(message, detail, hosts=names)
+        return replace(result, problems=(not_checked, *result.problems))
 
 
-def _is_small(rows: Sequence[host_rows.Row]) -> bool:
+def _is_small_fleet(rows: Sequence[host_rows.Row]) -> bool:
     return sum([row.traits.role != CONTROL_PLANE for row in rows]) <= LIVE_WORKERS
 
 
-def _is_certain(reason: str, severity: str) -> bool:
-    """Return whether a problem is an error whatever the API says. Its result can make a DNS failure a warning."""
-    return severity == "error" and reason not in (findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id)
+def _is_unhealthy(rows: Sequence[host_rows.Row], answers: hosts.HealthAnswers, problems: Sequence[Finding]) -> bool:
+    """Return whether the hosts alone show that the cluster is unhealthy, whatever the API says."""
+    # A DNS failure does not count, because the API's result can make it a warning.
+    if any(problem.severity == "error" and problem.reason not in cluster.DNS_REASONS for problem in problems):
+        return True
+    if any(_has_failed_component(answer) for answer in answers.answered.values()):
+        return True
+    return any(row.state not in _HEALTHY_STATES for row in rows if row.name not in answers.answered)
+
+
+def _has_failed_component(answer: HostHealth) -> bool:
+    return any(condition.failed for condition in answer.conditions)
+
+
+def _is_only_busy(answer: HostHealth | None) -> bool:
+    """Return whether a host is overloaded, but has no failed component. No answer counts as that too."""
+    return answer is None or (answer.busy and not _has_failed_component(answer))
 
 
 def _has_error(row: host_rows.Row) -> bool:
     """Return whether a host makes the cluster unhealthy, judged by its state and its own last check."""
-    if row.state not in _FINE:
+    if row.state not in _HEALTHY_STATES:
         return True
-    return bool(row.checks) and any(each.severity == "error" for each in row.checks or ())
+    return any(check.severity == "error" for check in row.checks or ())
 
 
 def _host_checks(
     rows: Sequence[host_rows.Row], answers: hosts.HealthAnswers, members: Collection[str]
 ) -> tuple[Mapping[str, Sequence[Check]], list[str]]:
-    """Return each node's newest failed checks, and the nodes without any result. A joining host may lack kube-proxy."""
+    """Return the newest failed checks of each member, and the connected members that have no result yet."""
     failed = {}
-    unchecked = []
-    reported = {*answers.timed_out, *answers.checking}
+    never_checked = []
+    reported_as_late = {*answers.timed_out, *answers.checking}
     for row in rows:
+        # A host that is still joining may lack kube-proxy, so its checks say nothing.
+        if row.name not in members:
+            continue
         answer = answers.answered.get(row.name)
         checks = answer.checks if answer else row.checks
-        if checks and row.name in members:
+        if checks:
             failed[row.name] = checks
-        elif (
-            checks is None and row.state not in fleet.DISCONNECTED and row.name in members and row.name not in reported
-        ):
-            unchecked.append(row.name)
-    return failed, unchecked
+        elif checks is None and row.state not in fleet.DISCONNECTED and row.name not in reported_as_late:
+            never_checked.append(row.name)
+    return failed, never_checked

@@ -33,6 +33,8 @@ API_TIMEOUT_S = 18.0
 EDITS_TIMEOUT_S = 2.0
 STAGGER_S = 0.1
 """The head start of each API server over the next, when looking for one that is ready."""
+DNS_REASONS = (findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id)
+"""The findings for a DNS query from a host that has failed."""
 
 
 @dataclass
@@ -52,80 +54,108 @@ class ApiResult(NamedTuple):
 
 
 Depth = Literal["quick", "thorough", "background"]
-"""A quick check takes deleted permissions from the background, which leaves out the owner's add-ons."""
+"""How much `check_api` reads.
+
+- quick: all but the permissions of the core add-ons, for which the last result is used.
+- thorough: everything.
+- background: only the nodes, the extensions, and the essential add-ons with their permissions.
+"""
 
 
-async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonState]:
+async def check_addons(coordinator: Coordinator, node: str | None = None) -> list[AddonState]:
     """Check the essential add-ons; with `node`, only the pods that it needs. Raises the client's errors."""
     api = _client(coordinator)
     installed = addons.installed(coordinator, essential=True)
-    return await asyncio.gather(*(addons.check(api, addon, node) for addon in installed))
+    return await asyncio.gather(*(addons.check(api, addon, node or "") for addon in installed))
 
 
 async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResult:
     """Check the nodes, the add-ons, the API's extensions and the network policies. Returns within API_TIMEOUT_S."""
     members = [host.name for host in coordinator.hosts.members()]
-    known = {host.name for host in coordinator.records.hosts()}
-    away = {name for name in members if not coordinator.sessions.session(name).connections}
-
-    async def of_owner(api: KubernetesClient, network: str) -> list[Finding]:
-        if depth == "background":
-            return []
-        policies, _ = await asyncio.gather(check_policies(api, network), drift.check(coordinator, api))
-        settings = coordinator.records.require_cluster().cluster
-        if any(map(is_enforcer, settings.all_addons)):  # its absence is an error of the add-on
-            policies = []
-        return [*drift.problems(coordinator), *policies, *check_pod_subnets(settings, len(known))]
-
-    async def read() -> ApiResult:
-        api = await ready_client(coordinator)
-        network = coordinator.records.require_cluster().cluster.pod_network
-        installed = addons.installed(coordinator, essential=depth == "background")
-        pressured = coordinator.memory(Background).pressured_nodes
-        states, of_nodes, owned, extended, _ = await asyncio.gather(
-            asyncio.gather(*(addons.check(api, addon, away=away) for addon in installed)),
-            nodes.check_nodes(api, members, known, external=network == "external", pressured=pressured, away=away),
-            of_owner(api, network),
-            extensions.check(api),
-            core.check(coordinator, api, permissions=depth != "quick"),
-        )
-        missing = set(map(str, coordinator.memory(CoreObjects).missing))
-        workloads = (state.problem for state in states if state.problem and str(state.addon) not in missing)
-        deleted = core.problems(coordinator.memory(CoreObjects).missing)
-        return ApiResult(states, [*of_nodes, *deleted, *extended, *owned, *workloads])
-
-    async def read_or_repeat() -> ApiResult:
-        with contextlib.suppress(TimedOut):
-            return await read()
-        return await read()
-
     if not members:
         return ApiResult([], [])
+    enrolled = {host.name for host in coordinator.records.hosts()}
+    disconnected = {name for name in members if not coordinator.sessions.session(name).connections}
+
+    async def read_with_one_retry() -> ApiResult:
+        with contextlib.suppress(TimedOut):
+            return await _read_api(coordinator, depth, members, enrolled, disconnected)
+        return await _read_api(coordinator, depth, members, enrolled, disconnected)
+
     try:
-        return await within(API_TIMEOUT_S, read_or_repeat())
+        return await within(API_TIMEOUT_S, read_with_one_retry())
     except (KubefortError, TimeoutError) as error:
         detail = error.message if isinstance(error, KubefortError) else f"no result within {API_TIMEOUT_S:g} s"
         problem = findings.API_NOT_CHECKED.report(detail=detail)
         return ApiResult([], [problem], timed_out=isinstance(error, (TimedOut, TimeoutError)))
 
 
+async def _read_api(
+    coordinator: Coordinator, depth: Depth, members: Sequence[str], enrolled: set[str], disconnected: set[str]
+) -> ApiResult:
+    """Run all checks of `check_api` concurrently. Raises the client's errors."""
+    api = await ready_client(coordinator)
+    pod_network = coordinator.records.require_cluster().cluster.pod_network
+    installed = addons.installed(coordinator, essential=depth == "background")
+    states, node_problems, setup_problems, extension_problems, _ = await asyncio.gather(
+        asyncio.gather(*(addons.check(api, addon, away=disconnected) for addon in installed)),
+        nodes.check_nodes(
+            api,
+            members,
+            enrolled,
+            external_network=pod_network == "external",
+            pressured=coordinator.memory(Background).pressured_nodes,
+            disconnected=disconnected,
+        ),
+        _check_operator_setup(coordinator, api, depth, pod_network, len(enrolled)),
+        extensions.check(api),
+        # This leaves its result in the memory CoreObjects.
+        core.check(coordinator, api, permissions=depth != "quick"),
+    )
+    missing = coordinator.memory(CoreObjects).missing
+    # A workload that was deleted is reported once, as a missing object.
+    missing_names = set(map(str, missing))
+    addon_problems = [state.problem for state in states if state.problem and str(state.addon) not in missing_names]
+    problems = [*node_problems, *core.problems(missing), *extension_problems, *setup_problems, *addon_problems]
+    return ApiResult(states, problems)
+
+
+async def _check_operator_setup(
+    coordinator: Coordinator, api: KubernetesClient, depth: Depth, pod_network: str, host_count: int
+) -> list[Finding]:
+    """Report edited add-ons, network policies that nothing enforces, and pod subnets that are nearly full."""
+    if depth == "background":
+        return []
+    policy_problems, _ = await asyncio.gather(check_policies(api, pod_network), drift.check(coordinator, api))
+    settings = coordinator.records.require_cluster().cluster
+    # If an add-on is meant to enforce the policies, its absence is reported as an error of that add-on.
+    if any(map(is_enforcer, settings.all_addons)):
+        policy_problems = []
+    return [*drift.problems(coordinator), *policy_problems, *check_pod_subnets(settings, host_count)]
+
+
 async def ready_client(coordinator: Coordinator) -> KubernetesClient:
     """Return a client that begins with the first API server to say that it is ready, and not with a dead one."""
     names = [host.name for host in coordinator.hosts.control_planes()]
+    if len(names) <= 1:
+        return _client(coordinator)
+    # Hosts whose agent is connected get a head start.
     names.sort(key=lambda name: not coordinator.sessions.session(name).connections)
 
-    async def if_ready(position: int, name: str) -> str:
+    async def name_if_ready(position: int, name: str) -> str | None:
         await asyncio.sleep(position * STAGGER_S)
-        return name if (await _client(coordinator, name).ready())[0] else ""
+        is_ready, _ = await _client(coordinator, name).ready()
+        return name if is_ready else None
 
-    attempts = [background.start(if_ready(*each)) for each in enumerate(names)] if len(names) > 1 else []
+    attempts = [background.start(name_if_ready(position, name)) for position, name in enumerate(names)]
     try:
-        for attempt in asyncio.as_completed(attempts):
-            if first := await attempt:
-                return _client(coordinator, *dict.fromkeys((first, *names)))
+        for finished in asyncio.as_completed(attempts):
+            if ready_name := await finished:
+                fallbacks = [name for name in names if name != ready_name]
+                return _client(coordinator, ready_name, *fallbacks)
     finally:
-        for each in attempts:
-            each.cancel()
+        for attempt in attempts:
+            attempt.cancel()
     return _client(coordinator)
 
 
@@ -141,29 +171,35 @@ async def downgrade_dns_failures(
 ) -> list[Finding]:
     """Turn DNS failures into warnings if a failed query from a host does not show that anything is broken."""
     coredns = next((state for state in states if state.addon == COREDNS), None)
-    found = []
+    if coredns is None:
+        return list(problems)
+    weighed = []
     for problem in problems:
-        if coredns is not None and (note := await _dns_exception(coordinator, coredns, problem.reason)):
-            problem = msgspec.structs.replace(problem, severity="warning", detail=f"{problem.detail}; {note}")
-        found.append(problem)
-    return found
+        if excuse := await _dns_excuse(coordinator, coredns, problem.reason):
+            weighed.append(msgspec.structs.replace(problem, severity="warning", detail=f"{problem.detail}; {excuse}"))
+        else:
+            weighed.append(problem)
+    return weighed
 
 
-async def _dns_exception(coordinator: Coordinator, coredns: AddonState, reason: str) -> str:
-    if reason not in (findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id):
-        return ""
-    if coredns.ready is None and any(host.adopted for host in coordinator.hosts.members()):
+async def _dns_excuse(coordinator: Coordinator, coredns: AddonState, reason: str) -> str | None:
+    """Return why a finding with this `reason` need not mean that DNS is broken, or None if there is no excuse."""
+    if reason not in DNS_REASONS:
+        return None
+    has_no_deployment = coredns.ready is None
+    if has_no_deployment and any(host.adopted for host in coordinator.hosts.members()):
         return "this adopted cluster has no CoreDNS Deployment"
     network = coordinator.records.require_cluster().cluster.pod_network
+    # A policy drops packets, so it explains only a timeout.
     if reason != findings.DNS_TIMEOUT.id or not coredns.ready:
-        return ""
+        return None
     if network == "external" or await _has_network_policies(coordinator, routed=network == "routed"):
         return "CoreDNS is ready, and a network policy may block queries from hosts, so test DNS from a pod"
-    return ""
+    return None
 
 
 async def _has_network_policies(coordinator: Coordinator, *, routed: bool) -> bool:
-    """The routed pod network enforces them only with an add-on."""
+    """Return whether kube-system has network policies in force. The `routed` pod network needs an add-on for that."""
 
     async def read(api: KubernetesClient) -> bool:
         policies = await api.list("NetworkPolicy", SYSTEM, "networking.k8s.io/v1")

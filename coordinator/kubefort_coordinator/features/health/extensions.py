@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from kubefort import findings
 from kubefort.model.document import Object
@@ -19,30 +20,56 @@ _WEBHOOKS = ("ValidatingWebhookConfiguration", "MutatingWebhookConfiguration")
 _REMOVED = "only if its server was removed for good"
 
 
+class _ServiceName(NamedTuple):
+    namespace: str
+    name: str
+
+
+class _WebhookConfiguration(NamedTuple):
+    kind: str
+    name: str
+
+
+_Callers = dict[_WebhookConfiguration, bool]
+"""The configurations that call a Service → whether they reject requests while it is unavailable."""
+
+
 async def check(api: KubernetesClient) -> list[Finding]:
-    """Raises the client's errors."""
-    services, *configurations = await asyncio.gather(
+    """Report unavailable APIServices, and webhooks whose Service cannot answer. Raises the client's errors."""
+    api_services, *configurations = await asyncio.gather(
         api.list("APIService", "", "apiregistration.k8s.io/v1", labels="!kube-aggregator.kubernetes.io/automanaged"),
         *(api.list(kind, "", "admissionregistration.k8s.io/v1") for kind in _WEBHOOKS),
     )
-    users: dict[tuple[str, str], dict[tuple[str, str], bool]] = {}
-    for kind, listed in zip(_WEBHOOKS, configurations, strict=True):
-        for owner, hook in ((each, hook) for each in listed for hook in each.get("webhooks") or ()):
-            if hook.get("rules") and (service := hook["clientConfig"].get("service")):
-                own = users.setdefault((service["namespace"], service["name"]), {})
-                key = (kind, owner["metadata"]["name"])
-                own[key] = own.get(key, False) or hook.get("failurePolicy") != "Ignore"
-    found = [problem for each in services for problem in _api_service(each)]
-    for (namespace, name), own in list(users.items())[:MAX_SERVICES]:
-        if why := await _unavailable(api, namespace, name):
-            found.append(_webhooks(namespace, name, why, own))
-    return found
+    callers_by_service = _group_by_service(dict(zip(_WEBHOOKS, configurations, strict=True)))
+    problems: list[Finding] = []
+    for api_service in api_services:
+        problems += _check_api_service(api_service)
+    for service, callers in list(callers_by_service.items())[:MAX_SERVICES]:
+        if reason := await _why_unavailable(api, service):
+            problems.append(_report_webhooks(service, reason, callers))
+    return problems
 
 
-def _api_service(found: Object) -> Iterator[Finding]:
-    name = found["metadata"]["name"]
-    namespace = (found["spec"].get("service") or {}).get("namespace", "")
-    for condition in (found.get("status") or {}).get("conditions") or ():
+def _group_by_service(configurations_by_kind: Mapping[str, Sequence[Object]]) -> dict[_ServiceName, _Callers]:
+    """Return the callers of each Service. Webhooks that have no rules, or call a URL, are left out."""
+    callers_by_service: dict[_ServiceName, _Callers] = {}
+    for kind, configurations in configurations_by_kind.items():
+        for configuration in configurations:
+            for webhook in configuration.get("webhooks") or ():
+                if not webhook.get("rules") or not webhook["clientConfig"].get("service"):
+                    continue
+                service = webhook["clientConfig"]["service"]
+                callers = callers_by_service.setdefault(_ServiceName(service["namespace"], service["name"]), {})
+                caller = _WebhookConfiguration(kind, configuration["metadata"]["name"])
+                rejects = webhook.get("failurePolicy") != "Ignore"
+                callers[caller] = rejects or callers.get(caller, False)
+    return callers_by_service
+
+
+def _check_api_service(api_service: Object) -> Iterator[Finding]:
+    name = api_service["metadata"]["name"]
+    namespace = (api_service["spec"].get("service") or {}).get("namespace", "")
+    for condition in (api_service.get("status") or {}).get("conditions") or ():
         if (condition["type"], condition["status"]) == ("Available", "False"):
             yield findings.API_SERVICE_UNAVAILABLE.report(
                 f"APIService {name} is unavailable, so discovery fails and namespaces cannot be deleted",
@@ -55,33 +82,38 @@ def _api_service(found: Object) -> Iterator[Finding]:
             )
 
 
-async def _unavailable(api: KubernetesClient, namespace: str, name: str) -> str:
-    """Return why a Service cannot answer, or ""."""
-    if (service := await api.get("Service", name, namespace)) is None:
+async def _why_unavailable(api: KubernetesClient, service_name: _ServiceName) -> str | None:
+    """Return why a Service cannot answer, or None if it can."""
+    namespace, name = service_name
+    service = await api.get("Service", name, namespace)
+    if service is None:
         return "does not exist"
     slices = await api.list("EndpointSlice", namespace, "discovery.k8s.io/v1", f"kubernetes.io/service-name={name}")
-    ready = (
-        one.get("conditions", {}).get("ready") is not False for each in slices for one in each.get("endpoints") or ()
-    )
-    return "" if service["spec"].get("type") == "ExternalName" or any(ready) else "has no ready pod"
+    if service["spec"].get("type") == "ExternalName":
+        return None
+    for endpoint_slice in slices:
+        for endpoint in endpoint_slice.get("endpoints") or ():
+            # Kubernetes says to take an endpoint without this condition as ready.
+            if endpoint.get("conditions", {}).get("ready") is not False:
+                return None
+    return "has no ready pod"
 
 
-def _webhooks(namespace: str, name: str, why: str, users: dict[tuple[str, str], bool]) -> Finding:
-    """`users` are the configurations that call the Service, and whether they reject requests without it."""
-    rejects = any(users.values())
-    names = ", ".join(f"{kind} {each}" for kind, each in users)
+def _report_webhooks(service: _ServiceName, reason: str, callers: _Callers) -> Finding:
+    rejects = any(callers.values())
+    names = ", ".join(f"{caller.kind} {caller.name}" for caller in callers)
     effect = "the requests that they match are rejected" if rejects else "requests pass without them"
-    look = fixes.inspect(
-        "kubectl", "-n", argument(namespace), "get", "services,pods", shows="repair the webhooks' server"
+    inspection = fixes.inspect(
+        "kubectl", "-n", argument(service.namespace), "get", "services,pods", shows="repair the webhooks' server"
     )
-    deletions = (
-        fixes.run("kubectl", "delete", kind.lower(), argument(each), when=_REMOVED, destructive=True)
-        for kind, each in users
-    )
+    deletions = [
+        fixes.run("kubectl", "delete", caller.kind.lower(), argument(caller.name), when=_REMOVED, destructive=True)
+        for caller in callers
+    ]
     return findings.WEBHOOK_UNAVAILABLE.report(
         f"the webhooks of {names} are unavailable",
-        f"the Service {namespace}/{name} {why}, so {effect}",
-        fixes=(look, *deletions),
+        f"the Service {service.namespace}/{service.name} {reason}, so {effect}",
+        fixes=(inspection, *deletions),
         severity="error" if rejects else "warning",
-        subject=f"{namespace}/{name}",
+        subject=f"{service.namespace}/{service.name}",
     )

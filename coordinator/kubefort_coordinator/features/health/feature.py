@@ -40,9 +40,13 @@ class Health(Feature):
                 return (gate.CheckConnectivity(hosts=hosts, settings=point.gate),)
         return ()
 
-    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:
-        return await gate.release_in_batch(coordinator, step.host) if isinstance(step, hooks.ReturnToService) else ""
+    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str | None:
+        if isinstance(step, hooks.ReturnToService):
+            return await gate.release_in_batch(coordinator, step.host)
+        return None
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
-        refused, single = await asyncio.gather(replacements.check(coordinator), single_points.check(coordinator))
-        return (*unfinished.problems(coordinator), *refused, *single)
+        unreplaceable_pods, single_point_problems = await asyncio.gather(
+            replacements.check(coordinator), single_points.check(coordinator)
+        )
+        return (*unfinished.problems(coordinator), *unreplaceable_pods, *single_point_problems)

@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from kubefort import findings
 from kubefort.diagnosis.groups import each_cause
@@ -39,13 +40,16 @@ FAIR_SHARE = 0.2
 
 @dataclass(frozen=True)
 class AnswerTimeouts:
-    """The least seconds to wait for a late host once half of the others have answered. Until then, none is late.
+    """How long to wait for the agents' answers, in seconds. `math.inf` and None mean no limit.
+
+    `silent_s` and `checking_s` apply only to a host that is late compared with the others. No host is late until
+    half of the others have answered.
 
     Attributes:
-        silent_s: For a host that has not acknowledged the question.
-        checking_s: For a host that has.
-        limit_s: The most seconds to wait for any host, whatever the others do.
-        total_s: The most seconds for all hosts together.
+        silent_s: The least wait for a late host that has not acknowledged the question.
+        checking_s: The least wait for a late host that has acknowledged it.
+        limit_s: The longest wait for any host, whatever the others do.
+        total_s: The longest wait for all hosts together.
     """
 
     silent_s: float = math.inf
@@ -56,7 +60,14 @@ class AnswerTimeouts:
 
 @dataclass
 class HealthAnswers:
-    """Hosts by the outcome of asking them. `skipped` had no turn in time. Disconnected hosts appear in no field."""
+    """Hosts by the outcome of asking them. Disconnected hosts appear in no field.
+
+    Attributes:
+        answered: The answer of each host that gave one.
+        timed_out: The hosts that stayed silent, or whose question expired.
+        checking: The hosts for whose answer the caller has stopped waiting.
+        skipped: The hosts that were asked too late or not at all, because the total time ran out.
+    """
 
     answered: dict[str, HostHealth] = field(default_factory=dict)
     timed_out: list[str] = field(default_factory=list)
@@ -64,41 +75,81 @@ class HealthAnswers:
     skipped: list[str] = field(default_factory=list)
 
 
+class _HealthPoll:
+    """One round of questions, which collects the outcomes in `answers`. Times are monotonic."""
+
+    def __init__(self, coordinator: Coordinator, host_count: int, timeouts: AnswerTimeouts) -> None:
+        self._questions = coordinator.questions.health
+        self._host_count = host_count
+        self._timeouts = timeouts
+        self._sorted_durations: list[float] = []
+        self.answers = HealthAnswers()
+        self.asked_at: dict[str, float] = {}
+
+    async def ask_host(self, name: str) -> None:
+        """Ask one host, and wait until it answers or is late."""
+        began = time.monotonic()
+        self.asked_at[name] = began
+        question = background.start(self._questions.ask(name, None, ANSWER_TIMEOUT_S, SILENT_TIMEOUT_S))
+        while True:
+            done, _ = await asyncio.wait({question}, timeout=POLL_S)
+            if done:
+                break
+            now = time.monotonic()
+            if self._is_silent_too_long(name, now):
+                self.answers.timed_out.append(name)
+                return
+            if self._is_checking_too_long(name, now):
+                self.answers.checking.append(name)
+                return
+        try:
+            self.answers.answered[name] = question.result()
+        except TimeoutError:
+            self.answers.timed_out.append(name)
+            return
+        bisect.insort(self._sorted_durations, time.monotonic() - began)
+
+    def _is_silent_too_long(self, name: str, now: float) -> bool:
+        # The silence of a host counts from the first question that it missed, perhaps that of an earlier caller.
+        silent_since = self._questions.silent.get(name)
+        if silent_since is None or now - silent_since < self._timeouts.silent_s:
+            return False
+        waited_s = now - self.asked_at[name]
+        return waited_s >= SILENT_TIMEOUT_S and self._is_late(waited_s)
+
+    def _is_checking_too_long(self, name: str, now: float) -> bool:
+        waited_s = now - self.asked_at[name]
+        if waited_s >= self._timeouts.limit_s:
+            return True
+        has_acknowledged = name not in self._questions.silent
+        return has_acknowledged and waited_s >= self._timeouts.checking_s and self._is_late(waited_s)
+
+    def _is_late(self, waited_s: float) -> bool:
+        """Return whether a wait is SLOWER times the median of the answers. False until half of the hosts answered."""
+        durations = self._sorted_durations
+        expected_answers = min(self._host_count - len(self.answers.timed_out), AT_ONCE)
+        if not durations or 2 * len(durations) < expected_answers:
+            return False
+        median_s = durations[len(durations) // 2]
+        return waited_s >= SLOWER * median_s
+
+
 async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: AnswerTimeouts) -> HealthAnswers:
     """Ask every connected host once. The question to a host that is late stays open for ANSWER_TIMEOUT_S."""
-    answers = HealthAnswers()
-    durations = list[float]()
-    checks = coordinator.questions.health
-    asked = [name for name in names if coordinator.sessions.session(name).connections]
-    asked_at: dict[str, float] = {}
+    connected = [name for name in names if coordinator.sessions.session(name).connections]
+    poll = _HealthPoll(coordinator, len(connected), timeouts)
+    outcome = await fan_out(connected, poll.ask_host, timeout=None, at_once=AT_ONCE, total=timeouts.total_s)
 
-    def usual() -> float:
-        """Return the seconds after which a host is late compared with the others."""
-        enough = durations and 2 * len(durations) >= min(len(asked) - len(answers.timed_out), AT_ONCE)
-        return SLOWER * durations[len(durations) // 2] if enough else math.inf
-
-    async def one(name: str) -> None:
-        began = asked_at[name] = time.monotonic()
-        question = background.start(checks.ask(name, None, ANSWER_TIMEOUT_S, SILENT_TIMEOUT_S))
-        while not (await asyncio.wait({question}, timeout=POLL_S))[0]:
-            now = time.monotonic()
-            since = checks.silent.get(name)
-            waited, late = now - began, usual()
-            # The silence of a host counts from the first question that it missed, perhaps that of an earlier caller.
-            if since is not None and now - since >= timeouts.silent_s and waited >= max(late, SILENT_TIMEOUT_S):
-                return answers.timed_out.append(name)
-            if waited >= timeouts.limit_s or (since is None and waited >= max(late, timeouts.checking_s)):
-                return answers.checking.append(name)
-        try:
-            answers.answered[name] = question.result()
-        except TimeoutError:
-            return answers.timed_out.append(name)
-        return bisect.insort(durations, time.monotonic() - began)
-
-    outcome = await fan_out(asked, one, timeout=None, at_once=AT_ONCE, total=timeouts.total_s)
-    latest = time.monotonic() - FAIR_SHARE * (timeouts.total_s or 0.0)
-    answers.checking += (name for name in outcome.failures if asked_at[name] <= latest)
-    answers.skipped = [*(name for name in outcome.failures if asked_at[name] > latest), *outcome.not_asked]
+    answers = poll.answers
+    fair_wait_s = FAIR_SHARE * (timeouts.total_s or 0.0)
+    now = time.monotonic()
+    # These hosts were still being waited for when the total time ran out.
+    for name in outcome.failures:
+        if now - poll.asked_at[name] >= fair_wait_s:
+            answers.checking.append(name)
+        else:
+            answers.skipped.append(name)
+    answers.skipped += outcome.not_asked
     return answers
 
 
@@ -107,60 +158,70 @@ async def ask_and_wait(coordinator: Coordinator, names: Sequence[str]) -> Health
 
     Use this in a loop. `ask` returns at once for a host that is late, so a loop would add to its load.
     """
-    asked = [name for name in names if coordinator.sessions.session(name).connections]
-    found = await fan_out(asked, coordinator.questions.ask_health, timeout=None, at_once=AT_ONCE)
-    return HealthAnswers(answered=found.results, timed_out=list(found.failures))
+    connected = [name for name in names if coordinator.sessions.session(name).connections]
+    outcome = await fan_out(connected, coordinator.questions.ask_health, timeout=None, at_once=AT_ONCE)
+    return HealthAnswers(answered=outcome.results, timed_out=list(outcome.failures))
 
 
 def unchecked(coordinator: Coordinator, answers: HealthAnswers, silent_s: float) -> list[Finding]:
     """Report the hosts whose current health is unknown. Silence is an error only if it has lasted for `silent_s`."""
-    found = []
-    checks = coordinator.questions.health
+    problems = []
+    questions = coordinator.questions.health
     now = time.monotonic()
-    stuck = {
-        name
-        for name in answers.timed_out
-        if now - checks.silent.get(name, now) >= silent_s
-        or now - checks.unanswered.get(name, now) >= health.BUSY_GRACE_S
-    }
+    stuck = set()
+    for name in answers.timed_out:
+        unacknowledged_s = now - questions.silent.get(name, now)
+        unanswered_s = now - questions.unanswered.get(name, now)
+        if unacknowledged_s >= silent_s or unanswered_s >= health.BUSY_GRACE_S:
+            stuck.add(name)
     if hosts := tuple(sorted(set(answers.timed_out) - stuck)):
         message = f"kubefort-agent has not answered in time on {format_names(hosts)}"
         detail = "the host may be busy; the previous result is shown"
         todo: Fixes = (fixes.inspect("kfctl", "doctor", hosts[0]),)
-        found.append(findings.AGENT_TIMEOUT.report(message, detail, fixes=todo, hosts=hosts))
+        problems.append(findings.AGENT_TIMEOUT.report(message, detail, fixes=todo, hosts=hosts))
     if hosts := tuple(sorted(stuck)):
         message = f"kubefort-agent does not respond on {format_names(hosts)}"
         detail = "no answer to a health check, so the reported state may be out of date"
         todo = fixes.merged([fixes.of_silent_agent(name) for name in hosts[: fixes.MAX_HOSTS]])
-        found.append(findings.AGENT_TIMEOUT.report(message, detail, fixes=todo, hosts=hosts, severity="error"))
+        problems.append(findings.AGENT_TIMEOUT.report(message, detail, fixes=todo, hosts=hosts, severity="error"))
     if hosts := tuple(sorted(answers.checking)):
         message = f"the health check has not finished on {format_names(hosts)}"
         todo = (fixes.inspect("kfctl", "doctor", hosts[0]),)
         detail = "a check is slow if something does not respond; the previous result is shown"
-        found.append(findings.CHECK_PENDING.report(message, detail, fixes=todo, hosts=hosts))
+        problems.append(findings.CHECK_PENDING.report(message, detail, fixes=todo, hosts=hosts))
     if hosts := tuple(sorted(answers.skipped)):
         message = f"there was no time to check {format_names(hosts)}"
         detail = "the previous results are shown"
         todo = (fixes.inspect("kfctl", "doctor", shows="continues with these hosts"),)
-        found.append(findings.CHECK_PENDING.report(message, detail, fixes=todo, hosts=hosts))
-    return found
+        problems.append(findings.CHECK_PENDING.report(message, detail, fixes=todo, hosts=hosts))
+    return problems
+
+
+class _CheckOnHost(NamedTuple):
+    host: str
+    check: Check
 
 
 def failed_checks(failed: Mapping[str, Sequence[Check]]) -> list[Finding]:
-    """Report each finding once, with all hosts that have it and their different messages, errors before warnings."""
-    by_id: dict[str, list[tuple[str, Check]]] = {}
+    """Turn each host's failed checks into one finding for each kind of check, with all hosts that have it."""
+    by_finding_id: dict[str, list[_CheckOnHost]] = {}
     for name in sorted(failed):
         for check in failed[name]:
-            by_id.setdefault(check.name, []).append((name, check))
-    found = []
-    for id, checks in by_id.items():
-        checks.sort(key=lambda each: each[1].severity != "error")
-        hosts = tuple(dict(checks))
-        first = checks[0][1]
-        declared = findings.of(first)
-        summary = f"unknown finding {id}" if declared is findings.UNKNOWN_FINDING else declared.summary
-        message = f"{summary} on {format_names(hosts)}"
-        detail = each_cause([(name, one_line(check.message, 400)) for name, check in checks])
-        todo = declared.fixes_for(hosts[0], first.parameter)
-        found.append(declared.report(message, detail, fixes=todo, hosts=hosts, severity=first.severity))
-    return found
+            by_finding_id.setdefault(check.name, []).append(_CheckOnHost(name, check))
+    return [_merge_into_finding(occurrences) for occurrences in by_finding_id.values()]
+
+
+def _merge_into_finding(occurrences: Sequence[_CheckOnHost]) -> Finding:
+    """Return the finding for one check that failed on several hosts. The worst gives the severity and the fixes."""
+    errors_first = sorted(occurrences, key=lambda occurrence: occurrence.check.severity != "error")
+    worst = errors_first[0]
+    hosts = tuple(dict.fromkeys(occurrence.host for occurrence in errors_first))
+    declared = findings.of(worst.check)
+    summary = f"unknown finding {worst.check.name}" if declared is findings.UNKNOWN_FINDING else declared.summary
+    return declared.report(
+        f"{summary} on {format_names(hosts)}",
+        each_cause([(host, one_line(check.message, 400)) for host, check in errors_first]),
+        fixes=declared.fixes_for(worst.host, worst.check.parameter),
+        hosts=hosts,
+        severity=worst.check.severity,
+    )

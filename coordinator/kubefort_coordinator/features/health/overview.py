@@ -42,18 +42,19 @@ class CheckedOverviews(Overviews):
         self._unreachable: Latest[frozenset[str]] = Latest()
 
     async def get(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
-        """Raises InvalidInput for a bad query. Only the roles operator and admin may start pods.
+        """Return the overview, with the checks that the request asks for. Raises InvalidInput for a bad query.
 
         A health check does not judge agents that reconnect as planned: it waits for them, or starts again.
         """
         query = parse_query(request)
         coordinator = self._coordinator
         while True:
-            began = coordinator.sessions.reconnect_began
+            last_reconnect = coordinator.sessions.reconnect_began
             while request.check_health and self._is_any_reconnecting():
                 await coordinator.changed.wait(coordinator.changed.count, RECONNECT_POLL_S)
             response = await self._get(request, query)
-            if not request.check_health or began == coordinator.sessions.reconnect_began:
+            has_reconnect_begun = coordinator.sessions.reconnect_began != last_reconnect
+            if not request.check_health or not has_reconnect_begun:
                 return response
 
     def _is_any_reconnecting(self) -> bool:
@@ -62,78 +63,101 @@ class CheckedOverviews(Overviews):
     async def _get(self, request: wire.GetOverviewRequest, query: fleet.HostQuery) -> wire.GetOverviewResponse:
         may_start_pods = includes(role_of(CALLER.get(), self._coordinator.records), "operator")
         rows = self._view.rows()
-        answers = dict[str, HostHealth]()
+        probe = self._start_reachability_probe(rows)
+        answers: dict[str, HostHealth] = {}
         health = None
-        probe = self._probe(rows)
         if request.check_health:
-            checking = self._checker.check(rows, query, thorough=request.thorough)
-            ((answers, health), risks, _), _ = await asyncio.gather(
-                asyncio.gather(
-                    checking, self._risks(rows, query, request.thorough), drain.abort_uncordoned(self._coordinator)
-                ),
-                self._start_pods(host_rows.matching(rows, query) if request.thorough and may_start_pods else []),
+            answers, health = await self._check_health(
+                rows, query, thorough=request.thorough, may_start_pods=may_start_pods
             )
-            health = await self._with_connectivity(health, risks, thorough=request.thorough)
         if probe is not None:
-            patient = request.check_health and (request.thorough or len(rows) <= LIVE_WORKERS)
-            await asyncio.wait({probe}, timeout=None if patient else PROBE_WAIT_S)
+            waits_for_probe = request.check_health and (request.thorough or len(rows) <= LIVE_WORKERS)
+            await asyncio.wait({probe}, timeout=None if waits_for_probe else PROBE_WAIT_S)
+        # The hosts may have changed during those waits.
         if request.check_health or probe is not None:
             rows = self._view.rows(answers)
         if health is not None:
             health = self._checker.with_reconnected(health, rows, answers)
-        # Without an etcd quorum, the check takes longer than PROBE_MAX_AGE_S, and that is when the probe matters.
-        probed = probe.result() if probe is not None and probe.done() else None
-        unreachable = self._unreachable.result if self._unreachable.age < PROBE_MAX_AGE_S else probed
+        unreachable = self._unreachable_hosts(probe)
 
-        def host(name: str) -> HostOverview:
-            seen = self._view.host(name, answers.get(name))
-            return (
-                replace(seen, unreachable=True) if unreachable and name in unreachable and not seen.connected else seen
-            )
+        def describe_host(name: str) -> HostOverview:
+            host = self._view.host(name, answers.get(name))
+            if name in unreachable and not host.connected:
+                return replace(host, unreachable=True)
+            return host
 
-        overview, remaining = self._build(rows, query, host, PAGE_BYTES, health)
+        overview, remaining = self._build(rows, query, describe_host, PAGE_BYTES, health)
         return wire.GetOverviewResponse(overview=document.encode(overview), remaining=remaining)
+
+    async def _check_health(
+        self, rows: Sequence[host_rows.Row], query: fleet.HostQuery, *, thorough: bool, may_start_pods: bool
+    ) -> tuple[dict[str, HostHealth], ClusterHealth]:
+        """Run all checks concurrently. Return the agents' answers by host, and the problems."""
+        rows_for_pods = host_rows.matching(rows, query) if thorough and may_start_pods else []
+        (answers, health), risks, _, _ = await asyncio.gather(
+            self._checker.check(rows, query, thorough=thorough),
+            self._risks(rows, query, thorough=thorough),
+            drain.abort_uncordoned(self._coordinator),
+            self._start_pods(rows_for_pods),
+        )
+        return answers, await self._with_connectivity(health, risks, thorough=thorough)
+
+    def _unreachable_hosts(self, probe: asyncio.Task[frozenset[str]] | None) -> frozenset[str]:
+        """Return the hosts that did not respond to the latest probe if that is recent, or else to this request's."""
+        own_result: frozenset[str] = frozenset()
+        if probe is not None and probe.done():
+            own_result = probe.result()
+        if self._unreachable.age < PROBE_MAX_AGE_S:
+            return self._unreachable.result or frozenset()
+        # Without an etcd quorum, the check takes longer than PROBE_MAX_AGE_S, and that is when the probe matters.
+        return own_result
 
     async def _start_pods(self, rows: Sequence[host_rows.Row]) -> None:
         """Run a connectivity check on a sample of these hosts, unless there have been too many requests."""
+        if not rows:
+            return
         coordinator = self._coordinator
         selected = {row.name for row in rows}
-        names = [name for name in connectivity.in_service(coordinator) if name in selected] if selected else []
-        if names and not coordinator.connectivity.requests.delay() and not coordinator.records.is_unconfirmed():
-            coordinator.connectivity.requests.charge(1)
-            await connectivity.run(
-                coordinator, await connectivity.suspects_first(coordinator, names), connectivity.QUICK
-            )
+        names = [name for name in connectivity.in_service(coordinator) if name in selected]
+        if not names or coordinator.connectivity.requests.delay() or coordinator.records.is_unconfirmed():
+            return
+        coordinator.connectivity.requests.charge(1)
+        ordered = await connectivity.suspects_first(coordinator, names)
+        await connectivity.run(coordinator, ordered, connectivity.QUICK)
 
     async def _with_connectivity(
         self, health: ClusterHealth, risks: Sequence[Finding], *, thorough: bool
     ) -> ClusterHealth:
+        """Add the stored results of connectivity checks, the failing controllers and the `risks` to `health`."""
         results = reporting.current(self._coordinator)
         now = self._coordinator.monotonic()
-        newest = max((each.at for each in results.values()), default=now)
-        found = (*health.problems, *reporting.problems(results, now, unchecked=thorough))
+        last_check_at = max((result.at for result in results.values()), default=now)
+        problems = (*health.problems, *reporting.problems(results, now, unchecked=thorough))
+        explained = await with_edits(self._coordinator, problems)
+        in_last_check = [result for result in results.values() if result.at == last_check_at]
         return replace(
             health,
-            problems=(*await with_edits(self._coordinator, found), *controller.problems(self._coordinator), *risks),
-            with_pods=sum(each.at == newest and "start" in each.worked for each in results.values()),
-            pods_age=round(now - newest),
+            problems=(*explained, *controller.problems(self._coordinator), *risks),
+            with_pods=sum("start" in result.worked for result in in_last_check),
+            pods_age=round(now - last_check_at),
         )
 
-    async def _risks(self, rows: Sequence[host_rows.Row], query: fleet.HostQuery, thorough: bool) -> list[Finding]:
-        """Return what would go wrong if a host died. Only `kfctl doctor` asks."""
+    async def _risks(self, rows: Sequence[host_rows.Row], query: fleet.HostQuery, *, thorough: bool) -> list[Finding]:
+        """Return the features' findings, such as what would go wrong if a host died. Only `kfctl doctor` asks."""
         if not thorough:
             return []
         names = {row.name for row in host_rows.matching(rows, query)}
-        found = await asyncio.gather(
-            *(feature.findings(self._coordinator, names) for feature in installed_features(self._coordinator))
-        )
-        return [problem for problems in found for problem in problems]
+        features = installed_features(self._coordinator)
+        risks: list[Finding] = []
+        for problems in await asyncio.gather(*(feature.findings(self._coordinator, names) for feature in features)):
+            risks += problems
+        return risks
 
-    def _probe(self, rows: Sequence[host_rows.Row]) -> asyncio.Task[frozenset[str]] | None:
+    def _start_reachability_probe(self, rows: Sequence[host_rows.Row]) -> asyncio.Task[frozenset[str]] | None:
         """Start to find out whether the first few disconnected hosts respond on the network."""
-        away = [row for row in rows if row.state in fleet.DISCONNECTED]
-        planes = [row.name for row in away if row.traits.role == CONTROL_PLANE]
-        names = dict.fromkeys((*planes, *(row.name for row in away[:LIVE_WORKERS])))
+        disconnected = [row for row in rows if row.state in fleet.DISCONNECTED]
+        control_planes = [row.name for row in disconnected if row.traits.role == CONTROL_PLANE]
+        names = dict.fromkeys((*control_planes, *(row.name for row in disconnected[:LIVE_WORKERS])))
         addresses = [self._coordinator.records.require_host(name).address for name in names]
 
         async def probe() -> frozenset[str]:

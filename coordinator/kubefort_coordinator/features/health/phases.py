@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
@@ -20,9 +19,10 @@ from kubefort.model.text import format_names
 from kubefort_coordinator.core.clients.kubernetes.client import lacks_plugin
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.features.addons.readiness import COREDNS
+from kubefort_coordinator.features.addons.readiness import COREDNS, AddonState
 from kubefort_coordinator.features.health import cluster, hosts
 from kubefort_coordinator.features.health.connectivity import check, reporting
+from kubefort_coordinator.features.health.hosts import HealthAnswers
 from kubefort_coordinator.features.health.network import plugin_missing
 
 POLL_INTERVAL_S = 0.5
@@ -58,18 +58,29 @@ _FATAL = {
 the operator installs a node-local DNS cache afterwards. What is unknown has not passed."""
 
 
+@dataclass
+class _ProblemTimer:
+    """When a problem was first and last seen, in monotonic seconds."""
+
+    first_seen: float
+    last_seen: float
+
+
 @dataclass(frozen=True)
 class WaitForAddons(Phase):
-    """Check DNS and Services from each of `hosts`. With `joining`, ignore add-on pods that the one host does not need,
-    so that a broken node does not prevent its replacement from joining.
+    """Wait until the essential add-ons run, and DNS and Services respond on each of `hosts`.
 
-    The timers start again whenever the operation is resumed.
+    With `joining`, there is one host, and add-on pods that it does not need are ignored. Otherwise a broken node
+    would
+    keep its replacement from joining.
+
+    Each kind of problem has a timer, which decides how long it is waited for. A resumed operation has new timers.
     """
 
     hosts: tuple[str, ...] = ()
     joining: bool = False
-    _seen: dict[str, tuple[float, float]] = field(default_factory=dict, compare=False)
-    _passed: set[str] = field(default_factory=set, compare=False)
+    _timers: dict[str, _ProblemTimer] = field(default_factory=dict, compare=False)
+    _passed_hosts: set[str] = field(default_factory=set, compare=False)
     name: ClassVar[str] = "wait-for-addons"
     deadline: ClassVar[float] = 600.0
 
@@ -83,49 +94,91 @@ class WaitForAddons(Phase):
         settings = coordinator.records.require_cluster().cluster
         if proxy_mode(settings) == "none" and settings.pod_network == "routed":
             return Done("Services and cluster DNS will work after you install a replacement for kube-proxy")
-        states = await cluster.check_addons(coordinator, self.hosts[0] if self.joining else "")
-        problems = [state.problem for state in states if state.problem]
-        if wait := self._wait(coordinator, problems):
+
+        addon_states = await cluster.check_addons(coordinator, self.hosts[0] if self.joining else None)
+        addon_problems = [state.problem for state in addon_states if state.problem]
+        if wait := self._wait_or_fail(coordinator, addon_problems):
             return wait
-        remaining = [name for name in self.hosts if name not in self._passed]
+
+        answers = await self._ask_remaining_hosts(coordinator)
+        if isinstance(answers, Wait):
+            return answers
+        host_problems = await _problems_of_hosts(coordinator, answers, addon_states)
+        if wait := self._wait_or_fail(coordinator, host_problems):
+            return wait
+        # Whatever is left is a warning that has been waited for long enough.
+        return Done("\n".join(_describe(problem) for problem in (*addon_problems, *host_problems)))
+
+    async def _ask_remaining_hosts(self, coordinator: Coordinator) -> HealthAnswers | Wait:
+        """Ask the hosts that have not passed yet to check themselves. Return a Wait if an agent is not connected."""
+        remaining = [name for name in self.hosts if name not in self._passed_hosts]
         if disconnected := [name for name in remaining if not coordinator.sessions.session(name).connections]:
             return Wait(f"the agent on {format_names(disconnected)} to connect", POLL_INTERVAL_S)
+
         asked_at = coordinator.monotonic()
         answers = await hosts.ask_and_wait(coordinator, remaining)
-        # A long wait for an answer does not show that any problem was resolved meanwhile.
-        delay = max(0.0, coordinator.monotonic() - asked_at - hosts.ANSWER_TIMEOUT_S)
-        self._seen.update({reason: (first, last + delay) for reason, (first, last) in self._seen.items()})
+        # A long wait for an answer does not show that a problem was resolved, so it must not count towards RESOLVED_S.
+        excess_wait_s = max(0.0, coordinator.monotonic() - asked_at - hosts.ANSWER_TIMEOUT_S)
+        for timer in self._timers.values():
+            timer.last_seen += excess_wait_s
+
+        # A host that has disconnected meanwhile is in neither group.
         if len(answers.answered) + len(answers.timed_out) < len(remaining):
             return Wait("an agent to reconnect", POLL_INTERVAL_S)
-        self._passed.update(name for name, answer in answers.answered.items() if not answer.checks)
-        checks = {name: answer.checks for name, answer in answers.answered.items()}
-        failed = await cluster.downgrade_dns_failures(coordinator, states, hosts.failed_checks(checks))
-        if any(state.addon == COREDNS and state.ready == 0 and state.problem for state in states):
-            # CoreDNS is unschedulable, which is reported already.
-            failed = [each for each in failed if each.reason not in (findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id)]
-        failed += hosts.unchecked(coordinator, answers, hosts.SILENT_ERROR_S)
-        return self._wait(coordinator, failed) or Done("\n".join(map(_describe, (*problems, *failed))))
+        for name, answer in answers.answered.items():
+            has_failed_checks = bool(answer.checks)
+            if not has_failed_checks:
+                self._passed_hosts.add(name)
+        return answers
 
     def _is_ignored(self, coordinator: Coordinator) -> bool:
-        ignored = (check for name in self.hosts[:1] for check in coordinator.publisher.spec(name).ignored_checks)
-        return ADDONS_CHECK.lower() in map(str.lower, ignored)
+        """Return whether the operator has named this check in --ignore-preflight-errors for the first host."""
+        if not self.hosts:
+            return False
+        ignored = coordinator.publisher.spec(self.hosts[0]).ignored_checks
+        return any(name.lower() == ADDONS_CHECK.lower() for name in ignored)
 
-    def _wait(self, coordinator: Coordinator, problems: Sequence[Finding]) -> Wait | None:
-        """Return None if only warnings remain and their time is up. Raises KubefortError for such an error."""
+    def _wait_or_fail(self, coordinator: Coordinator, problems: Sequence[Finding]) -> Wait | None:
+        """Return a Wait while any of the problems is within its timeout, and otherwise None.
+
+        Raises KubefortError for a fatal problem that has outlasted its timeout.
+        """
         now = coordinator.monotonic()
-        waiting = []
+        awaited = []
         for problem in problems:
-            fatal = _FATAL.get(problem.reason, problem.severity == "error")
-            timeout = TIMEOUTS_S.get(problem.reason, ERROR_TIMEOUT_S if fatal else WARNING_TIMEOUT_S)
-            first, last = self._seen.get(problem.reason, (now, now))
-            first = first if now - last < RESOLVED_S else now
-            self._seen[problem.reason] = first, now
-            if now - first < timeout:
-                waiting.append(problem)
-            elif fatal:
+            is_fatal = _FATAL.get(problem.reason, problem.severity == "error")
+            timeout_s = TIMEOUTS_S.get(problem.reason, ERROR_TIMEOUT_S if is_fatal else WARNING_TIMEOUT_S)
+            timer = self._record_sighting(problem.reason, now)
+            if now - timer.first_seen < timeout_s:
+                awaited.append(problem)
+            elif is_fatal:
                 skip = f"to continue without this check, add --ignore-preflight-errors={ADDONS_CHECK} when you resume"
                 raise KubefortError(_describe(problem), f"{problem.command}\n{skip}")
-        return Wait(f"the cluster to be healthy: {_describe(waiting[0])}", POLL_INTERVAL_S) if waiting else None
+        if not awaited:
+            return None
+        return Wait(f"the cluster to be healthy: {_describe(awaited[0])}", POLL_INTERVAL_S)
+
+    def _record_sighting(self, reason: str, now: float) -> _ProblemTimer:
+        """Update the timer of a problem that is present now. It starts again if the problem was gone for RESOLVED_S."""
+        timer = self._timers.get(reason)
+        if timer is None or now - timer.last_seen >= RESOLVED_S:
+            timer = _ProblemTimer(first_seen=now, last_seen=now)
+            self._timers[reason] = timer
+        timer.last_seen = now
+        return timer
+
+
+async def _problems_of_hosts(
+    coordinator: Coordinator, answers: HealthAnswers, addon_states: Sequence[AddonState]
+) -> list[Finding]:
+    """Return the findings for the checks that failed on the hosts, and for the hosts that did not answer."""
+    failed_checks = {name: answer.checks for name, answer in answers.answered.items()}
+    problems = await cluster.downgrade_dns_failures(coordinator, addon_states, hosts.failed_checks(failed_checks))
+    # DNS cannot work without a pod of CoreDNS, whose own finding already says that it is unschedulable.
+    is_coredns_down = any(state.addon == COREDNS and state.ready == 0 and state.problem for state in addon_states)
+    if is_coredns_down:
+        problems = [problem for problem in problems if problem.reason not in cluster.DNS_REASONS]
+    return problems + hosts.unchecked(coordinator, answers, hosts.SILENT_ERROR_S)
 
 
 @dataclass(frozen=True)
@@ -140,8 +193,8 @@ class CheckNetworkPlugin(WaitForAddons):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         api = coordinator.kubernetes()
-        if bare := [name for name in self.hosts if lacks_plugin(await api.get("Node", name))]:
-            return Done(_describe(plugin_missing(bare)))
+        if without_plugin := [name for name in self.hosts if lacks_plugin(await api.get("Node", name))]:
+            return Done(_describe(plugin_missing(without_plugin)))
         return await super().run(coordinator)
 
 
@@ -149,7 +202,7 @@ class CheckNetworkPlugin(WaitForAddons):
 class WaitForPods(WaitForAddons):
     """Run the connectivity check on a sample of `hosts`. With `joining`, a fault of the whole cluster is a warning."""
 
-    _found: list[Finding] = field(default_factory=list, compare=False)
+    _problems: list[Finding] = field(default_factory=list, compare=False)
     name: ClassVar[str] = "wait-for-pods"
 
     @property
@@ -159,28 +212,46 @@ class WaitForPods(WaitForAddons):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if self._is_ignored(coordinator):
             return DONE
-        if self._seen:  # every change of the cluster runs a phase again
+        # Every change of the cluster runs a phase again, so pause before repeating a check that found a problem.
+        if self._timers:
             await asyncio.sleep(RETRY_S)
         results = await check.run(coordinator, self.hosts, check.OPERATION)
-        found = self._found  # a check that could not run clears nothing
-        if checked := {name: results[name] for name in self.hosts if name in results}:
-            found[:] = reporting.problems(checked, -math.inf)
-        elif not found:
+        checked = {name: results[name] for name in self.hosts if name in results}
+        # A check that could not run leaves the previous problems in place.
+        if checked:
+            self._problems.clear()
+            self._problems.extend(reporting.problems(checked, now=None))
+        elif not self._problems:
             return Done(f"pods were not checked on {format_names(self.hosts)}; run `kfctl doctor`")
-        self._seen.update({reason: (first, coordinator.monotonic()) for reason, (first, _) in self._seen.items()})
-        has_cache = dns_servers(coordinator.records.require_cluster().cluster)[1]  # the operator installs it later
-        tolerated = [findings.POD_NOT_CREATED.id] * self.joining + [findings.POD_DNS_FAILED.id] * bool(has_cache)
-        tolerated.append(
-            findings.KUBELET_UNREACHABLE.id
-        )  # pods work, and its certificate may await the operator's approval
-        wait = self._wait(coordinator, [each for each in found if each.reason not in tolerated])
-        return wait or Done("\n".join(map(_describe, found)))
+
+        # A check can take longer than RESOLVED_S, which must not restart the timers.
+        for timer in self._timers.values():
+            timer.last_seen = coordinator.monotonic()
+        tolerated = self._tolerated_reasons(coordinator)
+        blocking = [problem for problem in self._problems if problem.reason not in tolerated]
+        if wait := self._wait_or_fail(coordinator, blocking):
+            return wait
+        return Done("\n".join(map(_describe, self._problems)))
+
+    def _tolerated_reasons(self, coordinator: Coordinator) -> set[str]:
+        """Return the reasons that are reported, but neither delay nor fail the phase."""
+        # Pods work without this, and the kubelet's certificate may await the operator's approval.
+        tolerated = {findings.KUBELET_UNREACHABLE.id}
+        # This is a fault of the whole cluster, not of the new host.
+        if self.joining:
+            tolerated.add(findings.POD_NOT_CREATED.id)
+        # The operator installs a node-local DNS cache only afterwards.
+        _, node_cache = dns_servers(coordinator.records.require_cluster().cluster)
+        if node_cache:
+            tolerated.add(findings.POD_DNS_FAILED.id)
+        return tolerated
 
 
 def final_check(settings: Cluster | None, hosts: tuple[str, ...], *, joining: bool = False) -> Phase:
     """Return the phase that waits for the add-ons on new hosts."""
-    external = settings is not None and settings.pod_network == "external"
-    return (CheckNetworkPlugin if external else WaitForAddons)(hosts=hosts, joining=joining)
+    if settings is not None and settings.pod_network == "external":
+        return CheckNetworkPlugin(hosts=hosts, joining=joining)
+    return WaitForAddons(hosts=hosts, joining=joining)
 
 
 def _describe(problem: Finding) -> str:

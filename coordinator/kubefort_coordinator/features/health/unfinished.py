@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 
 from kubefort import findings
@@ -13,7 +14,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 
-_OWN_KINDS = ("bootstrap", "adopt", "join", "reset", "rebuild-etcd", "etcd-restore", "restore")
+_MEMBERSHIP_KINDS = ("bootstrap", "adopt", "join", "reset", "rebuild-etcd", "etcd-restore", "restore")
 """The operations that take a host through such a state. Until one is aborted, it has a finding of its own."""
 
 
@@ -23,33 +24,40 @@ def problems(coordinator: Coordinator) -> Iterator[Finding]:
     operations = coordinator.records.operations()
     if record is None or not record.bootstrapped or record.unconfirmed:
         return
-    own = [
-        operation
-        for operation in operations
-        if operation.state.kind in _OWN_KINDS and operation.state.status != "succeeded"
-    ]
-    current = [each for each in own if not journal.superseded_by(each, operations)]
-    busy = {name for each in current if each.state.status != "aborted" for name in each.hosts}
-    found = (_of_host(coordinator, host, current) for host in coordinator.records.hosts() if host.name not in busy)
-    for _, problem in zip(range(fixes.MAX_HOSTS), filter(None, found), strict=False):
-        yield problem
+    unfinished = []
+    hosts_in_progress: set[str] = set()
+    for operation in operations:
+        if operation.state.kind not in _MEMBERSHIP_KINDS or operation.state.status == "succeeded":
+            continue
+        if journal.superseded_by(operation, operations):
+            continue
+        unfinished.append(operation)
+        if operation.state.status != "aborted":
+            hosts_in_progress.update(operation.hosts)
+
+    idle_hosts = [host for host in coordinator.records.hosts() if host.name not in hosts_in_progress]
+    results = (_check_host(coordinator, host, unfinished) for host in idle_hosts)
+    yield from itertools.islice((problem for problem in results if problem), fixes.MAX_HOSTS)
 
 
-def _of_host(coordinator: Coordinator, host: HostRecord, stopped: list[OperationRecord]) -> Finding | None:
-    name = host.name
-    external = coordinator.records.require_cluster().cluster.external_etcd
+def _check_host(coordinator: Coordinator, host: HostRecord, unfinished: list[OperationRecord]) -> Finding | None:
     if host.stage == "absent":
-        return findings.REMOVAL_UNFINISHED.report(hosts=(name,))
+        return findings.REMOVAL_UNFINISHED.report(hosts=(host.name,))
     if not host.joined:
-        joins = (each for each in stopped if each.state.kind == "join" and name in each.hosts)
-        resumable = (join.state.id for join in joins if not journal.resume_blocker(coordinator.records, join))
-        todo = (
-            *(fixes.kfctl("operation", "resume", id) for id in resumable),
-            fixes.kfctl("node", "remove", name, "--force", "--no-drain", when="to give up; it can then join again"),
-        )
-        return findings.JOIN_UNFINISHED.report(fixes=todo, hosts=(name,))
-    if host.role == CONTROL_PLANE and host.etcd is None and not external:
-        why = "a restore or a rebuild has stopped it; the API server on this host is stopped too"
-        others = any(plane.etcd is not None for plane in coordinator.hosts.control_planes())
-        return findings.ETCD_MEMBER_STOPPED.report(detail=why, hosts=(name,)) if others else None
+        return _report_unfinished_join(coordinator, host.name, unfinished)
+    has_external_etcd = coordinator.records.require_cluster().cluster.external_etcd
+    lacks_etcd_member = host.role == CONTROL_PLANE and host.etcd is None and not has_external_etcd
+    if lacks_etcd_member and any(plane.etcd is not None for plane in coordinator.hosts.control_planes()):
+        detail = "a restore or a rebuild has stopped it; the API server on this host is stopped too"
+        return findings.ETCD_MEMBER_STOPPED.report(detail=detail, hosts=(host.name,))
     return None
+
+
+def _report_unfinished_join(coordinator: Coordinator, name: str, unfinished: list[OperationRecord]) -> Finding:
+    todo = []
+    for operation in unfinished:
+        is_join_of_host = operation.state.kind == "join" and name in operation.hosts
+        if is_join_of_host and not journal.resume_blocker(coordinator.records, operation):
+            todo.append(fixes.kfctl("operation", "resume", operation.state.id))
+    todo.append(fixes.kfctl("node", "remove", name, "--force", "--no-drain", when="to give up; it can then join again"))
+    return findings.JOIN_UNFINISHED.report(fixes=tuple(todo), hosts=(name,))

@@ -31,6 +31,7 @@ from kubefort.model.hosts.connectivity import (
     ConnectivityTarget,
     Step,
 )
+from kubefort.model.settings.cluster import Cluster
 
 from kubefort_coordinator.core.agents.connectivity_results import FailedStep, NodeCheckResult
 from kubefort_coordinator.core.clients.kubernetes.client import MANY, KubernetesClient, readiness
@@ -59,6 +60,8 @@ SCAN_S = 2.0
 """How many kubelets are tried to choose a sample, and how long each may take."""
 ADMISSION_S = 15.0
 """Longer than the API server waits for a webhook by default, so that its error names one that hangs."""
+EXPLAIN_INTERVAL_S = 2.0
+_NETWORK_STEPS: tuple[Step, ...] = ("pod", "service", "dns", "host-port")
 
 
 @dataclass(frozen=True)
@@ -87,63 +90,81 @@ async def run(
     Store and return the results. A node has none if it is disconnected or unhealthy, which other checks report, or if
     the API is unavailable.
     """
-    results = coordinator.connectivity
-    state = _Run(coordinator, timeouts, coordinator.monotonic())
+    connectivity = coordinator.connectivity
+    this_run = _ConnectivityRun(coordinator, timeouts, coordinator.monotonic())
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeouts.total_s), results.at_once:
-            results.runs.add(state.name)
+        async with asyncio.timeout(timeouts.total_s), connectivity.at_once:
+            connectivity.runs.add(this_run.name)
             try:
-                await state.perform(names)
+                await this_run.perform(names)
             except KubefortError:
                 return {}
             finally:
-                deleting = background.start(_delete(coordinator, state))
+                deleting = background.start(_delete(coordinator, this_run))
             await asyncio.wait({deleting}, timeout=DELETE_S)
-    found = state.results()
-    for name, result in found.items():
-        results.put(name, result)
-    return {name: results.by_node[name] for name in found}
+    results = this_run.results()
+    for name, result in results.items():
+        connectivity.put(name, result)
+    return {name: connectivity.by_node[name] for name in results}
 
 
 def by_age(coordinator: Coordinator, names: Iterable[str]) -> list[str]:
     """Order nodes for a sample: those with an open fault, and then those that were checked longest ago."""
-    known = coordinator.connectivity.by_node
-    return sorted(
-        names, key=lambda name: (not known[name].open, known[name].at) if name in known else (True, -math.inf)
-    )
+    results = coordinator.connectivity.by_node
+
+    def sort_key(name: str) -> tuple[bool, float]:
+        # A node that was never checked counts as checked longest ago.
+        if name not in results:
+            return True, -math.inf
+        is_healthy = not results[name].open
+        return is_healthy, results[name].at
+
+    return sorted(names, key=sort_key)
 
 
 async def suspects_first(coordinator: Coordinator, names: Iterable[str]) -> list[str]:
-    """Order nodes `by_age`, but begin with those beyond the sample whose kubelet an API server does not reach."""
+    """Order nodes `by_age`, but move to the front those whose kubelet an API server does not reach.
+
+    Only the nodes that would not be in the sample anyway are tried, each from one API server.
+    """
     ordered = by_age(coordinator, names)
     servers = _api_servers(coordinator)
-    rest = [name for name in ordered if _is_usable(coordinator, name)][SAMPLE:SCAN] if servers else []
-    offset = secrets.randbelow(len(servers) or 1)
-    through = {name: servers[number % len(servers)] for number, name in enumerate(rest, offset)}
+    if not servers:
+        return ordered
+    beyond_sample = [name for name in ordered if _is_usable(coordinator, name)][SAMPLE:SCAN]
+    # With a random start, repeated checks try a node from different API servers.
+    offset = secrets.randbelow(len(servers))
+    server_by_node = {name: servers[number % len(servers)] for number, name in enumerate(beyond_sample, offset)}
 
-    async def attempt(name: str) -> KubefortError | None:
-        return await kubelets.failure(coordinator, through[name], name, SCAN_S)
+    async def try_kubelet(name: str) -> KubefortError | None:
+        return await kubelets.failure(coordinator, server_by_node[name], name, SCAN_S)
 
-    found = await fan_out(rest, attempt, timeout=None, total=1.5 * SCAN_S)
-    return sorted(ordered, key=lambda name: not found.results.get(name))
+    scan = await fan_out(beyond_sample, try_kubelet, timeout=None, total=1.5 * SCAN_S)
+    unreachable = {name for name, error in scan.results.items() if error}
+    return sorted(ordered, key=lambda name: name not in unreachable)
 
 
 def _api_servers(coordinator: Coordinator) -> list[str]:
     return [host.name for host in coordinator.hosts.control_planes() if _is_usable(coordinator, host.name)]
 
 
-async def _delete(coordinator: Coordinator, state: _Run) -> None:
+async def _delete(coordinator: Coordinator, finished_run: _ConnectivityRun) -> None:
+    """Delete the objects of a run, and note if any may be left."""
+    connectivity = coordinator.connectivity
     try:
-        if state.api is not None:
-            await objects.delete(state.api, (), state.name)
+        if finished_run.api is not None:
+            await objects.delete(finished_run.api, only=finished_run.name)
     except KubefortError:
-        coordinator.connectivity.has_leftovers = True
+        connectivity.has_leftovers = True
     finally:
-        coordinator.connectivity.runs.discard(state.name)
-    coordinator.connectivity.has_leftovers |= not state.is_created  # a request that timed out may still take effect
+        connectivity.runs.discard(finished_run.name)
+    # A request that timed out may still take effect.
+    if finished_run.is_creation_unconfirmed:
+        connectivity.has_leftovers = True
 
 
 def _is_usable(coordinator: Coordinator, name: str) -> bool:
+    """Return whether a node can take part in a check: it is not leaving, is connected, and has no failed component."""
     host = coordinator.records.host(name)
     session = coordinator.sessions.session(name)
     if host is None or host.leaving or not session.connections or session.status is None:
@@ -165,273 +186,432 @@ def in_service(coordinator: Coordinator) -> list[str]:
 
 
 @dataclass
-class _Run:
-    """The progress of one check. `outcomes` has the steps that were tried on each node, with None if they work."""
+class _ConnectivityRun:
+    """The progress of one check.
+
+    Attributes:
+        name: The name of the check's Service, and the label of its objects.
+        api: The client with which objects are created, or None before that.
+        is_creation_unconfirmed: Whether creating objects has begun, and not all pods are known to exist.
+        requested: The nodes that the caller has named and that take part. The others are only their peers.
+        outcomes: For each node that takes part, the steps that were tried, each with its fault or None if it works.
+    """
 
     coordinator: Coordinator
     timeouts: ConnectivityTimeouts
     began: float
     name: str = field(default_factory=lambda: f"check-{secrets.token_hex(4)}")
     api: KubernetesClient | None = None
-    is_created: bool = True
+    is_creation_unconfirmed: bool = False
     is_finished: bool = False
-    asked: Sequence[str] = ()
+    requested: Sequence[str] = ()
     outcomes: dict[str, dict[Step, FailedStep | None]] = field(default_factory=dict)
 
     async def perform(self, names: Sequence[str]) -> None:
+        """Run the check, and record what it shows in `outcomes`. Raises the client's errors."""
         api = await ready_client(self.coordinator)
-        ports = await self._choose(api, names)
-        if not self.asked:
+        host_ports = await self._choose_nodes(api, names)
+        if not self.requested:
             return
-        trying = [background.start(self._try_kubelet(name)) for name in ports]
+        kubelet_tasks = [background.start(self._try_kubelet(name)) for name in host_ports]
         try:
-            await self._try_pods(api, ports)
-            await asyncio.gather(*trying)
+            await self._try_pods(api, host_ports)
+            await asyncio.gather(*kubelet_tasks)
         finally:
-            for each in trying:
-                each.cancel()
+            for task in kubelet_tasks:
+                task.cancel()
         self.is_finished = True
 
-    async def _try_kubelet(self, name: str) -> None:
-        if servers := _api_servers(self.coordinator):
-            seconds = self.timeouts.connect_s
-            final = self.timeouts.final
-            fault = await kubelets.fault(self.coordinator, servers, name, self._ask, seconds, final=final)
-            self.outcomes[name]["kubelet"] = self._unless_busy(fault) if fault and not fault.cause else fault
-
-    async def _try_pods(self, api: KubernetesClient, ports: Mapping[str, int]) -> None:
-        self.api = api
-        self.is_created = False
-        api.timeout, timeout = ADMISSION_S if self.timeouts.final else api.timeout, api.timeout
-        service, wanted = await self._create(api, ports)
-        api.timeout = timeout
-        addresses = await self._wait_for_pods(api, wanted)
-        results = self.coordinator.connectivity
-        results.not_started = results.not_started.union(wanted).difference(addresses)
-        await self._connect(api, service, addresses, wanted)
-
     def results(self) -> dict[str, NodeCheckResult]:
-        """A peer gets a result only if its pod has started, because it was given less time."""
-        found = {}
+        """Return the result of each requested node, and of each peer whose pod has started in a finished check."""
+        results = {}
         for name, outcomes in self.outcomes.items():
-            worked = tuple(step for step in STEPS if step in outcomes and outcomes[step] is None)
-            faults = tuple(fault for step in STEPS if (fault := outcomes.get(step)))
-            if not self.is_finished and all(each.kind == "refused" or each.step == "kubelet" for each in faults):
-                step = next((step for step in STEPS if step not in outcomes), STEPS[-1])
-                faults += (FailedStep(step, "slow", f"the check did not finish within {self.timeouts.total_s:g} s"),)
-            if name in self.asked or ("start" in worked and self.is_finished):
-                status = self.coordinator.sessions.session(name).status
-                found[name] = NodeCheckResult(worked, faults, self.began, status.boot_id if status else "")
-        return found
+            result = self._result_of(name, outcomes)
+            # A peer was given less time, so it shows nothing if its pod has not started.
+            if name in self.requested or (self.is_finished and "start" in result.worked):
+                results[name] = result
+        return results
 
-    async def _choose(self, api: KubernetesClient, names: Sequence[str]) -> dict[str, int]:
-        """Return the nodes that take part, each with a free host port or 0."""
-        coordinator = self.coordinator
-        known = self.coordinator.connectivity.by_node
-        asked = [name for name in names if _is_usable(coordinator, name)][:SAMPLE]
-        others = (name for name in in_service(coordinator) if name not in asked and _is_usable(coordinator, name))
-        faulty = {name for name in known if known[name].open}
-        late = coordinator.connectivity.not_started
-        peers = sorted(by_age(coordinator, others), key=lambda name: (name in faulty, name in late))
-        chosen = [*asked, *peers[: max(0, PEERS + 1 - len(asked))]]
+    def _result_of(self, name: str, outcomes: Mapping[Step, FailedStep | None]) -> NodeCheckResult:
+        worked: list[Step] = []
+        faults = []
+        untried: list[Step] = []
+        for step in STEPS:
+            if step not in outcomes:
+                untried.append(step)
+            elif fault := outcomes[step]:
+                faults.append(fault)
+            else:
+                worked.append(step)
+        # If the check was cut short, say so at the next step, unless a fault already explains why it got no further.
+        is_explained = any(fault.kind != "refused" and fault.step != "kubelet" for fault in faults)
+        if not self.is_finished and not is_explained:
+            next_step = untried[0] if untried else STEPS[-1]
+            faults.append(FailedStep(next_step, "slow", f"the check did not finish within {self.timeouts.total_s:g} s"))
+        status = self.coordinator.sessions.session(name).status
+        return NodeCheckResult(tuple(worked), tuple(faults), self.began, status.boot_id if status else "")
 
-        nodes = await asyncio.gather(*(api.get("Node", name) for name in chosen))
-        ready = [
-            n for n, each in zip(chosen, nodes, strict=True) if each and readiness(each)[0] and not pressures(each)
-        ]
-        for name in (name for name in names if name in known):
-            if not (name in ready if name in chosen else _is_usable(coordinator, name)):
-                del known[name]
-        answers = dict(
-            zip(ready, await asyncio.gather(*(self._ask(name, ConnectivityRequest()) for name in ready)), strict=True)
-        )
-        self.asked = [name for name in asked if answers.get(name)]  # a silent agent's last result stays
-        self.outcomes = {name: {} for name in ready if answers[name]}
-        return {name: each.port if each.port in HOST_PORTS else 0 for name, each in answers.items() if each}
+    async def _choose_nodes(self, api: KubernetesClient, names: Sequence[str]) -> dict[str, int | None]:
+        """Return the nodes that take part, each with a free host port or None. Set `requested` and `outcomes`."""
+        requested = [name for name in names if _is_usable(self.coordinator, name)][:SAMPLE]
+        candidates = [*requested, *_choose_peers(self.coordinator, requested)]
+        ready = await _ready_nodes(api, candidates)
+
+        # Drop the old results of nodes that cannot be checked now. A node whose agent is only silent keeps its result.
+        stored = self.coordinator.connectivity.by_node
+        for name in names:
+            if name not in stored:
+                continue
+            is_checkable = name in ready if name in candidates else _is_usable(self.coordinator, name)
+            if not is_checkable:
+                del stored[name]
+
+        # An empty request asks for a free host port.
+        answers = await asyncio.gather(*(self._ask(name, ConnectivityRequest()) for name in ready))
+        host_ports: dict[str, int | None] = {}
+        for name, answer in zip(ready, answers, strict=True):
+            if answer is not None:
+                host_ports[name] = answer.port if answer.port in HOST_PORTS else None
+        self.requested = [name for name in requested if name in host_ports]
+        self.outcomes = {name: {} for name in host_ports}
+        return host_ports
 
     async def _ask(self, name: str, request: ConnectivityRequest) -> ConnectivityAnswer | None:
-        with contextlib.suppress(TimeoutError):
-            wait = ANSWER_S if not self.timeouts.final else 4 * ANSWER_S
-            return await self.coordinator.questions.pods.ask(name, request, request.seconds + wait)
-        return None
+        """Send a request to a node's agent. Return None if it does not answer in time."""
+        margin_s = 4 * ANSWER_S if self.timeouts.final else ANSWER_S
+        try:
+            return await self.coordinator.questions.pods.ask(name, request, request.seconds + margin_s)
+        except TimeoutError:
+            return None
 
-    async def _create(self, api: KubernetesClient, ports: Mapping[str, int]) -> tuple[str, dict[str, Object]]:
-        """Return the Service's address, or "" if it has none, and the pods that were created."""
+    async def _try_kubelet(self, name: str) -> None:
+        servers = _api_servers(self.coordinator)
+        if not servers:
+            return
+        fault = await kubelets.fault(
+            self.coordinator, servers, name, self._ask, self.timeouts.connect_s, final=self.timeouts.final
+        )
+        # Load is no excuse if the agent has found a cause.
+        if fault and not fault.cause:
+            fault = self._downgrade_if_busy(fault)
+        self.outcomes[name]["kubelet"] = fault
+
+    async def _try_pods(self, api: KubernetesClient, host_ports: Mapping[str, int | None]) -> None:
+        """Try all steps that need pods: create them, wait for them, and connect from them."""
+        self.api = api
+        self.is_creation_unconfirmed = True
+        usual_timeout = api.timeout
+        if self.timeouts.final:
+            api.timeout = ADMISSION_S
+        service_address, created_pods = await self._create(api, host_ports)
+        api.timeout = usual_timeout
+
+        pod_addresses = await self._wait_for_pods(api, created_pods)
+        connectivity = self.coordinator.connectivity
+        connectivity.not_started = connectivity.not_started.union(created_pods).difference(pod_addresses)
+        if pod_addresses:
+            await self._connect(api, service_address, pod_addresses, created_pods)
+
+    async def _create(
+        self, api: KubernetesClient, host_ports: Mapping[str, int | None]
+    ) -> tuple[str | None, dict[str, Object]]:
+        """Create the Service and the pods. Return the Service's address, if it has one, and the pods by node."""
+        nodes = list(host_ports)
         owner = await objects.prepare(api)
         if isinstance(owner, FailedStep):
-            self._note(ports, self._unless_busy(owner))
-            return "", {}
-        if fault := await objects.create(api, objects.service(self.name)):
-            self._note(ports, replace(fault, step="service") if fault.kind == "refused" else self._unless_busy(fault))
-            if fault.kind != "refused":
-                return "", {}
+            self._record_fault(nodes, self._downgrade_if_busy(owner))
+            return None, {}
+        fault = await objects.create(api, objects.service(self.name))
+        if fault and fault.kind == "refused":
+            # The other steps can be tried without a Service.
+            self._record_fault(nodes, replace(fault, step="service"))
+        elif fault:
+            self._record_fault(nodes, self._downgrade_if_busy(fault))
+            return None, {}
 
-        async def place(number: int, name: str) -> Object | None:
-            pause = image(self.coordinator.publisher.spec(name).running.artifacts, "pause")
-            pod = objects.pod(self.name, number, name, pause, ports[name], owner)
-            fault = await objects.create(api, pod)
-            if fault and fault.kind == "refused" and ports[name]:  # the Pod Security Standards forbid host ports
-                self._note([name], replace(fault, step="host-port"))
-                fault = await objects.create(api, pod := objects.pod(self.name, number, name, pause, 0, owner))
-            self.outcomes[name]["create"] = fault and self._unless_busy(fault)
-            return None if fault else pod
-
-        pods = await asyncio.gather(*(place(*each) for each in enumerate(ports)))
-        self.is_created = all(pods)
+        pods = await asyncio.gather(
+            *(self._create_pod(api, number, node, host_ports[node], owner) for number, node in enumerate(nodes))
+        )
+        created_pods = {node: pod for node, pod in zip(nodes, pods, strict=True) if pod}
+        self.is_creation_unconfirmed = len(created_pods) < len(nodes)
         service = await api.get("Service", self.name, NAMESPACE) or {}
-        return service.get("spec", {}).get("clusterIP", ""), {n: pod for n, pod in zip(ports, pods, strict=True) if pod}
+        return service.get("spec", {}).get("clusterIP"), created_pods
+
+    async def _create_pod(
+        self, api: KubernetesClient, number: int, node: str, host_port: int | None, owner: Object
+    ) -> Object | None:
+        """Create the pod for a node, and record the outcome. Return the pod as it was sent, or None if that failed."""
+        pause_image = image(self.coordinator.publisher.spec(node).running.artifacts, "pause")
+        pod = objects.pod(self.name, number, node, pause_image, host_port=host_port, owner=owner)
+        fault = await objects.create(api, pod)
+        # The Pod Security Standards forbid host ports, so try again without one.
+        if fault and fault.kind == "refused" and host_port is not None:
+            self._record_fault([node], replace(fault, step="host-port"))
+            pod = objects.pod(self.name, number, node, pause_image, host_port=None, owner=owner)
+            fault = await objects.create(api, pod)
+        if fault:
+            self.outcomes[node]["create"] = self._downgrade_if_busy(fault)
+            return None
+        self.outcomes[node]["create"] = None
+        return pod
 
     def _is_busy(self, *names: str) -> bool:
         """Return whether one of these hosts, or a control-plane host, is overloaded."""
-        hosts = (*names, *(host.name for host in self.coordinator.hosts.control_planes()))
-        return any((status := self.coordinator.sessions.session(host).status) and status.busy for host in hosts)
+        control_planes = [host.name for host in self.coordinator.hosts.control_planes()]
+        for name in (*names, *control_planes):
+            status = self.coordinator.sessions.session(name).status
+            if status and status.busy:
+                return True
+        return False
 
-    def _unless_busy(self, fault: FailedStep) -> FailedStep:
+    def _downgrade_if_busy(self, fault: FailedStep) -> FailedStep:
         return replace(fault, kind="slow") if fault.kind == "failed" and self._is_busy() else fault
 
-    def _note(self, names: Iterable[str], fault: FailedStep) -> None:
+    def _record_fault(self, names: Iterable[str], fault: FailedStep) -> None:
         for name in names:
             self.outcomes[name][fault.step] = fault
 
-    async def _wait_for_pods(self, api: KubernetesClient, wanted: Mapping[str, Object]) -> dict[str, str]:
-        """Return the address of each pod that has started, in the IP family of Services."""
+    async def _wait_for_pods(self, api: KubernetesClient, created_pods: Mapping[str, Object]) -> dict[str, str]:
+        """Return node → the address of its pod in the IP family of Services. Record why other pods do not start."""
         ipv6 = ":" in self.coordinator.records.require_cluster().cluster.service_subnets[0]
         began = time.monotonic()
-        waiting = dict(wanted)
-        found = dict[str, str]()
-        end = began + self.timeouts.start_s
+        deadline = began + self.timeouts.start_s
+        # From this time on, look for errors now and then, so that a pod that has one is not awaited until the deadline.
         explain_at = began + min(ERROR_AFTER_S, self.timeouts.start_s)
+        waiting = dict(created_pods)
+        addresses: dict[str, str] = {}
         while waiting:
             listed = await api.list("Pod", NAMESPACE, labels=f"{objects.RUN}={self.name}")
-            live = {each["metadata"]["name"]: each for each in listed}
+            live_pods = {pod["metadata"]["name"]: pod for pod in listed}
             now = time.monotonic()
-            for name, pod in [(name, live.get(each["metadata"]["name"])) for name, each in waiting.items()]:
-                if pod and pod_ready(pod) and (address := _address(pod, ipv6=ipv6)):
-                    found[name] = address
-                    self.outcomes[name]["start"] = None
-                    del waiting[name]
-                elif now >= min(end, explain_at):
-                    fault = await objects.why_not_started(api, pod, wanted[name])
-                    if fault.kind != "slow" or now >= end or pod is None:
-                        self._note([name], self._settled(name, fault) if pod and name in self.asked else fault)
-                        del waiting[name]
-            explain_at = now + 2.0 if now >= explain_at else explain_at
-            if waiting.keys().isdisjoint(self.asked):
-                end = min(end, now + max(PEER_GRACE_S, self.timeouts.start_s / 10))
-            await asyncio.sleep(max(POLL_S, (now - began) / 20) if waiting else 0)
-        return found
+            for node, created in list(waiting.items()):
+                live = live_pods.get(created["metadata"]["name"])
+                address = _pod_address(live, ipv6=ipv6) if live and pod_ready(live) else None
+                if address:
+                    addresses[node] = address
+                    self.outcomes[node]["start"] = None
+                    del waiting[node]
+                elif now >= min(deadline, explain_at):
+                    fault = await objects.why_not_started(api, live, created)
+                    may_still_start = fault.kind == "slow" and live is not None and now < deadline
+                    if not may_still_start:
+                        self._record_start_fault(node, fault, pod_exists=bool(live))
+                        del waiting[node]
 
-    def _settled(self, name: str, fault: FailedStep) -> FailedStep:
-        """Make a timeout a failure if there was enough time, and no host on which the pod depends is busy."""
-        if fault.kind != "slow":
-            return fault
-        is_final = self.timeouts.final and not self._is_busy(name)
-        return FailedStep(
-            fault.step, "failed" if is_final else "slow", f"{fault.detail} in {self.timeouts.start_s:g} s"
-        )
+            if now >= explain_at:
+                explain_at = now + EXPLAIN_INTERVAL_S
+            only_peers_remain = waiting.keys().isdisjoint(self.requested)
+            if only_peers_remain:
+                deadline = min(deadline, now + max(PEER_GRACE_S, self.timeouts.start_s / 10))
+            # Poll less often the longer it takes.
+            await asyncio.sleep(max(POLL_S, (now - began) / 20) if waiting else 0)
+        return addresses
+
+    def _record_start_fault(self, node: str, fault: FailedStep, *, pod_exists: bool) -> None:
+        """Record why a pod has not started. A timeout is a failure if it was long enough, and no host was busy."""
+        has_used_all_time = fault.kind == "slow" and pod_exists and node in self.requested
+        if has_used_all_time:
+            is_failure = self.timeouts.final and not self._is_busy(node)
+            detail = f"{fault.detail} in {self.timeouts.start_s:g} s"
+            fault = FailedStep(fault.step, "failed" if is_failure else "slow", detail)
+        self._record_fault([node], fault)
 
     async def _connect(
-        self, api: KubernetesClient, service: str, pods: Mapping[str, str], wanted: Mapping[str, Object]
+        self,
+        api: KubernetesClient,
+        service_address: str | None,
+        pod_addresses: Mapping[str, str],
+        created_pods: Mapping[str, Object],
     ) -> None:
-        if not pods:
-            return
+        """Let each pod that has started connect to its targets, repeat that if any fails, and record the outcomes."""
         cluster = self.coordinator.records.require_cluster().cluster
         routed = cluster.pod_network == "routed"
-        common: list[Step] = ["service"] if service and not (routed and proxy_mode(cluster) == "none") else []
-        common += ["dns"] if common and cluster.dns != "none" and await _has_dns(api) else []
-        ports = {name: wanted[name]["spec"]["containers"][0]["ports"][0].get("hostPort", 0) for name in pods}
-        targets = {
-            name: (*(ConnectivityTarget(step, service) for step in common), *self._ring(name, pods, ports))
-            for name in pods
-        }
+        common_targets = await _service_targets(api, cluster, service_address)
         token = secrets.token_hex(16)
-        late = (name for name in wanted if (fault := self.outcomes[name].get("start")) and fault.kind == "slow")
-        if len(pods) == 1 and (peer := next(late, "")):
-            self._note(pods, FailedStep("pod", "slow", f"the pod on {peer} has not started"))
-
-        async def ask_all(limit_s: float, *, explain: bool) -> dict[str, ConnectivityAnswer]:
-            requests = (
-                ConnectivityRequest(wanted[n]["metadata"]["name"], token, self.name, targets[n], limit_s, explain)
-                for n in pods
+        requests = {}
+        for node in pod_addresses:
+            requests[node] = ConnectivityRequest(
+                pod=created_pods[node]["metadata"]["name"],
+                token=token,
+                service=self.name,
+                targets=(*common_targets, *self._ring_targets(node, pod_addresses, created_pods)),
             )
-            answers = dict(zip(pods, await asyncio.gather(*map(self._ask, pods, requests)), strict=True))
-            for name, answer in answers.items():
-                if answer is None or answer.skipped:
-                    why = answer.skipped if answer else "the agent has not answered in time"
-                    self._note([name], FailedStep("pod", "refused" if answer else "slow", why))
-            return {name: answer for name, answer in answers.items() if answer and not answer.skipped}
+        if len(pod_addresses) == 1:
+            self._record_missing_peer(pod_addresses, created_pods)
 
-        answers = await ask_all(self.timeouts.connect_s, explain=False)
-        if has_failures := any(each.failures for each in answers.values()):
-            answers = _confirmed(answers, await ask_all(REPEAT_S, explain=True))
-        conclusive = self.timeouts.final or len(self.coordinator.hosts.members()) <= MANY
-        for name, outcomes in judge(ConnectivityEvidence(targets, answers, conclusive, routed)).items():
-            self.outcomes[name] |= outcomes
+        answers = await self._ask_all(requests, self.timeouts.connect_s, explain=False)
+        has_failures = any(answer.failures for answer in answers.values())
+        if has_failures:
+            second_answers = await self._ask_all(requests, REPEAT_S, explain=True)
+            answers = _confirmed_failures(answers, second_answers)
+
+        evidence = ConnectivityEvidence(
+            targets={node: request.targets for node, request in requests.items()},
+            answers=answers,
+            conclusive=self.timeouts.final or len(self.coordinator.hosts.members()) <= MANY,
+            has_host_ports=routed,
+        )
+        for node, outcomes in judge(evidence).items():
+            self.outcomes[node] |= outcomes
         if has_failures:
             await self._excuse(api, routed=routed)
 
-    def _ring(self, name: str, pods: Mapping[str, str], ports: Mapping[str, int]) -> list[ConnectivityTarget]:
-        ring = sorted(pods)
-        peers = [*ring[ring.index(name) + 1 :], *ring[: ring.index(name)]][:PEERS]
-        hosts = (self.coordinator.records.require_host(each) for each in (name, *peers) if ports[each])
-        return [
-            *(ConnectivityTarget("pod", pods[peer], node=peer) for peer in peers),
-            *(ConnectivityTarget("host-port", host.address, ports[host.name], host.name) for host in hosts),
+    def _record_missing_peer(self, started: Iterable[str], created_pods: Mapping[str, Object]) -> None:
+        """Mark the step "pod" of the only pod that has `started` as slow, if that is because a peer is late."""
+        for peer in created_pods:
+            fault = self.outcomes[peer].get("start")
+            if fault and fault.kind == "slow":
+                self._record_fault(started, FailedStep("pod", "slow", f"the pod on {peer} has not started"))
+                return
+
+    async def _ask_all(
+        self, requests: Mapping[str, ConnectivityRequest], limit_s: float, *, explain: bool
+    ) -> dict[str, ConnectivityAnswer]:
+        """Send each node its request. Return the usable answers, and record a fault for the other nodes."""
+        questions = [
+            self._ask(node, msgspec.structs.replace(request, seconds=limit_s, explain=explain))
+            for node, request in requests.items()
         ]
+        answers = {}
+        for node, answer in zip(requests, await asyncio.gather(*questions), strict=True):
+            if answer is None:
+                self._record_fault([node], FailedStep("pod", "slow", "the agent has not answered in time"))
+            elif answer.skipped:
+                self._record_fault([node], FailedStep("pod", "refused", answer.skipped))
+            else:
+                answers[node] = answer
+        return answers
+
+    def _ring_targets(
+        self, node: str, pod_addresses: Mapping[str, str], created_pods: Mapping[str, Object]
+    ) -> list[ConnectivityTarget]:
+        """Return the pods of the next PEERS nodes in the ring, and the host ports of those nodes and of `node`."""
+        ring = sorted(pod_addresses)
+        position = ring.index(node)
+        following = ring[position + 1 :] + ring[:position]
+        peers = following[:PEERS]
+        targets = [ConnectivityTarget("pod", pod_addresses[peer], node=peer) for peer in peers]
+        for name in (node, *peers):
+            if host_port := created_pods[name]["spec"]["containers"][0]["ports"][0].get("hostPort"):
+                address = self.coordinator.records.require_host(name).address
+                targets.append(ConnectivityTarget("host-port", address, host_port, name))
+        return targets
 
     async def _excuse(self, api: KubernetesClient, *, routed: bool) -> None:
-        """Take the blame off the nodes if a setting, a policy or the controller manager explains a failure."""
-        failing = [(name, each) for name, steps in self.outcomes.items() for each in steps.values() if each]
-        failing = [(name, each) for name, each in failing if each.kind != "refused" and each.step in STEPS[2:-1]]
-        steps = {fault.step for _, fault in failing}
-        worked = {step for each in self.outcomes.values() for step, fault in each.items() if not fault}
-        own = await objects.policy_in(api, [NAMESPACE], routed=routed) if steps - worked else ""
-        of_dns = own or ("dns" in steps - worked and await objects.policy_in(api, [SYSTEM], routed=routed))
-        has_endpoints = "service" not in steps or await _has_endpoints(api, self.name)
-        cluster = self.coordinator.records.require_cluster().cluster
-        section = cluster.kube_proxy.get(proxy_mode(cluster))
-        sync_s = (seconds(section.get("minSyncPeriod")) if isinstance(section, Mapping) else None) or 0.0
-        for name, fault in failing:
-            if fault.step not in worked and (policy := of_dns if fault.step == "dns" else own):  # it selects all pods
-                self._note([name], FailedStep(fault.step, "refused", f"{policy} may forbid it: {fault.detail}"))
+        """Take the blame off the nodes if a policy, a setting or the controller manager explains a failure."""
+        failing: list[tuple[str, FailedStep]] = []
+        working_steps: set[Step] = set()
+        for node, outcomes in self.outcomes.items():
+            for step, fault in outcomes.items():
+                if fault is None:
+                    working_steps.add(step)
+                elif fault.kind != "refused" and fault.step in _NETWORK_STEPS:
+                    failing.append((node, fault))
+        failing_steps = {fault.step for _, fault in failing}
+        # A policy would select all of the check's pods, so it explains only a step that works on no node.
+        policy_by_step = await _policies_that_may_forbid(api, failing_steps - working_steps, routed=routed)
+        lacks_endpoints = "service" in failing_steps and not await _has_endpoints(api, self.name)
+        sync_s = _min_sync_period_s(self.coordinator.records.require_cluster().cluster)
+
+        for node, fault in failing:
+            if policy := policy_by_step.get(fault.step):
+                self._record_fault([node], FailedStep(fault.step, "refused", f"{policy} may forbid it: {fault.detail}"))
             elif fault.step == "service" and not fault.cause and sync_s > self.timeouts.connect_s / 2:
-                self._note([name], FailedStep("service", "refused", f"kube-proxy has a minSyncPeriod of {sync_s:g} s"))
-            elif fault.step == "service" and not has_endpoints:
-                del self.outcomes[name]["service"]
-                is_final = self.timeouts.final and fault.kind == "failed"
-                why = "the controller manager has not given a new Service its endpoints"
-                self._note([name], FailedStep("create", "failed" if is_final else "slow", why))
+                detail = f"kube-proxy has a minSyncPeriod of {sync_s:g} s"
+                self._record_fault([node], FailedStep("service", "refused", detail))
+            elif fault.step == "service" and lacks_endpoints:
+                del self.outcomes[node]["service"]
+                is_failure = self.timeouts.final and fault.kind == "failed"
+                detail = "the controller manager has not given a new Service its endpoints"
+                self._record_fault([node], FailedStep("create", "failed" if is_failure else "slow", detail))
 
 
-def _confirmed(
+def _choose_peers(coordinator: Coordinator, requested: Sequence[str]) -> list[str]:
+    """Return enough other nodes that each of the `requested` ones has PEERS to connect to."""
+    connectivity = coordinator.connectivity
+    others = [name for name in in_service(coordinator) if name not in requested and _is_usable(coordinator, name)]
+    faulty = {name for name, result in connectivity.by_node.items() if result.open}
+    # Nodes with a fault are the last choice, and those that did not start their last pod the last but one.
+    ranked = sorted(by_age(coordinator, others), key=lambda name: (name in faulty, name in connectivity.not_started))
+    missing = max(0, PEERS + 1 - len(requested))
+    return ranked[:missing]
+
+
+async def _ready_nodes(api: KubernetesClient, names: Sequence[str]) -> list[str]:
+    """Return the nodes that are Ready and under no pressure."""
+    nodes = await asyncio.gather(*(api.get("Node", name) for name in names))
+    ready = []
+    for name, node in zip(names, nodes, strict=True):
+        if node and readiness(node).is_ready and not pressures(node):
+            ready.append(name)
+    return ready
+
+
+async def _service_targets(api: KubernetesClient, cluster: Cluster, address: str | None) -> list[ConnectivityTarget]:
+    """Return the targets of the steps "service" and "dns" for a Service's `address`, as far as they can work."""
+    lacks_proxy = cluster.pod_network == "routed" and proxy_mode(cluster) == "none"
+    if not address or lacks_proxy:
+        return []
+    targets = [ConnectivityTarget("service", address)]
+    # If CoreDNS has no ready pod, the check of add-ons reports that, and says why.
+    if cluster.dns != "none" and await _has_ready_coredns(api):
+        targets.append(ConnectivityTarget("dns", address))
+    return targets
+
+
+async def _policies_that_may_forbid(api: KubernetesClient, steps: set[Step], *, routed: bool) -> dict[Step, str]:
+    """Return the name of a network policy for each of the `steps` that one may forbid."""
+    if not steps:
+        return {}
+    if policy := await objects.policy_in(api, NAMESPACE, routed=routed):
+        return dict.fromkeys(steps, policy)
+    if "dns" not in steps:
+        return {}
+    # A policy in the namespace of CoreDNS can forbid queries too.
+    policy = await objects.policy_in(api, SYSTEM, routed=routed)
+    return {"dns": policy} if policy else {}
+
+
+def _min_sync_period_s(cluster: Cluster) -> float:
+    """Return the minSyncPeriod that cluster.yaml sets for kube-proxy, or 0 if it sets none."""
+    section = cluster.kube_proxy.get(proxy_mode(cluster))
+    if not isinstance(section, Mapping):
+        return 0.0
+    return seconds(section.get("minSyncPeriod")) or 0.0
+
+
+def _confirmed_failures(
     first: Mapping[str, ConnectivityAnswer], second: Mapping[str, ConnectivityAnswer]
 ) -> dict[str, ConnectivityAnswer]:
     """Return the second answers with only the failures that both have."""
-    found = {}
-    for name in (name for name in second if name in first):
-        before = {(failure.step, failure.node): failure for failure in first[name].failures}
-        failures = tuple(
-            msgspec.structs.replace(failure, dropped=failure.dropped and before[failure.step, failure.node].dropped)
-            for failure in second[name].failures
-            if (failure.step, failure.node) in before
+    confirmed = {}
+    for name, answer in second.items():
+        if name not in first:
+            continue
+        first_failures = {(failure.step, failure.node): failure for failure in first[name].failures}
+        repeated = []
+        for failure in answer.failures:
+            if earlier := first_failures.get((failure.step, failure.node)):
+                repeated.append(msgspec.structs.replace(failure, dropped=failure.dropped and earlier.dropped))
+        confirmed[name] = msgspec.structs.replace(
+            answer, failures=tuple(repeated), busy=first[name].busy or answer.busy
         )
-        found[name] = msgspec.structs.replace(
-            second[name], failures=failures, busy=first[name].busy or second[name].busy
-        )
-    return found
+    return confirmed
 
 
-def _address(pod: Object, *, ipv6: bool) -> str:
-    addresses = (each.get("ip", "") for each in pod["status"].get("podIPs") or ())
-    return next((address for address in addresses if is_address(address) and (":" in address) == ipv6), "")
+def _pod_address(pod: Object, *, ipv6: bool) -> str | None:
+    for entry in pod["status"].get("podIPs") or ():
+        address: str = entry.get("ip", "")
+        if is_address(address) and (":" in address) == ipv6:
+            return address
+    return None
 
 
-async def _has_dns(api: KubernetesClient) -> bool:
-    """Without a ready pod of CoreDNS, lookups are not tried: the check of add-ons reports that, and says why."""
+async def _has_ready_coredns(api: KubernetesClient) -> bool:
     deployment = await api.get("Deployment", "coredns", SYSTEM, "apps/v1") or {}
     return bool(deployment.get("status", {}).get("readyReplicas"))
 
 
 async def _has_endpoints(api: KubernetesClient, service: str) -> bool:
     slices = await api.list("EndpointSlice", NAMESPACE, "discovery.k8s.io/v1", f"kubernetes.io/service-name={service}")
-    return any(each.get("endpoints") for each in slices)
+    return any(endpoint_slice.get("endpoints") for endpoint_slice in slices)

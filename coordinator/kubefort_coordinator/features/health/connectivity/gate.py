@@ -26,10 +26,22 @@ IN_BATCH_S = 60.0
 """How long a host is checked while others of its batch still change."""
 
 
-def _running(coordinator: Coordinator) -> OperationRecord:
+def _running_rollout(coordinator: Coordinator) -> OperationRecord:
     """Return the running operation that has these phases. Two rollouts never run at the same time."""
     running = coordinator.records.running()
-    return next(each for each in running if any(phase.name == RecordConnectivity.name for phase in each.state.phases))
+    return next(
+        operation
+        for operation in running
+        if any(phase.name == RecordConnectivity.name for phase in operation.state.phases)
+    )
+
+
+def _recent_results(coordinator: Coordinator, rollout: OperationRecord, names: list[str]) -> dict[str, NodeCheckResult]:
+    """Return the stored results of these nodes that are from the last REUSE_S, and from after the rollout began."""
+    rollout_age_s = coordinator.clock() - rollout.state.created
+    cutoff = coordinator.monotonic() - min(REUSE_S, rollout_age_s)
+    stored = reporting.current(coordinator)
+    return {name: stored[name] for name in names if name in stored and stored[name].at > cutoff}
 
 
 @dataclass(frozen=True)
@@ -47,23 +59,28 @@ class RecordConnectivity(BatchPhase):
         return ()
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        record = _running(coordinator)
+        rollout = _running_rollout(coordinator)
         names = [name for name in self.hosts if not self.done(name)][: check.SAMPLE]
-        if not names or record.worked.keys() & set(self.hosts):
+        is_already_recorded = any(name in rollout.worked for name in self.hosts)
+        if not names or is_already_recorded:
             return DONE
-        since = coordinator.monotonic() - min(REUSE_S, coordinator.clock() - record.state.created)
-        known = reporting.current(coordinator)
-        results = {name: known[name] for name in names if name in known and known[name].at > since}
+
+        results = _recent_results(coordinator, rollout, names)
         if len(results) < len(names):
             results = await check.run(coordinator, names, check.QUICK)
-        worked = {name: results[name].worked if name in results else () for name in names}
-        for name in names:  # an earlier rollout may have broken it
-            if (held := coordinator.records.require_host(name).cordon) and held.needs:
-                worked[name] = held.needs
-        coordinator.records.put_operation(replace(_running(coordinator), worked=worked))
-        slow = [
-            name for name in names if name in results and any(fault.kind == "slow" for fault in results[name].faults)
-        ]
+        worked: dict[str, tuple[Step, ...]] = {}
+        slow = []
+        for name in names:
+            result = results.get(name)
+            node_cordon = coordinator.records.require_host(name).cordon
+            if node_cordon and node_cordon.needs:
+                # An earlier rollout may have broken the node, so require what worked before that one.
+                worked[name] = node_cordon.needs
+            else:
+                worked[name] = result.worked if result else ()
+            if result and any(fault.kind == "slow" for fault in result.faults):
+                slow.append(name)
+        coordinator.records.put_operation(replace(_running_rollout(coordinator), worked=worked))
         return Done(f"the check of {format_names(slow)} timed out, so later only its first steps count" if slow else "")
 
 
@@ -71,9 +88,9 @@ class RecordConnectivity(BatchPhase):
 class _GateProgress:
     """When the phase began and when it checks again, in monotonic seconds, and what it waits for."""
 
-    begun: float | None = None
-    next: float = 0.0
-    waits: str = ""
+    began_at: float | None = None
+    next_check_at: float = 0.0
+    waiting_for: str = ""
 
 
 @dataclass(frozen=True)
@@ -93,59 +110,82 @@ class CheckConnectivity(BatchPhase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         progress = self.progress
         now = coordinator.monotonic()
-        begun = progress.begun = now if progress.begun is None else progress.begun
-        if now < progress.next:
-            return Wait(progress.waits, progress.next - now)
-        worked = {name: steps for name, steps in _running(coordinator).worked.items() if name in self.hosts}
-        if not (wait := await _check(coordinator, worked)):
+        if progress.began_at is None:
+            progress.began_at = now
+        if now < progress.next_check_at:
+            return Wait(progress.waiting_for, progress.next_check_at - now)
+        worked = {name: steps for name, steps in _running_rollout(coordinator).worked.items() if name in self.hosts}
+        waiting_for = await _check_and_release(coordinator, worked)
+        if not waiting_for:
             return DONE
+
         now = coordinator.monotonic()
-        progress.waits = wait
-        progress.next = now + RETRY_S + (now - begun) / 10
+        elapsed_s = now - progress.began_at
+        # The longer the problem lasts, the less often pods are started.
+        pause_s = RETRY_S + elapsed_s / 10
+        progress.waiting_for = waiting_for
+        progress.next_check_at = now + pause_s
         timeout_s = self.settings.timeout_s
+        # Waiting for an uncordon that was refused has its own timeout and hint, which must come first.
         if not coordinator.memory(cordon.RefusedUncordons).awaited.isdisjoint(self.hosts):
-            timeout_s += pods_gate.drain_settings(coordinator).timeout_s  # that wait ends with a hint of its own
-        if now - begun < timeout_s:
-            return Wait(wait, progress.next - now)
+            timeout_s += pods_gate.drain_settings(coordinator).timeout_s
+        if elapsed_s < timeout_s:
+            return Wait(waiting_for, pause_s)
         return Pause(
-            f"after {self.settings.timeout_s:.0f} s, still waiting for {wait}",
+            f"after {self.settings.timeout_s:.0f} s, still waiting for {waiting_for}",
             f"run `kfctl doctor`, fix the problem, then run `kfctl operation resume {self.operation_id(coordinator)}`; "
             "to continue without this check, re-run the command with --ignore-gates connectivity\n"
             "a drained node stays cordoned until its pods work, or until you run `kfctl node uncordon`",
         )
 
 
-async def release_in_batch(coordinator: Coordinator, name: str) -> str:
-    """Uncordon a host that a rollout has changed, once its pods work. Return what to wait for, or "".
+async def release_in_batch(coordinator: Coordinator, name: str) -> str | None:
+    """Uncordon a host that a rollout has changed, once its pods work. Return what to wait for, or None.
 
-    That is left to CheckConnectivity, except in a larger batch, where the drain of another host may need this node.
+    This acts only in a batch of several hosts, where the drain of another host may need this node, and waits for at
+    most IN_BATCH_S. Everything else is left to CheckConnectivity.
     """
-    worked = next((each.worked for each in coordinator.records.running() if name in each.worked), {})
-    if len(worked) > 1 and coordinator.records.require_host(name).cordon:
-        wait = await _check(coordinator, {name: worked[name]})
-        if coordinator.timers.elapsed("pods-work", name, active=bool(wait)) < IN_BATCH_S:
-            return wait
-    return ""
+    worked_in_batch: Mapping[str, tuple[Step, ...]] = {}
+    for operation in coordinator.records.running():
+        if name in operation.worked:
+            worked_in_batch = operation.worked
+            break
+    if len(worked_in_batch) <= 1 or not coordinator.records.require_host(name).cordon:
+        return None
+    waiting_for = await _check_and_release(coordinator, {name: worked_in_batch[name]})
+    waited_s = coordinator.timers.elapsed("pods-work", name, active=bool(waiting_for))
+    return waiting_for if waited_s < IN_BATCH_S else None
 
 
-async def _check(coordinator: Coordinator, worked: Mapping[str, tuple[Step, ...]]) -> str:
-    """Return each of these hosts to service if its steps work. Return what to wait for, or "" if all do."""
+async def _check_and_release(coordinator: Coordinator, worked: Mapping[str, tuple[Step, ...]]) -> str | None:
+    """Uncordon each host whose steps that `worked` work again. Return the first thing to wait for, or None."""
     names = [name for name, steps in worked.items() if steps]
     results = await check.run(coordinator, names, check.OPERATION) if names else {}
-    waits = [await _settle(coordinator, name, steps, results.get(name)) for name, steps in worked.items()]
-    return next(filter(None, waits), "")
+    waits = []
+    for name, steps in worked.items():
+        if waiting_for := await _release_or_hold(coordinator, name, steps, results.get(name)):
+            waits.append(waiting_for)
+    return waits[0] if waits else None
 
 
-async def _settle(
+async def _release_or_hold(
     coordinator: Coordinator, name: str, needed: tuple[Step, ...], result: NodeCheckResult | None
 ) -> str | None:
+    """Uncordon a node if the `needed` steps work, or else note them in its cordon. Return what to wait for, or None.
+
+    `result` is None if the node could not be checked.
+    """
     fault = result.broken(needed) if result else None
-    if not needed or (result and not fault):
+    has_passed = result is not None and fault is None
+    if not needed or has_passed:
         return await cordon.release_in_rollout(coordinator, name)
-    if fault and fault.step == "create":  # not the node's fault, and the webhook that fails may need this node
+    if fault and fault.step == "create":
+        # That is not the node's fault, and the webhook that fails may need this node.
         await cordon.release_in_rollout(coordinator, name)
-    elif (held := coordinator.records.require_host(name).cordon) is not None:
-        coordinator.publisher.update_host(name, cordon=replace(held, needs=needed))
+    else:
+        node_cordon = coordinator.records.require_host(name).cordon
+        if node_cordon is not None:
+            coordinator.publisher.update_host(name, cordon=replace(node_cordon, needs=needed))
     if fault is None:
         return f"the agent and the node {name} to be healthy, and the API to respond"
     problem = reporting.problem({name: fault})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
 from kubefort.errors import KubefortError, TimedOut, Unavailable
 from kubefort.model.document import Object
@@ -33,7 +33,7 @@ _CLUSTER_POLICIES = (
     ("GlobalNetworkPolicy", "crd.projectcalico.org/v1"),
     ("CiliumClusterwideNetworkPolicy", "cilium.io/v2"),
 )
-_LASTING: tuple[Object, ...] = (
+_PERMANENT_OBJECTS: tuple[Object, ...] = (
     {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},
     {
         "apiVersion": "scheduling.k8s.io/v1",
@@ -53,12 +53,18 @@ _LASTING: tuple[Object, ...] = (
 
 
 async def prepare(api: KubernetesClient) -> Object | FailedStep:
-    """Create what stays between checks. Return the pods' owner, without which they would stop a drain."""
-    for each in _LASTING:
-        exists = await api.metadata(each["kind"], NAMESPACE, each["metadata"].get("namespace", ""), each["apiVersion"])
-        if not exists and (fault := await create(api, each)):
+    """Create the objects that stay between checks. Return the owner reference for the pods, or why that failed.
+
+    A pod without an owner would stop a drain.
+    """
+    for wanted in _PERMANENT_OBJECTS:
+        namespace = wanted["metadata"].get("namespace", "")
+        if await api.metadata(wanted["kind"], wanted["metadata"]["name"], namespace, wanted["apiVersion"]):
+            continue
+        if fault := await create(api, wanted):
             return fault
-    if (account := await api.metadata("ServiceAccount", NAMESPACE, NAMESPACE)) is None:
+    account = await api.metadata("ServiceAccount", NAMESPACE, NAMESPACE)
+    if account is None:
         raise Unavailable(f"the namespace {NAMESPACE} is being deleted")
     return {"apiVersion": "v1", "kind": "ServiceAccount", "name": NAMESPACE, "uid": account["uid"], "controller": True}
 
@@ -69,13 +75,16 @@ def service(run: str) -> Object:
     return {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
 
 
-def pod(run: str, number: int, node: str, image: str, host_port: int, owner: Object) -> Object:
+def pod(run: str, number: int, node: str, image: str, *, host_port: int | None, owner: Object) -> Object:
     """Return a pod that only sleeps. It requests nothing, and the scheduler places it as it does a DaemonSet's."""
+    port = {"containerPort": POD_PORT}
+    if host_port is not None:
+        port["hostPort"] = host_port
     container = {
         "name": "check",
         "image": image,
         "imagePullPolicy": "IfNotPresent",
-        "ports": [{"containerPort": POD_PORT, **({"hostPort": host_port} if host_port else {})}],
+        "ports": [port],
         "resources": {"requests": {"cpu": "0", "memory": "0"}, "limits": {"memory": "64Mi"}},
         "securityContext": {
             "allowPrivilegeEscalation": False,
@@ -104,28 +113,35 @@ def pod(run: str, number: int, node: str, image: str, host_port: int, owner: Obj
 
 
 async def create(api: KubernetesClient, wanted: Object) -> FailedStep | None:
-    """Create an object. The API server has just answered, so an error that repeats is one of admission."""
+    """Create an object. Return None on success, or else the fault of the step "create"."""
     try:
-        try:
-            await api.create_if_missing(wanted)
-        except TimedOut:
-            raise
-        except Unavailable:
-            await asyncio.sleep(RETRY_S)
-            await api.create_if_missing(wanted)
+        await _create_with_one_retry(api, wanted)
     except KubefortError as error:
         detail = f"creating a {wanted['kind']}: {abridged(error.message, 500)}"
         if isinstance(error, ApiError):
             return FailedStep("create", "refused", detail)
+        # The API server has just answered other requests, so an error that repeats comes from admission.
         return FailedStep("create", "slow" if isinstance(error, TimedOut) else "failed", detail)
     return None
 
 
-async def delete(api: KubernetesClient, kept: Collection[str], only: str = "") -> None:
+async def _create_with_one_retry(api: KubernetesClient, wanted: Object) -> None:
+    """Create an object, and try again if the API is unavailable, but not after a timeout."""
+    try:
+        await api.create_if_missing(wanted)
+    except TimedOut:
+        raise
+    except Unavailable:
+        await asyncio.sleep(RETRY_S)
+        await api.create_if_missing(wanted)
+
+
+async def delete(api: KubernetesClient, kept: Collection[str] = (), only: str | None = None) -> None:
     """Delete the objects of the run `only`, or of all runs that are not `kept`. Raises the client's errors."""
+    selector = f"{RUN}={only}" if only else RUN
     for kind in ("Pod", "Service"):
-        listed = (each["metadata"] for each in await api.list(kind, NAMESPACE, labels=f"{RUN}={only}" if only else RUN))
-        names = [each["name"] for each in listed if each["labels"][RUN] not in kept]
+        listed = await api.list(kind, NAMESPACE, labels=selector)
+        names = [item["metadata"]["name"] for item in listed if item["metadata"]["labels"][RUN] not in kept]
         await asyncio.gather(*(api.delete(kind, name, NAMESPACE, force=kind == "Pod") for name in names))
 
 
@@ -136,38 +152,65 @@ async def why_not_started(api: KubernetesClient, live: Object | None, wanted: Ob
     status = live.get("status") or {}
     spec = live["spec"]
     if not spec.get("nodeName"):
-        if held := next((each for each in status.get("conditions") or () if each["type"] == "PodScheduled"), None):
-            return FailedStep(
-                "start", "refused", one_line(f"the scheduler finds no place: {held.get('message', '')}", 400)
-            )
-        return FailedStep("create", "slow", "no scheduler has placed the pod")
+        return _why_not_scheduled(status)
     if status.get("reason", "").startswith(("OutOf", "Preempting")):
         return FailedStep("start", "refused", one_line(f"the node is full: {status.get('message', '')}", 400))
-    states = (each.get("state") or {} for each in status.get("containerStatuses") or ())
-    said = [status.get("message"), *(one.get("message") for state in states for one in state.values())]
-    if not any(said):
-        fields = f"involvedObject.name={live['metadata']['name']},type=Warning"
-        events = await api.list("Event", NAMESPACE, fields=fields)
-        said = [event.get("message") for event in events if event.get("reason") != "FailedScheduling"]
-    if not any(said):
+    message = _error_in_status(status) or await _error_in_events(api, live["metadata"]["name"])
+    if not message:
         return FailedStep("start", "slow", "the kubelet has neither started the pod nor reported an error")
-    detail = quoted("the kubelet says", one_line(abridged(next(filter(None, said)), 600)))
+    detail = quoted("the kubelet says", one_line(abridged(message, 600)))
+    # A pod with an address has its sandbox, so an image that a policy has put in may be all that fails.
     if status.get("podIP") and _images(spec) != _images(wanted["spec"]):
         return FailedStep("start", "refused", f"an admission policy has changed the pod's images; {detail}")
     return FailedStep("start", "failed", detail)
 
 
+def _why_not_scheduled(status: Object) -> FailedStep:
+    for condition in status.get("conditions") or ():
+        if condition["type"] == "PodScheduled":
+            detail = one_line(f"the scheduler finds no place: {condition.get('message', '')}", 400)
+            return FailedStep("start", "refused", detail)
+    return FailedStep("create", "slow", "no scheduler has placed the pod")
+
+
+def _error_in_status(status: Object) -> str | None:
+    """Return the first message in a pod's status or in the states of its containers."""
+    if status.get("message"):
+        return str(status["message"])
+    for container in status.get("containerStatuses") or ():
+        for state in (container.get("state") or {}).values():
+            if state.get("message"):
+                return str(state["message"])
+    return None
+
+
+async def _error_in_events(api: KubernetesClient, pod_name: str) -> str | None:
+    """Return the message of the first warning about a pod that is not the scheduler's."""
+    for event in await api.list("Event", NAMESPACE, fields=f"involvedObject.name={pod_name},type=Warning"):
+        if event.get("reason") != "FailedScheduling" and event.get("message"):
+            return str(event["message"])
+    return None
+
+
 def _images(spec: Object) -> list[tuple[str, str]]:
-    return [(each["image"], each["imagePullPolicy"]) for each in (*spec.get("initContainers", ()), *spec["containers"])]
+    containers = (*spec.get("initContainers", ()), *spec["containers"])
+    return [(container["image"], container["imagePullPolicy"]) for container in containers]
 
 
-async def policy_in(api: KubernetesClient, namespaces: Sequence[str], *, routed: bool) -> str:
-    """Name an enforced network policy that can apply to pods in these namespaces, or return ""."""
-    kinds = [(kind, each, version) for each in namespaces for kind, version in _POLICIES]
-    for kind, namespace, version in (*kinds, *((kind, "", version) for kind, version in _CLUSTER_POLICIES)):
+async def policy_in(api: KubernetesClient, namespace: str, *, routed: bool) -> str | None:
+    """Name an enforced network policy that can apply to pods in a namespace, or return None.
+
+    The `routed` pod network enforces policies only with an add-on.
+    """
+    queries = [(kind, namespace, version) for kind, version in _POLICIES]
+    queries += [(kind, "", version) for kind, version in _CLUSTER_POLICIES]
+    for kind, policy_namespace, version in queries:
         with contextlib.suppress(NotServed, ApiError):  # the kind does not exist
-            for each in await api.list(kind, namespace, version):
-                if routed and not await has_enforcer(api):
-                    return ""
-                return f"{kind} {namespace and f'{namespace}/'}{each['metadata']['name']}"
-    return ""
+            policies = await api.list(kind, policy_namespace, version)
+            if not policies:
+                continue
+            if routed and not await has_enforcer(api):
+                return None
+            name = policies[0]["metadata"]["name"]
+            return f"{kind} {policy_namespace}/{name}" if policy_namespace else f"{kind} {name}"
+    return None

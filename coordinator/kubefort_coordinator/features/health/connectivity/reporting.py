@@ -33,44 +33,75 @@ def current(coordinator: Coordinator) -> dict[str, NodeCheckResult]:
     """Return the stored results that still describe their nodes, and forget the others."""
     results = coordinator.connectivity.by_node
     for name, result in list(results.items()):
-        session = coordinator.sessions.session(name) if coordinator.records.host(name) else None
-        if not (session and session.connections and session.status and session.status.boot_id == result.boot_id):
+        if not _is_current(coordinator, name, result):
             del results[name]
     return results
 
 
-def problems(results: Mapping[str, NodeCheckResult], now: float, *, unchecked: bool = True) -> list[Finding]:
-    """Report the first step that has failed on each node. With `unchecked`, other nodes get a warning for theirs."""
+def _is_current(coordinator: Coordinator, name: str, result: NodeCheckResult) -> bool:
+    """Return whether the node still exists, is connected, and has not rebooted since the check."""
+    if not coordinator.records.host(name):
+        return False
+    session = coordinator.sessions.session(name)
+    if not session.connections or not session.status:
+        return False
+    return session.status.boot_id == result.boot_id
+
+
+def problems(results: Mapping[str, NodeCheckResult], now: float | None, *, unchecked: bool = True) -> list[Finding]:
+    """Return one finding for each group of nodes with the same fault, errors first.
+
+    A result that is old at the monotonic time `now` says so, unless that is None. With `unchecked`, a node on which
+    nothing failed gets a warning for a step that was refused or too slow.
+    """
     groups: dict[tuple[Step, str, str], dict[str, FailedStep]] = {}
     for name, result in sorted(results.items()):
-        failed = [each for each in result.faults if each.kind == "failed"]
-        shown = failed or (result.faults if unchecked else ())
-        for fault in (each for each in shown if each is shown[0] or each.step == "kubelet"):
+        for fault in _faults_to_report(result, unchecked=unchecked):
             groups.setdefault((fault.step, fault.kind, fault.cause), {})[name] = fault
-    found = []
-    for faults in groups.values():
-        age = now - results[next(iter(faults))].at
-        found.append(problem(faults, f" (checked {duration(age)} ago)" if age > RECENT_S else ""))
-    return sorted(found, key=lambda each: each.severity != "error")
+    reports = []
+    for fault_by_node in groups.values():
+        checked_at = results[next(iter(fault_by_node))].at
+        suffix = ""
+        if now is not None and now - checked_at > RECENT_S:
+            suffix = f" (checked {duration(now - checked_at)} ago)"
+        reports.append(problem(fault_by_node, suffix))
+    return sorted(reports, key=lambda finding: finding.severity != "error")
+
+
+def _faults_to_report(result: NodeCheckResult, *, unchecked: bool) -> list[FailedStep]:
+    """Return a node's first fault, which may cause the later ones, and that of the independent step "kubelet"."""
+    faults = [fault for fault in result.faults if fault.kind == "failed"]
+    if not faults and unchecked:
+        faults = list(result.faults)
+    return faults[:1] + [fault for fault in faults[1:] if fault.step == "kubelet"]
 
 
 def problem(faults: Mapping[str, FailedStep], suffix: str = "") -> Finding:
     """Return the finding for nodes that have the same fault, with the details of each."""
-    host, fault = next(iter(faults.items()))
-    tried, declared = _STEPS[fault.step]
-    todo = declared.fixes
+    example_host, fault = next(iter(faults.items()))
+    step_description, declared = _STEPS[fault.step]
     names = format_names(list(faults))
+    # If a pod cannot be created, no node is to blame.
     hosts = () if fault.step == "create" else tuple(faults)
-    details = each_cause([(name, each.detail) for name, each in faults.items()])
-    detail = (f"on {names}, {fault.cause}; " if fault.cause else "") + details + suffix
+    detail = each_cause([(name, node_fault.detail) for name, node_fault in faults.items()]) + suffix
+    if fault.cause:
+        detail = f"on {names}, {fault.cause}; {detail}"
+
     if fault.kind != "failed":
-        again = fixes.inspect("kfctl", "doctor", shows="check again")
-        todo = (again if fault.kind == "slow" else fixes.by_hand("nothing, if that is intended"),)
-        what = f"not checked on {names}: {tried}"
-        return findings.CONNECTIVITY_NOT_CHECKED.report(what, detail, fixes=todo, hosts=hosts, subject=fault.step)
+        if fault.kind == "slow":
+            fix = fixes.inspect("kfctl", "doctor", shows="check again")
+        else:
+            fix = fixes.by_hand("nothing, if that is intended")
+        message = f"not checked on {names}: {step_description}"
+        return findings.CONNECTIVITY_NOT_CHECKED.report(message, detail, fixes=(fix,), hosts=hosts, subject=fault.step)
+
+    todo = declared.fixes
     if fault.cause and fault.step not in ("service", "kubelet"):
         todo = (fixes.by_hand("remove the cause that is named above", host="{host}"),)
-    if len(hosts) == 1 and fault.step != "kubelet":  # a drain repairs nothing
+    # The pods of a node whose kubelet is unreachable still work, so a drain would not help.
+    if len(hosts) == 1 and fault.step != "kubelet":
         todo += (fixes.by_hand("meanwhile, moves its pods to other nodes", "kfctl", "node", "drain", "{host}"),)
     message = declared.summary.format(nodes=names)
-    return declared.report(message, detail, fixes=fixes.filled(todo, host=host), hosts=hosts, subject=fault.step)
+    return declared.report(
+        message, detail, fixes=fixes.filled(todo, host=example_host), hosts=hosts, subject=fault.step
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -31,80 +32,112 @@ class ConnectivityEvidence:
     has_host_ports: bool = True
 
     def tried(self, step: Step) -> dict[Pair, Failure | None]:
-        """Return the outcome of each connection of a step. One to a node that has not taken part shows nothing."""
-        found: dict[Pair, Failure | None] = {}
+        """Return each connection of a step with its failure, or None if it worked.
+
+        Connections to a node that has not answered are left out, because they show nothing. The Service and DNS
+        belong
+        to no node, so their target is "".
+        """
+        outcomes: dict[Pair, Failure | None] = {}
         for source, answer in self.answers.items():
             failures = {failure.node: failure for failure in answer.failures if failure.step == step}
             for target in self.targets[source]:
                 if target.step == step and (not target.node or target.node in self.answers):
-                    found[source, target.node] = failures.get(target.node)
-        return found
+                    outcomes[source, target.node] = failures.get(target.node)
+        return outcomes
 
 
 def blamed(failed: Sequence[Pair], with_cause: Sequence[str] = ()) -> dict[str, Pair]:
-    """Return the nodes that explain the failed connections, each with one of those.
+    """Return the nodes that explain the `failed` connections, each with one of those as an example.
 
-    The node with the most failures is taken first. Between equals, one that has found a cause is taken, or else all.
+    The node that is in the most failed connections is blamed first, and so on until all are explained. Among equals,
+    the nodes `with_cause`, whose agent has found a cause, are blamed, or else all of them.
     """
-    found: dict[str, Pair] = {}
-    while failed:
-        counts = Counter(node for pair in failed for node in pair)
-        scores = {node: (count, node in with_cause) for node, count in counts.items()}
-        worst = [node for node in scores if scores[node] == max(scores.values())]
-        found |= {
-            node: min((pair for pair in failed if node in pair), key=lambda pair: pair[0] != node) for node in worst
-        }
-        failed = [pair for pair in failed if found.keys().isdisjoint(pair)]
-    return found
+    example_by_node: dict[str, Pair] = {}
+    unexplained = list(failed)
+    while unexplained:
+        failure_counts = Counter(itertools.chain.from_iterable(unexplained))
+        most = max(failure_counts.values())
+        worst = [node for node, count in failure_counts.items() if count == most]
+        worst_with_cause = [node for node in worst if node in with_cause]
+        for node in worst_with_cause or worst:
+            outgoing = [(source, target) for source, target in unexplained if source == node]
+            incoming = [(source, target) for source, target in unexplained if target == node]
+            example_by_node[node] = outgoing[0] if outgoing else incoming[0]
+        unexplained = [pair for pair in unexplained if example_by_node.keys().isdisjoint(pair)]
+    return example_by_node
 
 
 def judge(evidence: ConnectivityEvidence) -> dict[str, dict[Step, FailedStep | None]]:
     """Return the outcome of each step that was tried on each node: None if it works."""
-    found: dict[str, dict[Step, FailedStep | None]] = {node: {} for node in evidence.answers}
+    by_node: dict[str, dict[Step, FailedStep | None]] = {node: {} for node in evidence.answers}
     steps: dict[Step, Iterator[tuple[str, FailedStep | None]]] = {
-        "pod": _pods(evidence),
-        "service": _own(evidence, "service"),
-        "dns": _own(evidence, "dns"),
-        "host-port": _host_ports(evidence),
+        "pod": _judge_pod_traffic(evidence),
+        "service": _judge_by_source(evidence, "service"),
+        "dns": _judge_by_source(evidence, "dns"),
+        "host-port": _judge_host_ports(evidence),
     }
     for step, outcomes in steps.items():
         for node, fault in outcomes:
-            found[node][step] = fault
-    return found
+            by_node[node][step] = fault
+    return by_node
 
 
-def _fault(evidence: ConnectivityEvidence, node: str, failure: Failure, detail: str = "") -> FailedStep:
+def _fault(evidence: ConnectivityEvidence, node: str, failure: Failure, prefix: str = "") -> FailedStep:
+    """Turn an agent's failure into a fault of `node`. It is only "slow" if load or a short timeout may explain it."""
     cause = evidence.answers[node].cause
-    is_busy = any(each.busy for each in evidence.answers.values())
-    kind: Kind = "failed" if failure.dropped or (not is_busy and (evidence.conclusive or cause)) else "slow"
-    words = cause.message + (f'; the host suggests: "{cause.hint}"' if cause.hint else "") if cause else ""
-    return FailedStep(failure.step, kind, detail + failure.message, words)
+    is_any_busy = any(answer.busy for answer in evidence.answers.values())
+    may_be_slowness = is_any_busy or (not evidence.conclusive and not cause)
+    kind: Kind = "slow" if may_be_slowness and not failure.dropped else "failed"
+    cause_text = ""
+    if cause:
+        cause_text = cause.message
+        if cause.hint:
+            cause_text += f'; the host suggests: "{cause.hint}"'
+    return FailedStep(failure.step, kind, prefix + failure.message, cause_text)
 
 
-def _pods(evidence: ConnectivityEvidence) -> Iterator[tuple[str, FailedStep | None]]:
+def _judge_pod_traffic(evidence: ConnectivityEvidence) -> Iterator[tuple[str, FailedStep | None]]:
+    """Yield a fault for each node that is to blame, and None for each other node with a connection that works."""
     tried = evidence.tried("pod")
     failed = {pair: failure for pair, failure in tried.items() if failure}
-    guilty = blamed(list(failed), [node for node, answer in evidence.answers.items() if answer.cause])
-    yield from ((node, None) for pair in tried if pair not in failed for node in pair if node not in guilty)
-    for node, pair in guilty.items():
-        yield node, _fault(evidence, node, failed[pair], f"from a pod on {pair[0]} to a pod on {pair[1]}, ")
+    with_cause = [node for node, answer in evidence.answers.items() if answer.cause]
+    blamed_nodes = blamed(list(failed), with_cause)
+    for pair in tried:
+        if pair not in failed:
+            yield from ((node, None) for node in pair if node not in blamed_nodes)
+    for node, (source, target) in blamed_nodes.items():
+        yield node, _fault(evidence, node, failed[source, target], f"from a pod on {source} to a pod on {target}, ")
 
 
-def _own(evidence: ConnectivityEvidence, step: Step) -> Iterator[tuple[str, FailedStep | None]]:
+def _judge_by_source(evidence: ConnectivityEvidence, step: Step) -> Iterator[tuple[str, FailedStep | None]]:
+    """Yield the outcomes of a step in which only the node that connects can be at fault."""
     for (node, _), failure in evidence.tried(step).items():
         yield node, _fault(evidence, node, failure) if failure else None
 
 
-def _host_ports(evidence: ConnectivityEvidence) -> Iterator[tuple[str, FailedStep | None]]:
-    """If the host itself reaches the port, its rules are in place, and a firewall keeps the other nodes out."""
+def _judge_host_ports(evidence: ConnectivityEvidence) -> Iterator[tuple[str, FailedStep | None]]:
+    """Yield the outcome of each node that has tried its own host port. Other nodes may have tried it too."""
     tried = evidence.tried("host-port")
-    for node in (source for source, target in tried if source == target):
-        local = tried[node, node]
-        remote = [each for pair, each in tried.items() if pair[1] == node != pair[0]]
-        if not (all(remote) if remote else local):
-            yield node, None
-        elif local and evidence.has_host_ports:
-            yield node, _fault(evidence, node, local)
+    for (node, target), local_failure in tried.items():
+        if target != node:
+            continue
+        from_others = [failure for (source, owner), failure in tried.items() if owner == node and source != node]
+        # The port works if any other node reaches it. If none has tried, the host's own attempt decides.
+        if not from_others:
+            failure = local_failure
+        elif all(from_others):
+            failure = from_others[0]
         else:
-            why = "the pod network may not provide host ports" if local else "a firewall keeps other nodes out"
-            yield node, FailedStep("host-port", "refused", f"{why}: {next(filter(None, (*remote, local))).message}")
+            failure = None
+
+        if failure is None:
+            yield node, None
+        elif local_failure is None:
+            # The host itself reaches the port, so its rules are in place.
+            yield node, FailedStep("host-port", "refused", f"a firewall keeps other nodes out: {failure.message}")
+        elif evidence.has_host_ports:
+            yield node, _fault(evidence, node, local_failure)
+        else:
+            detail = f"the pod network may not provide host ports: {failure.message}"
+            yield node, FailedStep("host-port", "refused", detail)
