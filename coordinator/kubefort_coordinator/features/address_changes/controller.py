@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from functools import partial
+from typing import NamedTuple
 
 from kubefort.errors import Refused
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
@@ -19,12 +20,13 @@ from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.address_changes import host_addresses
-from kubefort_coordinator.features.address_changes.phases import announce, has_left
+from kubefort_coordinator.features.address_changes.phases import announce, has_dropped_previous_addresses
 
 CONFIRM_S = 20.0
-"""Seconds for which the evidence must last, to rule out a network that is still being configured."""
+"""Seconds for which a new address must be seen, to rule out a network that is still being configured."""
 FOLLOWED_PER_STEP = 10
-"""Each takes time in proportion to the fleet, and after a power loss every host may have a new address."""
+"""Hosts whose address one step changes. Each takes time in proportion to the fleet, and after a power loss every host
+may have a new address."""
 
 
 class HostAddresses(Controller):
@@ -33,56 +35,79 @@ class HostAddresses(Controller):
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         super().__init__(coordinator, runner)
-        self._told: dict[str, str] = {}
+        self._address_on_node: dict[str, str] = {}
 
     async def check(self) -> None:
         await step(self._coordinator)
-        self.start("nodes", partial(tell_nodes, self._coordinator, self._told))
+        self.start("nodes", partial(annotate_nodes, self._coordinator, self._address_on_node))
 
     def forget(self) -> None:
         for host in self._coordinator.hosts.members():
             self._coordinator.timers.reset("new-address", host.name)
 
 
+class _NewAddress(NamedTuple):
+    """A new address of a host, and for how long it has been seen."""
+
+    host: HostRecord
+    address: str
+    seen_for_s: float
+
+
+def _priority(change: _NewAddress) -> tuple[bool, float, str]:
+    """Sort control-plane hosts first, and then the hosts that have waited longest."""
+    is_worker = change.host.role != CONTROL_PLANE
+    return is_worker, -change.seen_for_s, change.host.name
+
+
 async def step(coordinator: Coordinator) -> None:
-    """Follow each host whose new address is evident. Raises Unavailable if etcd or the API cannot be told yet."""
+    """Record the new addresses that hosts have had for CONFIRM_S, and pass finished changes on to etcd and the API.
+
+    Raises Unavailable if etcd or the API cannot be updated yet.
+    """
     record = coordinator.records.cluster()
     if record is None or not record.bootstrapped or record.unconfirmed:
         return
-    due = []
+    confirmed = []
     for host in coordinator.hosts.members():
-        address = host_addresses.evident(coordinator, host)
-        if (waited := coordinator.timers.elapsed("new-address", host.name, active=bool(address))) >= CONFIRM_S:
-            due.append((host.role != CONTROL_PLANE, -waited, host.name, address))
+        address = host_addresses.detect_new_address(coordinator, host)
+        seen_for_s = coordinator.timers.elapsed("new-address", host.name, active=address is not None)
+        if address is not None and seen_for_s >= CONFIRM_S:
+            confirmed.append(_NewAddress(host, address, seen_for_s))
         elif host.left_behind and host_addresses.is_routable(coordinator, host):
+            # The host missed a relocation of the cluster, but is back with its recorded address.
             coordinator.publisher.update_host(host.name, left_behind=False)
-    for *_, name, address in sorted(due)[:FOLLOWED_PER_STEP]:
-        _follow(coordinator, coordinator.records.require_host(name), address)
-    if any(has_left(coordinator, host) for host in coordinator.records.hosts()):
+    confirmed.sort(key=_priority)
+    for change in confirmed[:FOLLOWED_PER_STEP]:
+        _follow(coordinator, coordinator.records.require_host(change.host.name), change.address)
+    if any(has_dropped_previous_addresses(coordinator, host) for host in coordinator.records.hosts()):
         await announce(coordinator)
 
 
-async def tell_nodes(coordinator: Coordinator, told: dict[str, str]) -> None:
+async def annotate_nodes(coordinator: Coordinator, address_on_node: dict[str, str]) -> None:
     """Put the coordinator's address on the Nodes of disconnected hosts, whose agents look for it there.
 
-    The coordinator may have a new address, or run on a host that joined while the other was away.
-    `told` remembers host → the address on its Node. Raises Unavailable.
+    The coordinator may have a new address, or run on a host that joined while the disconnected one was away.
+    `address_on_node` remembers, by host name, what earlier calls have written. Raises Unavailable.
     """
     settings = coordinator.records.settings()
-    for host in (member for member in coordinator.hosts.members() if member.joined or settings.moved):
-        if told.get(host.name) != settings.address and coordinator.sessions.is_overdue(host.name):
+    for host in coordinator.hosts.members():
+        if not host.joined and not settings.moved:
+            continue
+        if address_on_node.get(host.name) != settings.address and coordinator.sessions.is_overdue(host.name):
             patch = {"metadata": {"annotations": {COORDINATOR_ADDRESS: settings.address}}}
             with contextlib.suppress(ApiError):  # the Node was deleted
                 await coordinator.kubernetes().patch_node(host.name, patch)
-            told[host.name] = settings.address
+            address_on_node[host.name] = settings.address
 
 
 def _follow(coordinator: Coordinator, host: HostRecord, address: str) -> None:
+    """Record a host's new address, or raise a warning event if the cluster cannot use it."""
     coordinator.timers.reset("new-address", host.name)
     if coordinator.hosts.is_paused(host.name) or coordinator.terms.blocker(host.name):
         return
     try:
-        moved = [host_addresses.at(coordinator, host, address)]
+        moved = [host_addresses.with_address(coordinator, host, address)]
         cluster = host_addresses.settings_after(coordinator, moved)
         host_addresses.require_vip_nearby(coordinator, host)
         host_addresses.check(coordinator, moved, cluster)
@@ -91,4 +116,5 @@ def _follow(coordinator: Coordinator, host: HostRecord, address: str) -> None:
         return
     host_addresses.move(coordinator, moved, cluster)
     details = {"host": host.name, "old": host.address, "new": address}
-    coordinator.audit.record(AuditEntry(coordinator.clock(), "scheduler", "SetAddress", "succeeded", "", details))
+    entry = AuditEntry(coordinator.clock(), user="scheduler", action="SetAddress", outcome="succeeded", details=details)
+    coordinator.audit.record(entry)

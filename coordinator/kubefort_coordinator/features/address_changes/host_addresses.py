@@ -16,7 +16,15 @@ from itertools import chain
 
 from kubefort.config import validation
 from kubefort.errors import InvalidInput, Refused
-from kubefort.kubeadm.addresses import canonical, host_port, is_host_address, network_of, parse_address, split_endpoint
+from kubefort.kubeadm.addresses import (
+    canonical,
+    host_port,
+    ip_version,
+    is_host_address,
+    network_of,
+    parse_address,
+    split_endpoint,
+)
 from kubefort.model.settings.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, Cluster, HostEntry
 from kubefort.model.settings.removed_flags import in_version
 from msgspec.structs import replace
@@ -27,18 +35,27 @@ from kubefort_coordinator.core.desired.render import second_address
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, HostRecord
 
 
-def is_lost(coordinator: Coordinator, host: HostRecord) -> bool:
+def has_lost_address(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a host reports that it no longer has its address."""
     facts = coordinator.sessions.facts_of(host.name)
     return facts is not None and host.address not in facts.addresses
 
 
-def gained(coordinator: Coordinator, host: HostRecord) -> list[str]:
-    """Return the addresses that could replace the host's. One that it had next to its address has another purpose."""
+def gained_addresses(coordinator: Coordinator, host: HostRecord) -> list[str]:
+    """Return the addresses that a host has newly reported, and that could replace its recorded address.
+
+    An address that it already had next to the recorded one has another purpose, and does not count.
+    """
     facts = coordinator.sessions.facts_of(host.name)
     cluster = coordinator.records.require_cluster().cluster
-    new = (each for each in (facts.addresses if facts else ()) if each not in host.facts.addresses)
-    return [each for each in new if (":" in each) == (":" in host.address) and is_host_address(cluster, each)]
+    if facts is None:
+        return []
+    new_addresses = [address for address in facts.addresses if address not in host.facts.addresses]
+    return [
+        address
+        for address in new_addresses
+        if ip_version(address) == ip_version(host.address) and is_host_address(cluster, address)
+    ]
 
 
 def connects_locally(coordinator: Coordinator, name: str) -> bool:
@@ -47,59 +64,91 @@ def connects_locally(coordinator: Coordinator, name: str) -> bool:
     return source is not None and source.is_loopback
 
 
-def evident(coordinator: Coordinator, host: HostRecord) -> str:
-    """Return the address that has evidently replaced the host's, or "".
+def detect_new_address(coordinator: Coordinator, host: HostRecord) -> str | None:
+    """Return the address that has clearly replaced the host's recorded one, or None.
 
     It is the host's only new address on the cluster's network: the subnet of its old address, or of a control-plane
     host that kept its own. The agent's connection comes from it, so the host does not merely claim it.
     """
     facts = coordinator.sessions.facts_of(host.name)
     if facts is None or host.address in facts.addresses:
-        return ""
-    planes = (plane for plane in coordinator.hosts.control_planes() if coordinator.sessions.facts_of(plane.name))
-    anchors = (host.address, *(plane.address for plane in planes if not is_lost(coordinator, plane)))
-    anchor_subnets = [network_of(anchor, facts.networks) for anchor in anchors]
-    subnets = {subnet for subnet in anchor_subnets if subnet is not None}
-    found = [each for each in gained(coordinator, host) if network_of(each, subnets)]
-    is_proven = coordinator.sessions.session(host.name).source in found or connects_locally(coordinator, host.name)
-    return found[0] if len(found) == 1 and is_proven else ""
+        return None
+
+    cluster_addresses = [host.address]
+    for control_plane in coordinator.hosts.control_planes():
+        if is_routable(coordinator, control_plane):
+            cluster_addresses.append(control_plane.address)
+    cluster_subnets = set()
+    for address in cluster_addresses:
+        if subnet := network_of(address, facts.networks):
+            cluster_subnets.add(subnet)
+
+    candidates = [address for address in gained_addresses(coordinator, host) if network_of(address, cluster_subnets)]
+    if len(candidates) != 1:
+        return None
+    connects_from_it = coordinator.sessions.session(host.name).source == candidates[0]
+    if connects_from_it or connects_locally(coordinator, host.name):
+        return candidates[0]
+    return None
 
 
-def at(coordinator: Coordinator, host: HostRecord, address: str) -> HostRecord:
-    """Return the host's record with another address. Raises InvalidInput or Refused unless the host can use it."""
+def with_address(coordinator: Coordinator, host: HostRecord, address: str) -> HostRecord:
+    """Return the host's record with another address. Raises InvalidInput or Refused unless the host can use it.
+
+    In a dual-stack cluster, an address of the other IP family replaces the host's second address.
+    """
     cluster = coordinator.records.require_cluster().cluster
-    facts = coordinator.sessions.facts_of(host.name)
     if parse_address(address) is None or "%" in address:
         raise InvalidInput(f'"{address}" is not an IP address', "pass an address without a prefix length")
+    address = canonical(address)
+    usable = _require_usable_addresses(coordinator, host, address)
+
+    old_secondary = second_address(cluster, host)
+    is_single_stack = old_secondary == ""
+    if ip_version(address) == ip_version(host.address):
+        primary = address
+        secondary = old_secondary
+    elif is_single_stack:
+        raise InvalidInput(f"cannot change the IP family of {host.name} from that of {host.address}")
+    else:
+        primary = host.address
+        secondary = address
+
+    # `second_address` takes the first address of the other family, so put the two chosen addresses first.
+    usable.sort(key=lambda candidate: (candidate != primary, candidate != secondary))
+    new_facts = replace(host.facts, address=primary, addresses=tuple(usable))
+    moved = replace(host, address=primary, left_behind=False, facts=new_facts)
+    if primary == host.address:
+        is_unchanged = second_address(cluster, moved) == old_secondary
+        return replace(host, left_behind=False) if is_unchanged else moved
+
+    # The old address is remembered while the host still has it, or while etcd may still know the host by it.
+    if host.address in usable or host.role == CONTROL_PLANE:
+        old_addresses = dict.fromkeys((*host.previous_addresses, host.address))
+        moved = replace(moved, previous_addresses=tuple(old for old in old_addresses if old != primary))
+    return moved
+
+
+def _require_usable_addresses(coordinator: Coordinator, host: HostRecord, wanted: str) -> list[str]:
+    """Return the reported addresses that can be the host's address. Raises Refused unless `wanted` is among them."""
+    cluster = coordinator.records.require_cluster().cluster
+    facts = coordinator.sessions.facts_of(host.name)
     if facts is None:
         raise Refused(
             f"cannot change the address of {host.name}: its agent is not connected",
             f"run `kfctl doctor`; if the coordinator's address has changed, run `kfctl address reconnect "
             f"{coordinator.records.settings().address}` on {host.name}",
         )
-    address = canonical(address)
-    second = second_address(cluster, host)
-    own = [each for each in facts.addresses if is_host_address(cluster, each) or each == host.address]
-    if address not in own:
-        why = "belongs to the virtual IP, a pod or a Service" if address in facts.addresses else "is not assigned to it"
+    usable = [address for address in facts.addresses if is_host_address(cluster, address) or address == host.address]
+    if wanted not in usable:
+        reason = (
+            "belongs to the virtual IP, a pod or a Service" if wanted in facts.addresses else "is not assigned to it"
+        )
         raise Refused(
-            f"cannot change the address of {host.name}: {address} {why} (it has {', '.join(own) or 'no other'})",
+            f"cannot change the address of {host.name}: {wanted} {reason} (it has {', '.join(usable) or 'no other'})",
             f"add the new address to a network interface of {host.name} first, or choose one that it has",
         )
-    if (":" in address) != (":" in host.address):
-        if second == "":
-            raise InvalidInput(f"cannot change the IP family of {host.name} from that of {host.address}")
-        address, second = host.address, address
-    own.sort(key=lambda each: (each != address, each != second))  # the order selects the second address
-    moved = replace(
-        host, address=address, left_behind=False, facts=replace(host.facts, address=address, addresses=tuple(own))
-    )
-    if (address, second_address(cluster, moved)) == (host.address, second_address(cluster, host)):
-        return replace(host, left_behind=False)
-    if address != host.address and (host.role == CONTROL_PLANE or host.address in own):
-        previous = dict.fromkeys(each for each in (*host.previous_addresses, host.address) if each != address)
-        moved = replace(moved, previous_addresses=tuple(previous))
-    return moved
+    return usable
 
 
 def with_endpoint(cluster: Cluster, old: str, new: str) -> Cluster:
@@ -111,106 +160,150 @@ def with_endpoint(cluster: Cluster, old: str, new: str) -> Cluster:
 def settings_after(coordinator: Coordinator, moved: Sequence[HostRecord]) -> Cluster:
     """Return the cluster's settings after hosts have moved. An endpoint that is the address of one follows it."""
     cluster = coordinator.records.require_cluster().cluster
-    planes = (host for host in moved if host.role == CONTROL_PLANE)
-    changed = (with_endpoint(cluster, coordinator.records.require_host(h.name).address, h.address) for h in planes)
-    return next((each for each in changed if each != cluster), cluster)
+    for host in moved:
+        if host.role != CONTROL_PLANE:
+            continue
+        old_address = coordinator.records.require_host(host.name).address
+        new_settings = with_endpoint(cluster, old_address, host.address)
+        if new_settings != cluster:
+            return new_settings
+    return cluster
 
 
 def check(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, skipped: Sequence[str] = ()) -> None:
-    """Raise Refused unless the cluster works with these records of `at`, and with the settings `cluster`."""
-    before = {host.name: host for host in coordinator.records.hosts()}
-    after = before | {host.name: host for host in moved}
+    """Raise Refused unless the cluster works with the new records `moved`, and with the new settings `cluster`.
+
+    `skipped` names the hosts that a relocation leaves behind.
+    """
+    hosts_before = {host.name: host for host in coordinator.records.hosts()}
+    hosts_after = hosts_before | {host.name: host for host in moved}
     current = coordinator.records.require_cluster().cluster
-    names = list(before)
-    if cluster == current:  # the other workers cannot cause a new error, and there may be thousands
-        names = list({host.name: None for host in (*coordinator.records.control_plane_hosts(), *moved)})
-    known = set(_errors(current, [before[name] for name in names]))
-    invalid = (error for error in _errors(cluster, [after[name] for name in names]) if error not in known)
+    names = list(hosts_before)
+    if cluster == current:
+        # The other workers cannot cause a new error, and there may be thousands.
+        relevant_hosts = (*coordinator.records.control_plane_hosts(), *moved)
+        names = list(dict.fromkeys(host.name for host in relevant_hosts))
+
+    errors_before = set(_validation_errors(current, [hosts_before[name] for name in names]))
+    errors_after = _validation_errors(cluster, [hosts_after[name] for name in names])
+    new_errors = [error for error in errors_after if error not in errors_before]
     problems = chain(
-        invalid,
-        _conflicts(coordinator, moved, cluster, after),
+        new_errors,
+        _address_conflicts(coordinator, moved, cluster, hosts_after),
         split_control_plane(coordinator, moved, cluster, skipped),
-        _unreachable(coordinator, moved, cluster),
+        _unreachable_subnets(coordinator, moved, cluster),
     )
-    if problem := next(problems, ""):
+    if problem := next(problems, None):
         raise Refused(f"cannot change the addresses: {problem}", "fix the cause and re-run the command")
 
 
-def _errors(cluster: Cluster, hosts: Sequence[HostRecord]) -> list[str]:
-    found = validation.validate(in_version(cluster), [HostEntry(host.name, host.role, host.address) for host in hosts])
-    # `_conflicts` names the hosts that share an address. Here they would be only numbers.
-    return [str(each) for each in found if each.severity == "error" and not each.path.startswith("hosts[")]
+def _validation_errors(cluster: Cluster, hosts: Sequence[HostRecord]) -> list[str]:
+    entries = [HostEntry(host.name, host.role, host.address) for host in hosts]
+    problems = validation.validate(in_version(cluster), entries)
+    # `_address_conflicts` names the hosts that share an address. Here they would be only numbers.
+    return [
+        str(problem) for problem in problems if problem.severity == "error" and not problem.path.startswith("hosts[")
+    ]
 
 
-def _conflicts(
-    coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, after: dict[str, HostRecord]
+def _address_conflicts(
+    coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, hosts_after: dict[str, HostRecord]
 ) -> Iterator[str]:
-    """Yield the addresses that belong to another host or to the API. They would end up in certificates and routes."""
-    record = coordinator.records.require_cluster()
-    owners = dict[str, set[str]]()
-    claims = [(each.address, each.name) for each in record.awaited if each.name not in after]
-    claims += [(vip.address, "the virtual IP") for vip in record.other_vips]
-    for host in after.values():
-        claims += [(each or "", host.name) for each in (host.address, second_address(cluster, host))]
-        claims += [(each, host.name) for each in host.previous_addresses]
-    for address, name in claims:
-        owners.setdefault(canonical(address), set()).add(name)
-    endpoint = canonical(split_endpoint(cluster.endpoint)[0])
+    """Yield a problem for each address of a moved host that is missing, taken, or contradicts a kubelet flag.
+
+    An address of another host or of the API would end up in certificates and routes.
+    """
+    owners = _owners_by_address(coordinator, cluster, hosts_after)
+    endpoint_address = canonical(split_endpoint(cluster.endpoint)[0])
     for host in moved:
         old = coordinator.records.require_host(host.name)
-        second = second_address(cluster, host)
-        if second is None:
+        if second_address(cluster, host) is None:
             yield f"{host.name} has no address of the second IP family, which a dual-stack cluster requires"
-        for address in filter(None, (host.address, second)):
-            if others := sorted(owners[canonical(address)] - {host.name}):
-                yield f"{address} of {host.name} is or was until just now the address of {others[0]}"
-        if host.address != old.address and host.role != CONTROL_PLANE and host.address == endpoint:
+        for address in _node_addresses(cluster, host):
+            if other_owners := sorted(owners[canonical(address)] - {host.name}):
+                yield f"{address} of {host.name} is or was until just now the address of {other_owners[0]}"
+        if host.address == old.address:
+            continue
+        if host.role != CONTROL_PLANE and host.address == endpoint_address:
             yield f"{host.address} of {host.name} is the API endpoint"
-        flags = coordinator.publisher.spec(host.name).cluster.component("kubelet")
-        if host.address != old.address and old.address in flags.flag("node-ip").split(","):
+        kubelet = coordinator.publisher.spec(host.name).cluster.component("kubelet")
+        if old.address in kubelet.flag("node-ip").split(","):
             yield f"the kubelet flag node-ip of {host.name} is {old.address}; remove it with `kfctl apply` first"
 
 
-def _unreachable(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> Iterator[str]:
-    """Yield the new addresses of working hosts on a subnet for which nothing shows that the other hosts reach it.
+def _owners_by_address(coordinator: Coordinator, cluster: Cluster, hosts: dict[str, HostRecord]) -> dict[str, set[str]]:
+    """Return who uses each address: hosts, including those that have yet to join, or "the virtual IP"."""
+    record = coordinator.records.require_cluster()
+    claims = [(entry.address, entry.name) for entry in record.awaited if entry.name not in hosts]
+    claims += [(vip.address, "the virtual IP") for vip in record.other_vips]
+    for host in hosts.values():
+        addresses = (*_node_addresses(cluster, host), *host.previous_addresses)
+        claims += [(address, host.name) for address in addresses]
+    owners: dict[str, set[str]] = {}
+    for address, owner in claims:
+        owners.setdefault(canonical(address), set()).add(owner)
+    return owners
 
-    Another host on the subnet shows it, and so does an agent that connects from there.
+
+def _node_addresses(cluster: Cluster, host: HostRecord) -> list[str]:
+    """Return the host's address and, in a dual-stack cluster, its second address."""
+    return [address for address in (host.address, second_address(cluster, host)) if address]
+
+
+def _unreachable_subnets(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> Iterator[str]:
+    """Yield a problem for each working host that moves to a subnet which the other hosts may be unable to reach.
+
+    A subnet counts as reachable if the host's old address or another host is on it, or the agent connects from it.
     """
-    for host in moved if cluster.pod_network == "routed" else ():
+    if cluster.pod_network != "routed":
+        return
+    for host in moved:
         old = coordinator.records.require_host(host.name)
         facts = coordinator.sessions.facts_of(host.name)
         # A host that is on none of its own subnets has lost its address, or has it on lo or behind a gateway.
-        if facts is None or is_lost(coordinator, old) or not network_of(old.address, facts.networks):
+        if facts is None or has_lost_address(coordinator, old) or not network_of(old.address, facts.networks):
             continue
-        subnet = network_of(host.address, facts.networks) or host.address
-        others = (
-            coordinator.sessions.facts_of(member.name)
-            for member in coordinator.hosts.members()
-            if member.name != host.name
-        )
-        source = coordinator.sessions.session(host.name).source
-        known = chain((old.address, source), (address for each in others if each for address in each.addresses))
-        if not any(parse_address(each) and network_of(each, [subnet]) for each in known):
+        new_subnet = network_of(host.address, facts.networks) or host.address
+        agent_source = coordinator.sessions.session(host.name).source
+        reachable = chain((old.address, agent_source), _addresses_of_other_hosts(coordinator, host.name))
+        if not any(parse_address(address) and network_of(address, [new_subnet]) for address in reachable):
             yield (
                 f"no other host is on the subnet of {host.address}, and the agent on {host.name} does not connect from "
                 "there; route to the other hosts through that subnet, and restart kubefort-agent"
             )
 
 
+def _addresses_of_other_hosts(coordinator: Coordinator, name: str) -> Iterator[str]:
+    """Yield the addresses that the connected hosts report, except for the host `name`."""
+    for member in coordinator.hosts.members():
+        if member.name == name:
+            continue
+        if facts := coordinator.sessions.facts_of(member.name):
+            yield from facts.addresses
+
+
 def split_control_plane(
     coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, skipped: Sequence[str]
 ) -> Iterator[str]:
-    """Yield the addresses that take a control-plane host off the subnet on which the others hold the virtual IP."""
-    new = {host.name: host.address for host in moved if host.role == CONTROL_PLANE}
-    for witness in coordinator.hosts.control_planes() if cluster.vip and cluster.vip.mode == "layer2" else ():
-        facts = coordinator.sessions.facts_of(witness.name)
-        is_away = witness.left_behind or witness.name in skipped or is_lost(coordinator, witness)
-        if facts is None or (is_away and witness.name not in new):
+    """Yield a problem for each moved control-plane host that another one, its peer, has on none of its subnets.
+
+    A layer 2 virtual IP requires all of them to share a subnet. `skipped` names the hosts that are left behind.
+    """
+    if cluster.vip is None or cluster.vip.mode != "layer2":
+        return
+    new_addresses = {host.name: host.address for host in moved if host.role == CONTROL_PLANE}
+    for peer in coordinator.hosts.control_planes():
+        peer_facts = coordinator.sessions.facts_of(peer.name)
+        is_away = peer.left_behind or peer.name in skipped or has_lost_address(coordinator, peer)
+        if peer_facts is None or (is_away and peer.name not in new_addresses):
             continue
-        for name, address in new.items() if network_of(new.get(witness.name, witness.address), facts.networks) else ():
-            if name != witness.name and not network_of(address, facts.networks):
-                what = f"{address} is on no subnet of {witness.name}"
-                yield f"{what}, which a layer 2 virtual IP requires: {ACROSS_SUBNETS_HINT}"
+        peer_address = new_addresses.get(peer.name, peer.address)
+        if not network_of(peer_address, peer_facts.networks):
+            continue  # the peer's subnets do not even contain its own address, so they prove nothing
+        for name, address in new_addresses.items():
+            if name != peer.name and not network_of(address, peer_facts.networks):
+                problem = f"{address} is on no subnet of {peer.name}"
+                yield f"{problem}, which a layer 2 virtual IP requires: {ACROSS_SUBNETS_HINT}"
 
 
 def is_routable(coordinator: Coordinator, host: HostRecord) -> bool:
@@ -222,10 +315,13 @@ def is_routable(coordinator: Coordinator, host: HostRecord) -> bool:
 def require_vip_nearby(coordinator: Coordinator, host: HostRecord) -> None:
     """Raise Refused if a control-plane host has left its subnet, and the virtual IP is on none of its new ones."""
     vip = coordinator.records.require_cluster().cluster.vip
-    facts = coordinator.sessions.facts_of(host.name)
-    if vip is None or vip.mode == "bgp" or facts is None or not facts.networks or host.role != CONTROL_PLANE:
+    if vip is None or vip.mode == "bgp" or host.role != CONTROL_PLANE:
         return
-    if is_lost(coordinator, host) and not any(network_of(each, facts.networks) for each in (vip.address, host.address)):
+    facts = coordinator.sessions.facts_of(host.name)
+    if facts is None or not facts.networks:
+        return
+    has_left_subnet = has_lost_address(coordinator, host) and not network_of(host.address, facts.networks)
+    if has_left_subnet and not network_of(vip.address, facts.networks):
         raise Refused(
             f"the virtual IP {vip.address} is on no subnet of {host.name} (it has {', '.join(facts.networks)})",
             "run `kfctl address relocate --vip ADDRESS` with an unused address of the new network",
@@ -233,34 +329,52 @@ def require_vip_nearby(coordinator: Coordinator, host: HostRecord) -> None:
 
 
 def _runs_coordinator(coordinator: Coordinator, host: HostRecord) -> bool:
-    """Return whether a host with the coordinator's address is its host. A worker can enrol with any address."""
-    is_local = (
-        connects_locally(coordinator, host.name) or coordinator.sessions.session(host.name).source == host.address
-    )
-    return host.role == CONTROL_PLANE or is_local
+    """Return whether a host whose record has the coordinator's address really runs the coordinator.
+
+    A worker can enrol with any address, so its connection has to prove it.
+    """
+    if host.role == CONTROL_PLANE or connects_locally(coordinator, host.name):
+        return True
+    return coordinator.sessions.session(host.name).source == host.address
 
 
 def move(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> None:
-    """Write the records of `at` and the settings, after `check`. The coordinator's address follows its host."""
+    """Write the new host records and settings, after `check`. The coordinator's address follows its host."""
     records = coordinator.records
-    urls = {host.name: peer_url(host) for host in moved}
-    new = {host.name: host.address for host in moved}
+    new_peer_urls = {host.name: peer_url(host) for host in moved}
+    new_addresses = {host.name: host.address for host in moved}
     with coordinator.publisher.transaction():
-        own = records.settings().address
+        coordinator_address = records.settings().address
         for host in moved:
             old = records.require_host(host.name)
-            if host.address != old.address:
-                message = f"the address of {host.name} changed from {old.address} to {host.address}"
-                coordinator.events.record(host.name, "AddressChanged", message)
-                if old.address == own and _runs_coordinator(coordinator, old):
-                    records.put_settings(CoordinatorSettings(host.address, moved=True))
-                if host.etcd is not None:  # it restarts anyway; other members keep their flags, which etcd ignores
-                    members = tuple((name, urls.get(name, url)) for name, url in host.etcd.initial_cluster)
-                    first = "" if host.etcd.restore else host.etcd.first_url or peer_url(old)
-                    host = replace(host, etcd=replace(host.etcd, initial_cluster=members, first_url=first))
-            records.put_host(host)
-        entries = records.require_cluster().expected
-        expected = tuple(
-            replace(entry, address=entry.address and new.get(entry.name, entry.address)) for entry in entries
-        )
-        coordinator.publisher.update_cluster(cluster=cluster, expected=expected)
+            if host.address == old.address:
+                records.put_host(host)
+                continue
+            message = f"the address of {host.name} changed from {old.address} to {host.address}"
+            coordinator.events.record(host.name, "AddressChanged", message)
+            if old.address == coordinator_address and _runs_coordinator(coordinator, old):
+                records.put_settings(CoordinatorSettings(host.address, moved=True))
+            records.put_host(_with_peer_urls(host, old, new_peer_urls))
+
+        expected = []
+        for entry in records.require_cluster().expected:
+            if entry.address and entry.name in new_addresses:
+                expected.append(replace(entry, address=new_addresses[entry.name]))
+            else:
+                expected.append(entry)
+        coordinator.publisher.update_cluster(cluster=cluster, expected=tuple(expected))
+
+
+def _with_peer_urls(host: HostRecord, old: HostRecord, new_peer_urls: dict[str, str]) -> HostRecord:
+    """Return a moved host's record with the new peer URLs in its etcd flags. `old` is its record before the move.
+
+    Its member restarts anyway. The members that do not move keep their flags, which etcd ignores.
+    """
+    if host.etcd is None:
+        return host
+    initial_cluster = tuple((name, new_peer_urls.get(name, url)) for name, url in host.etcd.initial_cluster)
+    # Remember the URL from which the member's ID was derived, unless the member is being restored.
+    first_url = ""
+    if not host.etcd.restore:
+        first_url = host.etcd.first_url or peer_url(old)
+    return replace(host, etcd=replace(host.etcd, initial_cluster=initial_cluster, first_url=first_url))

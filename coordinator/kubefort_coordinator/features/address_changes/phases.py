@@ -21,46 +21,59 @@ from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
 
-def has_left(coordinator: Coordinator, host: HostRecord) -> bool:
+def has_dropped_previous_addresses(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a host has previous addresses, and reports that none of them is assigned any more."""
     facts = coordinator.sessions.facts_of(host.name)
-    return (
-        bool(host.previous_addresses) and facts is not None and set(facts.addresses).isdisjoint(host.previous_addresses)
-    )
+    if facts is None or not host.previous_addresses:
+        return False
+    return set(facts.addresses).isdisjoint(host.previous_addresses)
 
 
 async def announce(coordinator: Coordinator) -> None:
-    """Give etcd the new peer URLs and the API objects a moved endpoint, and forget the addresses that hosts have left.
+    """Update etcd's peer URLs and the endpoint in the API objects, then forget the addresses that hosts have dropped.
 
     Raises Unavailable while etcd has no quorum.
     """
     moved = [host for host in coordinator.records.hosts() if host.previous_addresses]
     record = coordinator.records.require_cluster()
     if any(host.etcd is not None for host in moved):
-        async with coordinator.etcd() as etcd:
-            members = await etcd.members()
-            for host in moved:
-                if (member := member_of(members, host)) is not None and member.peer_urls != (peer_url(host),):
-                    await etcd.set_peer_url(member.id, peer_url(host))
-    if canonical(split_endpoint(record.cluster.endpoint)[0]) in [host.address for host in moved]:
+        await _update_peer_urls(coordinator, moved)
+
+    endpoint_address = canonical(split_endpoint(record.cluster.endpoint)[0])
+    if any(host.address == endpoint_address for host in moved):
         if record.upgrade is not None and not record.upgrade.done:
             return  # only the upgrade knows which version of the objects is due
         await ApplyObjects(is_repair=True).run(coordinator)
         await ApplyCoreComponents(is_repair=True).run(coordinator)
+
     for host in moved:
+        # The host may have been removed, or have moved again, during the calls above.
         current = coordinator.records.host(host.name)
-        if current is not None and current.address == host.address and has_left(coordinator, current):
-            _forget(coordinator, current)
+        if current is None or current.address != host.address:
+            continue
+        if has_dropped_previous_addresses(coordinator, current):
+            _forget_previous_addresses(coordinator, current)
 
 
-def _forget(coordinator: Coordinator, host: HostRecord) -> None:
+async def _update_peer_urls(coordinator: Coordinator, hosts: list[HostRecord]) -> None:
+    async with coordinator.etcd() as etcd:
+        members = await etcd.members()
+        for host in hosts:
+            member = member_of(members, host)
+            if member is not None and member.peer_urls != (peer_url(host),):
+                await etcd.set_peer_url(member.id, peer_url(host))
+
+
+def _forget_previous_addresses(coordinator: Coordinator, host: HostRecord) -> None:
     """Drop the previous addresses, and restart a kubelet that may have connected from one.
 
     It would otherwise wait on the dead connection until its node is NotReady.
     """
-    own = tuple(address for address in host.facts.addresses if address not in host.previous_addresses)
-    restarts = host.restarts if own == host.facts.addresses else {**host.restarts, "kubelet": now(coordinator)}
-    facts = msgspec.structs.replace(host.facts, addresses=own)
+    remaining = tuple(address for address in host.facts.addresses if address not in host.previous_addresses)
+    restarts = host.restarts
+    if remaining != host.facts.addresses:
+        restarts = {**host.restarts, "kubelet": now(coordinator)}
+    facts = msgspec.structs.replace(host.facts, addresses=remaining)
     coordinator.publisher.update_host(host.name, previous_addresses=(), facts=facts, restarts=restarts)
 
 
@@ -77,13 +90,17 @@ class AnnounceAddresses(Phase):
         return f"Restart the control plane on {format_names(self.hosts)} and update the etcd membership"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if blocker := next(filter(None, map(coordinator.terms.blocker, self.hosts)), ""):
-            return Wait(blocker)
+        for name in self.hosts:
+            if blocker := coordinator.terms.blocker(name):
+                return Wait(blocker)
         try:
             await announce(coordinator)
         except Unavailable as error:
-            waits = (host_health.not_converged(coordinator, name) for name in self.hosts)
-            return Wait(next(filter(None, waits), error.message), 1.0)
+            # Report what a host is still doing, if anything, in place of the error.
+            for name in self.hosts:
+                if host_wait := host_health.not_converged(coordinator, name):
+                    return Wait(host_wait, 1.0)
+            return Wait(error.message, 1.0)
         return DONE
 
 
@@ -100,26 +117,33 @@ class WaitForAddresses(BatchPhase):
         return f"Wait for {format_names(self.hosts)} to be healthy at the new address"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        outcome = await wait_concurrently(self.hosts, lambda name: _not_arrived(coordinator, name), self.finished, 1.0)
-        hosts = map(coordinator.records.require_host, self.hosts)
-        kept = [host for host in hosts if host.previous_addresses and not has_left(coordinator, host)]
-        notes = (
-            f"{', '.join(host.previous_addresses)} still on {host.name}, which you can now remove" for host in kept
+        outcome = await wait_concurrently(
+            self.hosts, lambda name: _new_address_blocker(coordinator, name), self.finished, retry_after=1.0
         )
+        notes = []
+        for name in self.hosts:
+            host = coordinator.records.require_host(name)
+            if host.previous_addresses and not has_dropped_previous_addresses(coordinator, host):
+                notes.append(f"{', '.join(host.previous_addresses)} still on {host.name}, which you can now remove")
         return Done("\n".join(notes)) if isinstance(outcome, Done) else outcome
 
 
-async def _not_arrived(coordinator: Coordinator, name: str) -> str:
+async def _new_address_blocker(coordinator: Coordinator, name: str) -> str | None:
+    """Return text that completes "waiting for ...", or None once the host works at its new address."""
     host = coordinator.records.require_host(name)
-    wait = host_health.health_blocker(coordinator, name)
-    if not wait and host.role == CONTROL_PLANE:
-        wait = await host_health.started_blocker(coordinator, name, "kube-apiserver" if host.etcd is None else "etcd")
-    if wait:
-        return wait
+    if blocker := host_health.health_blocker(coordinator, name):
+        return blocker
+    if host.role == CONTROL_PLANE:
+        component = "kube-apiserver" if host.etcd is None else "etcd"
+        if blocker := await host_health.started_blocker(coordinator, name, component):
+            return blocker
+
     node = await coordinator.kubernetes().get("Node", name) or {}
-    if host.address not in [each.get("address") for each in (node.get("status") or {}).get("addresses") or ()]:
+    status = node.get("status") or {}
+    node_addresses = [entry.get("address") for entry in status.get("addresses") or ()]
+    if host.address not in node_addresses:
         return f"node {name} to report the address {host.address}"
-    ready, why = readiness(node)
-    if not ready:
-        return f"node {name} to be Ready ({why})"
-    return coordinator.routes.not_confirmed(name) or ""
+    is_ready, reason = readiness(node)
+    if not is_ready:
+        return f"node {name} to be Ready ({reason})"
+    return coordinator.routes.not_confirmed(name)

@@ -44,34 +44,45 @@ from kubefort_coordinator.features.service_addresses.pool import UpdateServices
 
 @dataclass(frozen=True)
 class _RelocationPlan:
-    """The records of the hosts that change, the new settings, and what is still missing for "waiting for ..."."""
+    """What a relocation changes, as far as the connected hosts show it.
+
+    Attributes:
+        moved: The new records of the hosts that change.
+        cluster: The new settings.
+        waiting_for: Text that completes "waiting for ...", or None if every host is connected.
+    """
 
     moved: list[HostRecord]
     cluster: Cluster
-    missing: str
+    waiting_for: str | None
 
 
-def _included(arguments: RelocateArguments, coordinator: Coordinator) -> list[HostRecord]:
+def _included_hosts(arguments: RelocateArguments, coordinator: Coordinator) -> list[HostRecord]:
     return [host for host in coordinator.hosts.members() if host.name not in arguments.skipped]
 
 
-def _new_address(arguments: RelocateArguments, coordinator: Coordinator, host: HostRecord) -> str:
-    """Return the address of a connected host, or "" if only the operator can tell."""
-    if host.name in arguments.addresses or not host_addresses.is_lost(coordinator, host):
-        return arguments.addresses.get(host.name, host.address)
-    is_own = host_addresses.connects_locally(coordinator, host.name)
-    source = arguments.address if is_own else coordinator.sessions.session(host.name).source
-    return source if source in host_addresses.gained(coordinator, host) else ""
+def _new_address(arguments: RelocateArguments, coordinator: Coordinator, host: HostRecord) -> str | None:
+    """Return the address that a connected host has on the new network, or None if only the operator can tell."""
+    if host.name in arguments.addresses:
+        return arguments.addresses[host.name]
+    if not host_addresses.has_lost_address(coordinator, host):
+        return host.address
+    if host_addresses.connects_locally(coordinator, host.name):
+        candidate = arguments.address  # the coordinator's new address
+    else:
+        candidate = coordinator.sessions.session(host.name).source
+    return candidate if candidate in host_addresses.gained_addresses(coordinator, host) else None
 
 
-def _settings(arguments: RelocateArguments, cluster: Cluster) -> Cluster:
+def _with_requested_settings(arguments: RelocateArguments, cluster: Cluster) -> Cluster:
+    """Return the settings with the virtual IP, Service addresses and endpoint from the flags. Raises InvalidInput."""
     hint = "leave out the flag, and add the setting with `kfctl apply` afterwards"
     if arguments.vip:
         if cluster.vip is None:
             raise InvalidInput("cannot set --vip: the cluster has no virtual IP", hint)
         address = canonical(arguments.vip)
-        moved = replace(cluster, vip=replace(cluster.vip, address=address))
-        cluster = host_addresses.with_endpoint(moved, cluster.vip.address, address)
+        with_new_vip = replace(cluster, vip=replace(cluster.vip, address=address))
+        cluster = host_addresses.with_endpoint(with_new_vip, cluster.vip.address, address)
     if arguments.service_addresses:
         if (pool := cluster.service_load_balancer) is None:
             raise InvalidInput("cannot set --service-addresses: the cluster has no serviceLoadBalancer", hint)
@@ -83,51 +94,65 @@ def _settings(arguments: RelocateArguments, cluster: Cluster) -> Cluster:
     return cluster
 
 
-def _missing(arguments: RelocateArguments, coordinator: Coordinator) -> str:
-    hosts = _included(arguments, coordinator)
+def _connection_blocker(arguments: RelocateArguments, coordinator: Coordinator) -> str | None:
+    """Return which hosts have yet to connect, as text that completes "waiting for ...", or None if all have."""
+    hosts = _included_hosts(arguments, coordinator)
     absent = [host.name for host in hosts if coordinator.sessions.facts_of(host.name) is None]
-    how = f"run `kfctl address reconnect {arguments.address}` on each; to go on without one, re-run with --skip HOST"
-    return f"{format_names(absent)} to connect: {how}" if absent else ""
+    if not absent:
+        return None
+    hint = f"run `kfctl address reconnect {arguments.address}` on each; to go on without one, re-run with --skip HOST"
+    return f"{format_names(absent)} to connect: {hint}"
 
 
-def _plan(arguments: RelocateArguments, coordinator: Coordinator) -> _RelocationPlan:
-    """Plan with the hosts that are connected now. Raises InvalidInput or Refused if the result cannot work."""
+def _moved_hosts(arguments: RelocateArguments, coordinator: Coordinator) -> list[HostRecord]:
+    """Return the new records of the connected hosts that change. Raises InvalidInput or Refused."""
     moved = []
-    unclear = []
-    for host in _included(arguments, coordinator):
+    without_address = []
+    for host in _included_hosts(arguments, coordinator):
         if coordinator.sessions.facts_of(host.name) is None:
             continue
-        if not (address := _new_address(arguments, coordinator, host)):
-            unclear.append(host.name)
-        elif (record := host_addresses.at(coordinator, host, address)) != host:
-            moved.append(record)
+        address = _new_address(arguments, coordinator, host)
+        if not address:
+            without_address.append(host.name)
+            continue
+        new_record = host_addresses.with_address(coordinator, host, address)
+        if new_record != host:
+            moved.append(new_record)
             if not arguments.vip:
                 host_addresses.require_vip_nearby(coordinator, host)
-    if unclear:
+    if without_address:
+        names = format_names(without_address)
         raise Refused(
-            f"cannot tell the new address of {format_names(unclear)}: the agent does not connect from a new one",
-            f"re-run the command with --host-address {unclear[0]}=ADDRESS",
+            f"cannot tell the new address of {names}: the agent does not connect from a new one",
+            f"re-run the command with --host-address {without_address[0]}=ADDRESS",
         )
-    cluster = _settings(arguments, host_addresses.settings_after(coordinator, moved))
-    if missing := _missing(
-        arguments, coordinator
-    ):  # a host that is still missing may free an address, so only the settings can be checked
-        host_addresses.check(coordinator, (), cluster)
-        return _RelocationPlan(moved, cluster, missing)
+    return moved
+
+
+def _checked_plan(arguments: RelocateArguments, coordinator: Coordinator) -> _RelocationPlan:
+    """Plan with the hosts that are connected now. Raises InvalidInput or Refused if the result cannot work."""
+    moved = _moved_hosts(arguments, coordinator)
+    cluster = _with_requested_settings(arguments, host_addresses.settings_after(coordinator, moved))
+    if blocker := _connection_blocker(arguments, coordinator):
+        # A host that is still missing may free an address, so only the settings can be checked.
+        host_addresses.check(coordinator, moved=(), cluster=cluster)
+        return _RelocationPlan(moved, cluster, waiting_for=blocker)
     if not moved and cluster != coordinator.records.require_cluster().cluster:
         raise Refused(
             "no host has a new address, so the cluster is not being relocated",
             "run `kfctl apply -f cluster.yaml`, which changes these settings without downtime",
         )
     host_addresses.check(coordinator, moved, cluster, arguments.skipped)
-    return _RelocationPlan(moved, cluster, "")
+    return _RelocationPlan(moved, cluster, waiting_for=None)
 
 
-def _without_quorum(arguments: RelocateArguments, coordinator: Coordinator) -> str:
+def _quorum_problem(arguments: RelocateArguments, coordinator: Coordinator) -> str | None:
+    """Return a message if etcd has no quorum without the skipped hosts, or else None."""
     members = [host.name for host in coordinator.hosts.control_planes("etcd")]
     skipped = [name for name in members if name in arguments.skipped]
-    is_lost = members and len(members) - len(skipped) < quorum(len(members))
-    return f"etcd has no quorum without {format_names(skipped)}" if is_lost else ""
+    if members and len(members) - len(skipped) < quorum(len(members)):
+        return f"etcd has no quorum without {format_names(skipped)}"
+    return None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,24 +166,31 @@ class SwitchAddresses(Phase):
     exclusive: ClassVar[bool] = True
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if missing := _missing(self.arguments, coordinator):  # this runs whenever a host connects, so do not plan yet
-            return Wait(missing)
-        plan = _plan(self.arguments, coordinator)
+        # This runs whenever a host connects, so do not plan until all have.
+        if blocker := _connection_blocker(self.arguments, coordinator):
+            return Wait(blocker)
+        plan = _checked_plan(self.arguments, coordinator)
+        coordinator_address = canonical(self.arguments.address)
         with coordinator.publisher.transaction():
             host_addresses.move(coordinator, plan.moved, plan.cluster)
-            if plan.moved:  # an interrupted change of the virtual IP may have left addresses of the old network
+            if plan.moved:
+                # An interrupted change of the virtual IP may have left addresses of the old network.
                 coordinator.publisher.update_cluster(other_vips=())
-            if plan.moved or coordinator.records.settings().address != canonical(self.arguments.address):
-                coordinator.records.put_settings(CoordinatorSettings(canonical(self.arguments.address), moved=True))
-            for host in coordinator.records.hosts() if plan.moved else ():
-                if host.name in self.arguments.skipped or not host.joined:
-                    coordinator.publisher.update_host(host.name, left_behind=True)
-        if why := _without_quorum(self.arguments, coordinator):
+            if plan.moved or coordinator.records.settings().address != coordinator_address:
+                coordinator.records.put_settings(CoordinatorSettings(coordinator_address, moved=True))
+            if plan.moved:
+                self._mark_hosts_left_behind(coordinator)
+        if problem := _quorum_problem(self.arguments, coordinator):
             raise KubefortError(
-                f"the hosts use their new addresses, but {why}",
+                f"the hosts use their new addresses, but {problem}",
                 "re-run the command without --skip when they are back; if they are lost, run `kfctl restore`",
             )
         return DONE
+
+    def _mark_hosts_left_behind(self, coordinator: Coordinator) -> None:
+        for host in coordinator.records.hosts():
+            if host.name in self.arguments.skipped or not host.joined:
+                coordinator.publisher.update_host(host.name, left_behind=True)
 
 
 @dataclass(frozen=True)
@@ -175,25 +207,31 @@ class WaitForVirtualIP(Phase):
 
 
 def resolve(arguments: RelocateArguments, coordinator: Coordinator) -> RelocateArguments:
-    return replace(arguments, hosts=tuple(host.name for host in _included(arguments, coordinator)))
+    return replace(arguments, hosts=tuple(host.name for host in _included_hosts(arguments, coordinator)))
 
 
 def phases(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    hosts = _included(arguments, coordinator)
+    hosts = _included_hosts(arguments, coordinator)
     cluster = coordinator.records.require_cluster().cluster
-    return (
+    steps: list[Phase] = [
         SwitchAddresses(arguments=arguments),
         AnnounceAddresses(hosts=tuple(host.name for host in hosts if host.role == CONTROL_PLANE)),
         ApplyObjects(is_repair=True),
         ApplyCoreComponents(is_repair=True),
-        *(InstallAddon(addon=each.name) for each in content.using_endpoint(coordinator)),
-        WaitForAddresses(hosts=arguments.hosts),
-        *kube_proxy.speed_up(coordinator, is_repair=True),
-        *((WaitForVirtualIP(),) if cluster.vip else ()),
-        *((UpdateServices(),) if cluster.service_load_balancer else ()),
-        *(() if arguments.skipped else (final_check(cluster, arguments.hosts),)),  # add-ons need a missing host's pods
-        *((ReturnToEtcd(),) if replication.wanted(coordinator) else ()),
-    )
+    ]
+    steps += [InstallAddon(addon=addon.name) for addon in content.using_endpoint(coordinator)]
+    steps.append(WaitForAddresses(hosts=arguments.hosts))
+    steps += kube_proxy.speed_up(coordinator, is_repair=True)
+    if cluster.vip:
+        steps.append(WaitForVirtualIP())
+    if cluster.service_load_balancer:
+        steps.append(UpdateServices())
+    # The final check includes the add-ons, which need the pods of a skipped host.
+    if not arguments.skipped:
+        steps.append(final_check(cluster, arguments.hosts))
+    if replication.wanted(coordinator):
+        steps.append(ReturnToEtcd())
+    return tuple(steps)
 
 
 def check(arguments: RelocateArguments, coordinator: Coordinator) -> None:
@@ -203,48 +241,65 @@ def check(arguments: RelocateArguments, coordinator: Coordinator) -> None:
         raise InvalidInput(f'"{arguments.address}" is not an IP address')
     for name in (*arguments.skipped, *arguments.addresses):
         coordinator.records.require_host(name)
-    hosts = _included(arguments, coordinator)
+    hosts = _included_hosts(arguments, coordinator)
     if not any(host.role == CONTROL_PLANE for host in hosts):
         raise InvalidInput("cannot skip every control-plane host")
     coordinator.hosts.require_unpaused(*(host.name for host in hosts))
-    _plan(arguments, coordinator)
+    _checked_plan(arguments, coordinator)  # raises if the result cannot work
 
 
-def satisfied(arguments: RelocateArguments, coordinator: Coordinator) -> bool:
+def is_satisfied(arguments: RelocateArguments, coordinator: Coordinator) -> bool:
     """Return whether every host is connected at its address, and no earlier change is unfinished."""
-    plan = _plan(arguments, coordinator)
+    plan = _checked_plan(arguments, coordinator)
     records = coordinator.records
-    last = [
-        operation.state.status for operation in records.operations() if operation.state.kind == OPERATION_TYPE.name
-    ][-1:]
-    unchanged = not plan.moved and not plan.missing and records.settings().address == canonical(arguments.address)
-    return unchanged and last in ([], ["succeeded"])
+    if plan.moved or plan.waiting_for or records.settings().address != canonical(arguments.address):
+        return False
+    relocations = [operation.state for operation in records.operations() if operation.state.kind == OPERATION_TYPE.name]
+    return not relocations or relocations[-1].status == "succeeded"
 
 
 def warnings(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    """Show the changes that are known so far, and what the operator has to change outside the cluster."""
-    plan = _plan(arguments, coordinator)
-    old = coordinator.records.require_cluster().cluster
-    changes = [f"{h.name} ({coordinator.records.require_host(h.name).address} -> {h.address})" for h in plan.moved]
-    found = [f"these hosts get new addresses: {format_names(changes)}"] if changes else []
-    found += [f"the operation will wait for {plan.missing}"] if plan.missing else []
-    found += filter(None, [_without_quorum(arguments, coordinator)])
-    name = split_endpoint(plan.cluster.endpoint)[0]
-    if plan.cluster.endpoint != old.endpoint:
-        found.append(f"the endpoint becomes {plan.cluster.endpoint}: kubeconfigs on other machines need the new server")
-    if parse_address(name) is None or old.load_balancer == "external":
-        found.append(f"make sure that {name} leads to the new addresses")
-    facts = filter(None, (coordinator.sessions.facts_of(host.name) for host in plan.moved))
-    networks = {network for each in facts for network in each.networks}
+    """Return the changes that are known so far, and what the operator has to change outside the cluster."""
+    plan = _checked_plan(arguments, coordinator)
+    current = coordinator.records.require_cluster().cluster
+    lines = []
+    if plan.moved:
+        changes = [
+            f"{host.name} ({coordinator.records.require_host(host.name).address} -> {host.address})"
+            for host in plan.moved
+        ]
+        lines.append(f"these hosts get new addresses: {format_names(changes)}")
+    if plan.waiting_for:
+        lines.append(f"the operation will wait for {plan.waiting_for}")
+    if problem := _quorum_problem(arguments, coordinator):
+        lines.append(problem)
+
+    if plan.cluster.endpoint != current.endpoint:
+        lines.append(f"the endpoint becomes {plan.cluster.endpoint}: kubeconfigs on other machines need the new server")
+    endpoint_host, _ = split_endpoint(plan.cluster.endpoint)
+    is_dns_name = parse_address(endpoint_host) is None
+    if is_dns_name or current.load_balancer == "external":
+        lines.append(f"make sure that {endpoint_host} leads to the new addresses")
+
+    for addresses in _service_ranges_off_subnet(plan, coordinator):
+        lines.append(f"the Service addresses {addresses} are on no subnet of the hosts; pass --service-addresses")
+    if current.external_etcd:
+        lines.append(f"the external etcd must still be reachable at {', '.join(current.external_etcd)}")
+    if current.external_cas:
+        lines.append("the cluster stays down until your CA has signed the new certificates; run `kfctl certs csr`")
+    return tuple(lines)
+
+
+def _service_ranges_off_subnet(plan: _RelocationPlan, coordinator: Coordinator) -> list[str]:
+    """Return the layer 2 ranges of Service addresses that are on no subnet of the moved hosts."""
+    subnets: set[str] = set()
+    for host in plan.moved:
+        if facts := coordinator.sessions.facts_of(host.name):
+            subnets.update(facts.networks)
     pool = plan.cluster.service_load_balancer
-    for text in pool.ranges("layer2") if pool and networks else ():
-        if not network_of(str(parse_range(text).first), networks):
-            found.append(f"the Service addresses {text} are on no subnet of the hosts; pass --service-addresses")
-    if old.external_etcd:
-        found.append(f"the external etcd must still be reachable at {', '.join(old.external_etcd)}")
-    if old.external_cas:
-        found.append("the cluster stays down until your CA has signed the new certificates; run `kfctl certs csr`")
-    return tuple(found)
+    if pool is None or not subnets:
+        return []
+    return [text for text in pool.ranges("layer2") if not network_of(str(parse_range(text).first), subnets)]
 
 
 OPERATION_TYPE: OperationType[RelocateArguments] = OperationType(
@@ -254,7 +309,7 @@ OPERATION_TYPE: OperationType[RelocateArguments] = OperationType(
     phases=phases,
     hosts=lambda arguments: arguments.hosts,
     needs=concurrency.RESTORE,
-    admission=Admission(resolve=resolve, check=check, is_satisfied=satisfied),
+    admission=Admission(resolve=resolve, check=check, is_satisfied=is_satisfied),
     preview=Preview(warnings=warnings),
     resumption=Resumption(revalidate=checked_by_phases),
     precedence=Precedence(preempts=lambda arguments, running, coordinator: running.state.kind == "relocate"),

@@ -27,7 +27,8 @@ from kubefort_coordinator.features.address_changes import host_addresses
 from kubefort_coordinator.features.address_changes.phases import AnnounceAddresses, WaitForAddresses
 
 
-def _has(coordinator: Coordinator, name: str, address: str) -> bool:
+def _uses_address(coordinator: Coordinator, name: str, address: str) -> bool:
+    """Return whether `address` is already the host's recorded address, or its second address."""
     host = coordinator.records.require_host(name)
     cluster = coordinator.records.require_cluster().cluster
     return bool(address) and canonical(address) in (host.address, second_address(cluster, host))
@@ -35,7 +36,7 @@ def _has(coordinator: Coordinator, name: str, address: str) -> bool:
 
 @dataclass(frozen=True)
 class SwitchAddress(Phase):
-    """Change the host's record, once etcd can do without its member. One that has lost its address is down anyway."""
+    """Change the host's record, once etcd can do without the host's member."""
 
     address: str = ""
     name: ClassVar[str] = "switch-address"
@@ -46,22 +47,25 @@ class SwitchAddress(Phase):
         return f"Switch {self.host} to {self.address}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if _has(coordinator, self.host, self.address):
+        if _uses_address(coordinator, self.host, self.address):
             return DONE
         if coordinator.sessions.facts_of(self.host) is None:
             return Wait(f"the agent on {self.host} to connect", 1.0)
         host = coordinator.records.require_host(self.host)
-        stops = host.role == CONTROL_PLANE and not host_addresses.is_lost(coordinator, host)
-        if stops and (wait := await host_health.stop_blocker(coordinator, host.name, "etcd")):
-            return Wait(wait, 1.0)
-        moved = _checked(coordinator, {self.host: self.address})
+        # The member of a host that has lost its address is down anyway.
+        if host.role == CONTROL_PLANE and not host_addresses.has_lost_address(coordinator, host):
+            blocker = await host_health.stop_blocker(coordinator, host.name, "etcd")
+            if blocker:
+                return Wait(blocker, 1.0)
+        moved = _checked_records(coordinator, {self.host: self.address})
         host_addresses.move(coordinator, moved, host_addresses.settings_after(coordinator, moved))
         return DONE
 
 
-def _checked(coordinator: Coordinator, addresses: dict[str, str]) -> list[HostRecord]:
+def _checked_records(coordinator: Coordinator, addresses: dict[str, str]) -> list[HostRecord]:
+    """Return the records of these hosts at their new addresses. Raises InvalidInput or Refused if those cannot work."""
     hosts = [coordinator.records.require_host(name) for name in addresses]
-    moved = [host_addresses.at(coordinator, host, addresses[host.name]) for host in hosts]
+    moved = [host_addresses.with_address(coordinator, host, addresses[host.name]) for host in hosts]
     for host in hosts:
         host_addresses.require_vip_nearby(coordinator, host)
     host_addresses.check(coordinator, moved, host_addresses.settings_after(coordinator, moved))
@@ -72,7 +76,7 @@ def resolve(arguments: SetAddressArguments, coordinator: Coordinator) -> SetAddr
     """Put the hosts in order. Those that have lost their address go first, because the others may depend on them."""
     coordinator.records.require_bootstrapped_cluster()
     hosts = [coordinator.records.require_host(name) for name in arguments.addresses]
-    lost = [host.name for host in hosts if host_addresses.is_lost(coordinator, host)]
+    lost = [host.name for host in hosts if host_addresses.has_lost_address(coordinator, host)]
     return rollout.resolve(arguments, coordinator, arguments.addresses, first=lost)
 
 
@@ -85,50 +89,62 @@ def replan(arguments: SetAddressArguments, coordinator: Coordinator) -> SetAddre
 def check(arguments: SetAddressArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused unless each host has its new address, and the cluster can use it."""
     rollout.check(arguments, coordinator)
-    _checked(coordinator, {name: new for name, new in arguments.addresses.items() if not _has(coordinator, name, new)})
+    _checked_records(coordinator, _pending_addresses(arguments, coordinator))
+
+
+def _pending_addresses(arguments: SetAddressArguments, coordinator: Coordinator) -> dict[str, str]:
+    """Return the new addresses, by host name, that are not recorded yet."""
+    return {name: new for name, new in arguments.addresses.items() if not _uses_address(coordinator, name, new)}
+
+
+def is_satisfied(arguments: SetAddressArguments, coordinator: Coordinator) -> bool:
+    return all(_uses_address(coordinator, name, new) for name, new in arguments.addresses.items())
 
 
 def phases(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     def step(batch: rollout.Batch) -> Iterator[Phase]:
-        yield from (SwitchAddress(name, arguments.addresses[name]) for name in batch)
+        for name in batch:
+            yield SwitchAddress(host=name, address=arguments.addresses[name])
         if coordinator.records.require_host(batch[0]).role == CONTROL_PLANE:
-            yield AnnounceAddresses(batch[0], batch)
-            yield from (InstallAddon(addon=each.name) for each in content.using_endpoint(coordinator))
+            yield AnnounceAddresses(host=batch[0], hosts=batch)
+            for addon in content.using_endpoint(coordinator):
+                yield InstallAddon(addon=addon.name)
         yield WaitForAddresses(hosts=batch)
 
-    def serves_no_more(name: str) -> bool:
-        lost = host_addresses.is_lost(coordinator, coordinator.records.require_host(name))
-        return lost or _has(coordinator, name, arguments.addresses[name])
+    def is_switched_or_lost(name: str) -> bool:
+        lost = host_addresses.has_lost_address(coordinator, coordinator.records.require_host(name))
+        return lost or _uses_address(coordinator, name, arguments.addresses[name])
 
-    return rollout.phases(arguments, coordinator, step, done=serves_no_more)
+    return rollout.phases(arguments, coordinator, step, done=is_switched_or_lost)
 
 
 def warnings(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    """Say what the operator has to change, and which downtime to expect."""
-    cluster = coordinator.records.require_cluster().cluster
-    found = []
+    """Return warnings about what the operator has to change, and which downtime to expect."""
+    records = coordinator.records
+    cluster = records.require_cluster().cluster
     moved = [
-        host_addresses.at(coordinator, coordinator.records.require_host(name), new)
-        for name, new in arguments.addresses.items()
-        if not _has(coordinator, name, new)
+        host_addresses.with_address(coordinator, records.require_host(name), address)
+        for name, address in _pending_addresses(arguments, coordinator).items()
     ]
+    lines = []
     if any(host.role == CONTROL_PLANE for host in moved):
-        found += downtime_warning(coordinator)
+        lines += downtime_warning(coordinator)
         if cluster.load_balancer == "external":
-            found.append("change the backend in your load balancer before you remove the old address")
-    if (endpoint := host_addresses.settings_after(coordinator, moved).endpoint) != cluster.endpoint:
-        found.append(f"the endpoint becomes {endpoint}: kubeconfigs on other machines need the new server")
+            lines.append("change the backend in your load balancer before you remove the old address")
+    endpoint = host_addresses.settings_after(coordinator, moved).endpoint
+    if endpoint != cluster.endpoint:
+        lines.append(f"the endpoint becomes {endpoint}: kubeconfigs on other machines need the new server")
     for host in moved:
-        if coordinator.records.require_host(host.name).address == coordinator.records.settings().address:
-            which = (
-                "each machine outside the cluster that has kfctl" if host.role == CONTROL_PLANE else "each other host"
-            )
-            found.append(
-                f"the coordinator runs on {host.name}: run `kfctl address reconnect {host.address}` on {which}"
-            )
+        runs_coordinator = records.require_host(host.name).address == records.settings().address
+        if not runs_coordinator:
+            continue
+        machines = (
+            "each machine outside the cluster that has kfctl" if host.role == CONTROL_PLANE else "each other host"
+        )
+        lines.append(f"the coordinator runs on {host.name}: run `kfctl address reconnect {host.address}` on {machines}")
     if cluster.external_cas:
-        found.append("each host is out of service until your CA has signed its new certificates; run `kfctl certs csr`")
-    return tuple(found)
+        lines.append("each host is out of service until your CA has signed its new certificates; run `kfctl certs csr`")
+    return tuple(lines)
 
 
 OPERATION_TYPE: OperationType[SetAddressArguments] = OperationType(
@@ -138,13 +154,7 @@ OPERATION_TYPE: OperationType[SetAddressArguments] = OperationType(
     phases=phases,
     hosts=lambda arguments: arguments.hosts,
     needs=concurrency.ROLLING,
-    admission=Admission(
-        resolve=resolve,
-        check=check,
-        is_satisfied=lambda arguments, coordinator: all(
-            _has(coordinator, *each) for each in arguments.addresses.items()
-        ),
-    ),
+    admission=Admission(resolve=resolve, check=check, is_satisfied=is_satisfied),
     preview=Preview(warnings=warnings),
     lifecycle=Lifecycle(on_end=rollout.ended),
     replanning=Replanning(replan=replan),

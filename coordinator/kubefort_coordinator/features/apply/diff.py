@@ -1,7 +1,10 @@
 """Compare a cluster.yaml with the running cluster, and list the operations that remove the differences. Pure.
 
-A setting that is not `named` stays as it is. One that is replaces the current value as a whole. A complete file names
-every setting (see `omissions`).
+`file` is the parsed cluster.yaml, in which omitted settings have their defaults. `written` is its raw data, whose
+keys
+tell which settings it sets. A setting that is not in `written` stays as it is. One that is replaces the current
+value
+as a whole. A complete file sets every setting (see `omissions`).
 """
 
 from __future__ import annotations
@@ -10,12 +13,12 @@ import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from kubefort.config.loader import ClusterFile, WrittenSettings
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.addresses import canonical, split_endpoint
+from kubefort.kubeadm.addresses import canonical, ip_version, split_endpoint
 from kubefort.kubeadm.names import BALANCERS, components_of
 from kubefort.model.document import Document
 from kubefort.model.operations.operation import (
@@ -34,6 +37,7 @@ from kubefort.model.settings.cluster import (
     Cluster,
     ComponentSettings,
     HostEntry,
+    HostFile,
     HostKubelet,
     RunMode,
     Taint,
@@ -48,6 +52,8 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.address_changes.host_addresses import with_endpoint
 
 HIDDEN = "(hidden)"
+_NOT_SET = "(not set)"
+_DISPLAYED_DIGEST_LENGTH = 12
 
 
 @dataclass
@@ -57,67 +63,79 @@ class Changes:
     differences: list[str] = field(default_factory=list)
     operations: list[tuple[str, Document]] = field(default_factory=list)
 
-    def note(self, path: str, old: object, new: object) -> bool:
-        """Add a line to `differences` if the values differ, and return whether they do."""
+    def note(self, path: str, old: object, new: object) -> None:
+        """Add a line to `differences` if the values differ."""
         if old != new:
-            self.differences.append(f"{path}: {_short(_masked(path, old))} -> {_short(_masked(path, new))}")
-        return old != new
+            self.differences.append(
+                f"{path}: {_format_value(_masked(path, old))} -> {_format_value(_masked(path, new))}"
+            )
 
-    def note_each(self, path: str, old: object, new: object) -> None:
-        """Add a line for each value that differs, descending into what exists on both sides."""
+    def note_nested(self, path: str, old: object, new: object) -> None:
+        """Add a line for each value that differs, descending into the documents and maps that exist on both sides."""
         if isinstance(old, Document) and isinstance(new, Document):
-            for each in msgspec.structs.fields(old):
-                self.note_each(f"{path}.{each.encode_name}", getattr(old, each.name), getattr(new, each.name))
+            for setting in msgspec.structs.fields(old):
+                self.note_nested(
+                    f"{path}.{setting.encode_name}", getattr(old, setting.name), getattr(new, setting.name)
+                )
         elif isinstance(old, dict) and isinstance(new, dict):
-            for key in {**old, **new}:
-                if old.get(key) is None and new.get(key) is None:  # `null` removes a default, unlike an omission
-                    self.note(f"{path}.{key}", *(None if key in each else "(not set)" for each in (old, new)))
+            for key in old | new:
+                if old.get(key) is None and new.get(key) is None:
+                    # `null` removes a default, unlike an omission, so the two are displayed differently.
+                    self.note(f"{path}.{key}", old.get(key, _NOT_SET), new.get(key, _NOT_SET))
                 else:
-                    self.note_each(f"{path}.{key}", old.get(key), new.get(key))
+                    self.note_nested(f"{path}.{key}", old.get(key), new.get(key))
         else:
             self.note(path, msgspec.to_builtins(old), msgspec.to_builtins(new))
 
 
-def changes(cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings) -> Changes:
-    """Return what `file` changes. `named` holds the settings that the file sets.
+def changes(cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings) -> Changes:
+    """Return what `file` changes. `written` holds the settings that the file sets.
 
     Raises InvalidInput that lists every setting that cannot be changed.
     """
     errors = [
-        *_immutable_errors(cluster, file, named),
+        *_immutable_errors(cluster, file, written),
         *_host_errors(members, file),
-        *_pool_errors(cluster, file, named),
+        *_pool_errors(cluster, file, written),
     ]
     if errors:
         raise InvalidInput("\n".join(errors), "revert these settings and re-run the command; nothing was changed")
-    found = Changes()
-    _power_settings(found, cluster, members, file, named)
-    cluster, members = _addresses(found, cluster, members, file)
-    # Sessions come before the BGP pools that need them, and go after them.
-    needs_sessions = bool(file.service_load_balancer and file.service_load_balancer.ranges("bgp"))
-    if not needs_sessions:
-        _service_pool(found, cluster, file, named)
-    modes = _run_modes(found, cluster, members, file, named)
-    _configure(found, cluster, members, file, named, modes)
-    if needs_sessions:
-        _service_pool(found, cluster, file, named)
-    _endpoint(found, cluster, members, file, named)
-    if "store" in named and found.note("store", cluster.store, file.store):
-        found.operations.append(("store", StoreArguments(file.store)))
-    return found
+
+    plan = Changes()
+    _plan_power_settings(plan, cluster, members, file, written)
+    # The later operations see the hosts, and the endpoint, at their new addresses.
+    new_addresses = _plan_addresses(plan, members, file)
+    cluster, members = _with_new_addresses(cluster, members, file, new_addresses)
+
+    # `configure` sets up the BGP sessions. They are added before the pools that need them, and removed after them.
+    needs_bgp_sessions = bool(file.service_load_balancer and file.service_load_balancer.ranges("bgp"))
+    if not needs_bgp_sessions:
+        _plan_service_pool(plan, cluster, file, written)
+    default_run_modes = _plan_conversions(plan, cluster, members, file, written)
+    _plan_configure(plan, cluster, members, file, written, default_run_modes=default_run_modes)
+    if needs_bgp_sessions:
+        _plan_service_pool(plan, cluster, file, written)
+
+    _plan_load_balancer(plan, cluster, members, file, written)
+    if "store" in written and cluster.store != file.store:
+        plan.note("store", cluster.store, file.store)
+        plan.operations.append(("store", StoreArguments(file.store)))
+    return plan
 
 
-def _immutable_errors(cluster: Cluster, file: ClusterFile, named: WrittenSettings) -> Iterator[str]:
+def _immutable_errors(cluster: Cluster, file: ClusterFile, written: WrittenSettings) -> Iterator[str]:
     """Yield an error for each immutable setting that the file changes."""
-    for each in msgspec.structs.fields(Cluster):
-        setting = SETTINGS[each.name]
-        old = getattr(cluster, each.name)
-        new = getattr(file, each.name)
-        if setting.change == "never" and each.encode_name in named and old != new:
-            yield f"cannot change {each.encode_name} from {_short(old)} to {_short(new)}: {setting.hint.format(new)}"
+    for setting in msgspec.structs.fields(Cluster):
+        rules = SETTINGS[setting.name]
+        old = getattr(cluster, setting.name)
+        new = getattr(file, setting.name)
+        if rules.change == "never" and setting.encode_name in written and old != new:
+            hint = rules.hint.format(new)
+            yield f"cannot change {setting.encode_name} from {_format_value(old)} to {_format_value(new)}: {hint}"
 
 
 def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[str]:
+    """Yield an error for each host in the file that has not joined, or has joined with another role."""
     hosts = {host.name: host for host in members}
     for entry in file.hosts:
         host = hosts.get(entry.name)
@@ -129,131 +147,246 @@ def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[s
             yield f"hosts: {entry.name} is a {host.role}: to change its role, {command}"
 
 
-def _pool_errors(cluster: Cluster, file: ClusterFile, named: WrittenSettings) -> Iterator[str]:
+def _pool_errors(cluster: Cluster, file: ClusterFile, written: WrittenSettings) -> Iterator[str]:
     """Yield an error for each BGP pool that stays, but loses the last peer of one of its IP families."""
-    old, new = ({":" in peer.address for peer in each.peers} if each else set() for each in (cluster.bgp, file.bgp))
-    settings = (file if "serviceLoadBalancer" in named else cluster).service_load_balancer
-    for pool in settings.pools if settings and "bgp" in named else ():
-        for ipv6 in {":" in address for address in pool.addresses} & (old - new) if pool.mode == "bgp" else ():
-            yield f"bgp: the pool {pool.name} needs an IPv{6 if ipv6 else 4} peer: keep one, or remove the pool too"
+    service_load_balancer = cluster.service_load_balancer
+    if "serviceLoadBalancer" in written:
+        service_load_balancer = file.service_load_balancer
+    if service_load_balancer is None or "bgp" not in written:
+        return
+    lost_ip_versions = _peer_ip_versions(cluster) - _peer_ip_versions(file)
+    for pool in service_load_balancer.pools:
+        if pool.mode != "bgp":
+            continue
+        pool_ip_versions = {ip_version(address) for address in pool.addresses}
+        for version in sorted(pool_ip_versions & lost_ip_versions):
+            yield f"bgp: the pool {pool.name} needs an IPv{version} peer: keep one, or remove the pool too"
 
 
-def _power_settings(
-    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
+def _peer_ip_versions(settings: Cluster) -> set[int]:
+    """Return the IP versions, 4 or 6, of the BGP peers."""
+    if settings.bgp is None:
+        return set()
+    return {ip_version(peer.address) for peer in settings.bgp.peers}
+
+
+def _host_entries(file: ClusterFile, written: WrittenSettings) -> Iterator[tuple[HostEntry, WrittenSettings]]:
+    """Return each host entry of the file, paired with the settings that the file sets in that entry."""
+    return zip(file.hosts, written.get("hosts") or (), strict=True)
+
+
+def _plan_power_settings(
+    plan: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings
 ) -> None:
     """Add the operation that records BMCs and `fencing`. It is first, because the others can wait for a dead host."""
-    current = {host.name: host.bmc for host in members}
-    entries = zip(file.hosts, named.get("hosts") or (), strict=True)
-    bmcs = {each.name: each.bmc for each, explicit in entries if "bmc" in explicit and each.bmc != current[each.name]}
-    for name, bmc in bmcs.items():
-        found.note_each(f"hosts.{name}.bmc", current[name], bmc)
-    fencing = file.fencing if "fencing" in named else cluster.fencing
-    found.note_each("fencing", cluster.fencing, fencing)
-    if bmcs or fencing != cluster.fencing:
-        arguments = PowerSettingsArguments(bmcs, fencing if fencing != cluster.fencing else None)
-        found.operations.append(("power-settings", arguments))
+    current_bmcs = {host.name: host.bmc for host in members}
+    new_bmcs = {}
+    for entry, written_entry in _host_entries(file, written):
+        if "bmc" in written_entry and entry.bmc != current_bmcs[entry.name]:
+            new_bmcs[entry.name] = entry.bmc
+    for name, bmc in new_bmcs.items():
+        plan.note_nested(f"hosts.{name}.bmc", current_bmcs[name], bmc)
+
+    new_fencing = None
+    if "fencing" in written and file.fencing != cluster.fencing:
+        new_fencing = file.fencing
+        plan.note_nested("fencing", cluster.fencing, new_fencing)
+
+    if new_bmcs or new_fencing is not None:
+        plan.operations.append(("power-settings", PowerSettingsArguments(new_bmcs, new_fencing)))
 
 
-def _addresses(
-    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile
+def _plan_addresses(plan: Changes, members: Sequence[HostRecord], file: ClusterFile) -> dict[str, str]:
+    """Add the set-address operation, and return the new addresses by host name."""
+    current_addresses = {host.name: host.address for host in members}
+    written_addresses = {entry.name: canonical(entry.address) for entry in file.hosts if entry.address}
+    new_addresses = {}
+    for name, address in written_addresses.items():
+        if address != current_addresses[name]:
+            plan.note(f"hosts.{name}.address", current_addresses[name], address)
+            new_addresses[name] = address
+    if new_addresses:
+        plan.operations.append(("set-address", SetAddressArguments(new_addresses)))
+    return new_addresses
+
+
+def _with_new_addresses(
+    cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, new_addresses: dict[str, str]
 ) -> tuple[Cluster, list[HostRecord]]:
-    """Add the set-address operation. Return the settings and the hosts as the later operations will find them."""
-    current = {host.name: host.address for host in members}
-    given = {entry.name: canonical(entry.address) for entry in file.hosts if entry.address}
-    changed = {name: new for name, new in given.items() if found.note(f"hosts.{name}.address", current[name], new)}
-    if changed:
-        found.operations.append(("set-address", SetAddressArguments(changed)))
-    # An address of the other IP family replaces the host's second address.
-    moved = {name: new for name, new in changed.items() if (":" in new) == (":" in current[name])}
-    for name, new in moved.items():
-        if file.endpoint and canonical(split_endpoint(file.endpoint)[0]) == current[name]:
+    """Return the settings and the hosts as set-address leaves them.
+
+    Raises InvalidInput if the file's endpoint is an address that a host gives up.
+    """
+    hosts = {host.name: host for host in members}
+    for name, new_address in new_addresses.items():
+        old_address = hosts[name].address
+        if ip_version(new_address) != ip_version(old_address):
+            continue  # an address of the other IP family replaces only the host's second address
+        if file.endpoint and canonical(split_endpoint(file.endpoint)[0]) == old_address:
             raise InvalidInput(
                 f"endpoint: {file.endpoint} is at the address that {name} gives up",
-                f'write {new} in its place, or set `endpoint: ""`, and re-run the command; nothing was changed',
+                f'write {new_address} in its place, or set `endpoint: ""`, and re-run the command; nothing was changed',
             )
-        cluster = with_endpoint(cluster, current[name], new)
-    return cluster, [msgspec.structs.replace(host, address=moved.get(host.name, host.address)) for host in members]
+        cluster = with_endpoint(cluster, old_address, new_address)
+        hosts[name] = msgspec.structs.replace(hosts[name], address=new_address)
+    return cluster, list(hosts.values())
 
 
-def _run_modes(
-    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
+class _Conversion(NamedTuple):
+    """The target of a convert operation. Components that have the same one share an operation."""
+
+    to: RunMode
+    hosts: tuple[str, ...]
+    cluster_wide: bool
+
+
+def _plan_conversions(
+    plan: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings
 ) -> dict[str, RunMode]:
-    """Add the convert operations. Return the cluster-wide run modes that remain to be recorded after them."""
-    entries = {entry.name: entry for entry in file.hosts}
-    wanted: dict[tuple[RunMode, tuple[str, ...], bool], list[str]] = {}
-    remaining: dict[str, RunMode] = {}
-    for name in components_of(CONTROL_PLANE):
-        external = name == "etcd" and cluster.external_etcd
-        now = {host.name: mode for host in members if not external and (mode := run_modes(cluster, host).get(name))}
-        planes = [host for host in members if host.name in now]
-        explicit = file.component(name).run_mode if "runMode" in _settings(named, name) else None
-        modes = {host.name: _mode(entries.get(host.name), name) or explicit or now[host.name] for host in planes}
-        converting = [host.name for host in planes if found.note(_path(host, name), now[host.name], modes[host.name])]
-        if explicit is not None and set(modes.values()) == {explicit} and converting:
-            wanted.setdefault((explicit, tuple(modes), True), []).append(name)
-            continue
-        for mode in dict.fromkeys(modes[host] for host in converting):
-            hosts = tuple(host for host in converting if modes[host] == mode)
-            wanted.setdefault((mode, hosts, False), []).append(name)
-        if explicit is not None and found.note(
-            f"components.{name}.runMode (default for new hosts)", cluster.component(name).run_mode, explicit
-        ):
-            remaining[name] = explicit
-    found.operations += [
-        ("convert", ConvertArguments(tuple(names), mode, hosts=hosts, cluster_wide=whole))
-        for (mode, hosts, whole), names in wanted.items()
-    ]
-    return remaining
+    """Add the convert operations for the control-plane components.
+
+    Return, by component, the new default run modes that no conversion records, and that `configure` has to.
+    """
+    components_by_conversion: dict[_Conversion, list[str]] = {}
+    default_run_modes: dict[str, RunMode] = {}
+    for component in components_of(CONTROL_PLANE):
+        written_default = _written_run_mode(file, written, component)
+        current_modes = _current_run_modes(cluster, members, component)
+        wanted_modes = _wanted_run_modes(file, component, current_modes, written_default)
+        for host, mode in wanted_modes.items():
+            plan.note(f"{component} on {host}", current_modes[host], mode)
+
+        conversions = _conversions(current_modes, wanted_modes, written_default)
+        for conversion in conversions:
+            components_by_conversion.setdefault(conversion, []).append(component)
+
+        if any(conversion.cluster_wide for conversion in conversions):
+            continue  # that conversion also records the default
+        current_default = cluster.component(component).run_mode
+        if written_default is not None and written_default != current_default:
+            plan.note(f"components.{component}.runMode (default for new hosts)", current_default, written_default)
+            default_run_modes[component] = written_default
+
+    for conversion, components in components_by_conversion.items():
+        arguments = ConvertArguments(
+            tuple(components), conversion.to, hosts=conversion.hosts, cluster_wide=conversion.cluster_wide
+        )
+        plan.operations.append(("convert", arguments))
+    return default_run_modes
 
 
-def _configure(
-    found: Changes,
+def _current_run_modes(cluster: Cluster, members: Sequence[HostRecord], component: str) -> dict[str, RunMode]:
+    """Return the component's run mode on each host that runs it."""
+    if component == "etcd" and cluster.external_etcd:
+        return {}
+    modes = {}
+    for host in members:
+        if mode := run_modes(cluster, host).get(component):
+            modes[host.name] = mode
+    return modes
+
+
+def _wanted_run_modes(
+    file: ClusterFile, component: str, current_modes: dict[str, RunMode], written_default: RunMode | None
+) -> dict[str, RunMode]:
+    """Return the component's run mode by host: that of the host's entry, or the file's default, or the current one."""
+    overrides = {entry.name: entry.run_modes.get(component) for entry in file.hosts}
+    return {host: overrides.get(host) or written_default or mode for host, mode in current_modes.items()}
+
+
+def _conversions(
+    current_modes: dict[str, RunMode], wanted_modes: dict[str, RunMode], written_default: RunMode | None
+) -> list[_Conversion]:
+    """Return the conversions of one component: a cluster-wide one if all hosts end up with the file's default."""
+    if wanted_modes == current_modes:
+        return []
+    if written_default is not None and set(wanted_modes.values()) == {written_default}:
+        return [_Conversion(written_default, tuple(wanted_modes), cluster_wide=True)]
+    hosts_by_mode: dict[RunMode, list[str]] = {}
+    for host, mode in wanted_modes.items():
+        if mode != current_modes[host]:
+            hosts_by_mode.setdefault(mode, []).append(host)
+    return [_Conversion(mode, tuple(hosts), cluster_wide=False) for mode, hosts in hosts_by_mode.items()]
+
+
+def _plan_configure(
+    plan: Changes,
     cluster: Cluster,
     members: Sequence[HostRecord],
     file: ClusterFile,
-    named: WrittenSettings,
-    modes: dict[str, RunMode],
+    written: WrittenSettings,
+    *,
+    default_run_modes: dict[str, RunMode],
 ) -> None:
-    components: dict[str, ComponentSettings] = {}
-    unfinished = {name: None for host in members for name in sorted(host.settings)}
-    for name in dict.fromkeys((*(named.get("components") or {}), *unfinished)):
-        old = cluster.component(name)
-        new = _component(cluster, file, named, name)
-        differs = [
-            found.note(f"components.{name}.{field.encode_name}", getattr(old, field.name), getattr(new, field.name))
-            for field in msgspec.structs.fields(ComponentSettings)
-            if field.name != "run_mode"
-        ]
-        if name in unfinished:
-            found.differences.append(f"components.{name}: finish an interrupted change")
-        if any(differs) or name in unfinished:
-            components[name] = new
-    names = tuple(name for name in file.cert_sans if name not in cluster.cert_sans)
-    found.differences += [f"certSans: add {name}" for name in names]
-    gone = tuple(name for name in cluster.cert_sans if file.complete and name not in file.cert_sans)
-    found.differences += [f"certSans: remove {name}" for name in gone]
-    nodes = dict(_nodes(found, members, file, named))
-    fields = dict(_fields(found, cluster, members, file, named))
-    kubelets = dict(_kubelets(found, members, file, named))
-    arguments = ConfigureArguments(components, modes, names, nodes, fields=fields, kubelets=kubelets, removed_sans=gone)
+    """Add the configure operation, which changes every setting that has no operation of its own."""
+    components = _compare_components(plan, cluster, members, file, written)
+
+    added_sans = tuple(name for name in file.cert_sans if name not in cluster.cert_sans)
+    plan.differences += [f"certSans: add {name}" for name in added_sans]
+    removed_sans: tuple[str, ...] = ()
+    if file.complete:
+        removed_sans = tuple(name for name in cluster.cert_sans if name not in file.cert_sans)
+    plan.differences += [f"certSans: remove {name}" for name in removed_sans]
+
+    nodes = _compare_labels_and_taints(plan, members, file, written)
+    fields = _compare_cluster_fields(plan, cluster, members, file, written)
+    kubelets = _compare_host_kubelets(plan, members, file, written)
+    arguments = ConfigureArguments(
+        components=components,
+        run_modes=default_run_modes,
+        cert_sans=added_sans,
+        nodes=nodes,
+        fields=fields,
+        kubelets=kubelets,
+        removed_sans=removed_sans,
+    )
     if arguments != ConfigureArguments():
-        found.operations.append(("configure", arguments))
+        plan.operations.append(("configure", arguments))
 
 
-def _fields(
-    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
-) -> Iterator[tuple[str, object]]:
-    """Yield the name and new value of each field that changes, or whose last change was interrupted."""
-    for each in msgspec.structs.fields(Cluster):
-        if SETTINGS[each.name].change in ("at-once", "rollout"):
-            old = getattr(cluster, each.name)
-            new = getattr(file, each.name) if each.encode_name in named else old
-            found.note_each(each.encode_name, _displayed(each.name, old), _displayed(each.name, new))
-            unfinished = any(each.name in host.fields for host in members)
-            if unfinished:
-                found.differences.append(f"{each.encode_name}: finish an interrupted change")
-            if old != new or unfinished:
-                yield each.name, json.loads(msgspec.json.encode(new))
+def _compare_components(
+    plan: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings
+) -> dict[str, ComponentSettings]:
+    """Note the differences, and return the settings of each component that changes or whose change was interrupted."""
+    # A host's record has a component's settings only while a change of them rolls out.
+    interrupted: list[str] = []
+    for host in members:
+        interrupted += sorted(host.settings)
+    written_components = list(written.get("components") or {})
+
+    components = {}
+    for name in dict.fromkeys(written_components + interrupted):
+        old = cluster.component(name)
+        new = _new_component_settings(cluster, file, written, name)
+        for setting in msgspec.structs.fields(ComponentSettings):
+            path = f"components.{name}.{setting.encode_name}"
+            plan.note(path, getattr(old, setting.name), getattr(new, setting.name))
+        if name in interrupted:
+            plan.differences.append(f"components.{name}: finish an interrupted change")
+        if old != new or name in interrupted:
+            components[name] = new
+    return components
+
+
+def _compare_cluster_fields(
+    plan: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings
+) -> dict[str, object]:
+    """Note the differences, and return as JSON data each Cluster field that changes or whose change was interrupted."""
+    new_values = {}
+    for setting in msgspec.structs.fields(Cluster):
+        is_changed_by_configure = SETTINGS[setting.name].change in ("at-once", "rollout")
+        if not is_changed_by_configure:
+            continue
+        old = getattr(cluster, setting.name)
+        new = getattr(file, setting.name) if setting.encode_name in written else old
+        plan.note_nested(setting.encode_name, _displayed(setting.name, old), _displayed(setting.name, new))
+        # A host's record has a field only while a change of it rolls out.
+        is_interrupted = any(setting.name in host.fields for host in members)
+        if is_interrupted:
+            plan.differences.append(f"{setting.encode_name}: finish an interrupted change")
+        if old != new or is_interrupted:
+            new_values[setting.name] = json.loads(msgspec.json.encode(new))
+    return new_values
 
 
 def _displayed(name: str, value: Any) -> object:
@@ -261,120 +394,156 @@ def _displayed(name: str, value: Any) -> object:
     if name == "trusted_keys":
         return [signatures.fingerprint(key) for key in value]
     if name == "files":
-        return {
-            each.path: msgspec.structs.replace(each, content=f"sha256:{sha256(each.content.encode()).hexdigest()[:12]}")
-            if each.content
-            else each
-            for each in value
-        }
+        return {host_file.path: _with_digest_as_content(host_file) for host_file in value}
     return value
 
 
-def _nodes(
-    found: Changes, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
-) -> Iterator[tuple[str, NodeChange]]:
-    """Yield the label and taint changes of each host."""
+def _with_digest_as_content(host_file: HostFile) -> HostFile:
+    if not host_file.content:
+        return host_file
+    digest = sha256(host_file.content.encode()).hexdigest()[:_DISPLAYED_DIGEST_LENGTH]
+    return msgspec.structs.replace(host_file, content=f"sha256:{digest}")
+
+
+def _compare_labels_and_taints(
+    plan: Changes, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings
+) -> dict[str, NodeChange]:
+    """Note the differences, and return the changes of labels and taints by host name."""
     hosts = {host.name: host for host in members}
-    for entry, explicit in zip(file.hosts, named.get("hosts") or (), strict=True):
+    node_changes = {}
+    for entry, written_entry in _host_entries(file, written):
         host = hosts[entry.name]
-        labels = entry.labels if "labels" in explicit else host.labels
-        taints = entry.taints if "taints" in explicit else host.taints
-        changed = found.note(f"hosts.{entry.name}.labels", host.labels, labels)
-        if found.note(f"hosts.{entry.name}.taints", host.taints, taints) or changed:
-            yield entry.name, _node_change(host, labels, taints)
+        labels = entry.labels if "labels" in written_entry else host.labels
+        taints = entry.taints if "taints" in written_entry else host.taints
+        plan.note(f"hosts.{entry.name}.labels", host.labels, labels)
+        plan.note(f"hosts.{entry.name}.taints", host.taints, taints)
+        if labels != host.labels or taints != host.taints:
+            node_changes[entry.name] = _node_change(host, labels, taints)
+    return node_changes
 
 
-def _kubelets(
-    found: Changes, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
-) -> Iterator[tuple[str, HostKubelet]]:
-    """Yield the new kubelet settings of each host whose own settings change."""
-    current = {host.name: host.kubelet for host in members}
-    for entry, explicit in zip(file.hosts, named.get("hosts") or (), strict=True):
-        old = current[entry.name]
+def _compare_host_kubelets(
+    plan: Changes, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings
+) -> dict[str, HostKubelet]:
+    """Note the differences, and return the new kubelet settings of each host whose own settings change."""
+    current_kubelets = {host.name: host.kubelet for host in members}
+    new_kubelets = {}
+    for entry, written_entry in _host_entries(file, written):
+        old = current_kubelets[entry.name]
         new = HostKubelet(
-            entry.kubelet if "kubelet" in explicit else old.fields,
-            entry.kubelet_extra_args if "kubeletExtraArgs" in explicit else old.flags,
+            fields=entry.kubelet if "kubelet" in written_entry else old.fields,
+            flags=entry.kubelet_extra_args if "kubeletExtraArgs" in written_entry else old.flags,
         )
-        found.note_each(f"hosts.{entry.name}.kubelet", old.fields, new.fields)
-        found.note_each(f"hosts.{entry.name}.kubeletExtraArgs", old.flags, new.flags)
+        plan.note_nested(f"hosts.{entry.name}.kubelet", old.fields, new.fields)
+        plan.note_nested(f"hosts.{entry.name}.kubeletExtraArgs", old.flags, new.flags)
         if old != new:
-            yield entry.name, new
+            new_kubelets[entry.name] = new
+    return new_kubelets
 
 
 def _node_change(host: HostRecord, labels: dict[str, str], taints: tuple[Taint, ...]) -> NodeChange:
     """Return the change that gives the host exactly these labels and taints."""
-    wanted = {(taint.key, taint.effect) for taint in taints}
-    return NodeChange(
-        {key: labels.get(key) for key in {**host.labels, **labels} if labels.get(key) != host.labels.get(key)},
-        tuple(taint for taint in taints if taint not in host.taints),
-        tuple(f"{taint.key}:{taint.effect}" for taint in host.taints if (taint.key, taint.effect) not in wanted),
+    label_changes: dict[str, str | None] = {}
+    for key in host.labels | labels:
+        if labels.get(key) != host.labels.get(key):
+            label_changes[key] = labels.get(key)  # None removes the label
+    added_taints = tuple(taint for taint in taints if taint not in host.taints)
+    wanted_taints = {(taint.key, taint.effect) for taint in taints}
+    removed_taints = tuple(
+        f"{taint.key}:{taint.effect}" for taint in host.taints if (taint.key, taint.effect) not in wanted_taints
     )
+    return NodeChange(labels=label_changes, taints=added_taints, untaint=removed_taints)
 
 
-def _service_pool(found: Changes, cluster: Cluster, file: ClusterFile, named: WrittenSettings) -> None:
+def _plan_service_pool(plan: Changes, cluster: Cluster, file: ClusterFile, written: WrittenSettings) -> None:
+    """Add the operation that changes the addresses for Services of type LoadBalancer."""
     old = cluster.service_load_balancer
     new = file.service_load_balancer
-    if "serviceLoadBalancer" in named and old != new:
-        found.note_each("serviceLoadBalancer", old, new)
-        found.operations.append(("service-pool", ServicePoolArguments(new)))
+    if "serviceLoadBalancer" in written and old != new:
+        plan.note_nested("serviceLoadBalancer", old, new)
+        plan.operations.append(("service-pool", ServicePoolArguments(new)))
 
 
-def _endpoint(
-    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: WrittenSettings
+def _plan_load_balancer(
+    plan: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings
 ) -> None:
-    """Add the one operation that changes the load balancer, the virtual IP and the endpoint."""
-    kind = file.load_balancer if "loadBalancer" in named else cluster.load_balancer
-    balancer = "haproxy" if kind == "local" else kind
-    mode = file.component(balancer).run_mode if "runMode" in _settings(named, balancer) else None
-    mode = mode or cluster.component(balancer).run_mode
-    new = msgspec.structs.replace(cluster, load_balancer=kind, vip=file.vip if "vip" in named else cluster.vip)
-    endpoint = (file.endpoint or default_endpoint(new, members)) if "endpoint" in named else ""
-    changed = found.note("loadBalancer", cluster.load_balancer, kind) or cluster.vip != new.vip
-    found.note_each("vip", cluster.vip, new.vip)
-    if endpoint or changed:
-        changed |= found.note("endpoint", cluster.endpoint, endpoint or endpoint_after(cluster, new, members))
-    if balancer in BALANCERS:
-        changed |= found.note(f"components.{balancer}.runMode", cluster.component(balancer).run_mode, mode)
-    if unfinished := any(host.balancer for host in members):
-        found.differences.append("endpoint: finish an interrupted change")
-    if changed or unfinished:
-        vips = (new.vip, cluster.vip) if cluster.vip != new.vip else (None, None)
-        arguments = LoadBalancerArguments(kind, cluster.load_balancer, endpoint, mode, *vips)
-        found.operations.append(("load-balancer", arguments))
+    """Add the one operation that changes the load balancer, its run mode, the virtual IP and the endpoint."""
+    lines_before = len(plan.differences)
+
+    kind = file.load_balancer if "loadBalancer" in written else cluster.load_balancer
+    vip = file.vip if "vip" in written else cluster.vip
+    plan.note("loadBalancer", cluster.load_balancer, kind)
+    plan.note_nested("vip", cluster.vip, vip)
+
+    new_settings = msgspec.structs.replace(cluster, load_balancer=kind, vip=vip)
+    endpoint = ""  # lets the operation derive it from the settings
+    if "endpoint" in written:
+        endpoint = file.endpoint or default_endpoint(new_settings, members)
+    if endpoint:
+        plan.note("endpoint", cluster.endpoint, endpoint)
+    elif new_settings != cluster:
+        plan.note("endpoint", cluster.endpoint, endpoint_after(cluster, new_settings, members))
+
+    component = "haproxy" if kind == "local" else kind
+    current_run_mode = cluster.component(component).run_mode
+    run_mode = _written_run_mode(file, written, component) or current_run_mode
+    if component in BALANCERS:
+        plan.note(f"components.{component}.runMode", current_run_mode, run_mode)
+
+    # A host's record names a load balancer only while the cluster switches to another.
+    if any(host.balancer for host in members):
+        plan.differences.append("endpoint: finish an interrupted change")
+
+    has_differences = len(plan.differences) > lines_before
+    if not has_differences:
+        return
+    arguments = LoadBalancerArguments(to=kind, previous=cluster.load_balancer, endpoint=endpoint, run_mode=run_mode)
+    if vip != cluster.vip:
+        arguments = msgspec.structs.replace(arguments, vip=vip, previous_vip=cluster.vip)
+    plan.operations.append(("load-balancer", arguments))
 
 
-def _component(cluster: Cluster, file: ClusterFile, named: WrittenSettings, name: str) -> ComponentSettings:
+def _new_component_settings(
+    cluster: Cluster, file: ClusterFile, written: WrittenSettings, name: str
+) -> ComponentSettings:
     """Return a component's settings with those from the file applied, except for the run mode."""
-    explicit = _settings(named, name)
-    changed = {
-        field.name: getattr(file.component(name), field.name)
-        for field in msgspec.structs.fields(ComponentSettings)
-        if field.name != "run_mode" and field.encode_name in explicit
+    written_settings = _written_component_settings(written, name)
+    new_values = {
+        setting.name: getattr(file.component(name), setting.name)
+        for setting in msgspec.structs.fields(ComponentSettings)
+        if setting.name != "run_mode" and setting.encode_name in written_settings
     }
-    return msgspec.structs.replace(cluster.component(name), **changed)
+    return msgspec.structs.replace(cluster.component(name), **new_values)
 
 
-def _settings(named: WrittenSettings, component: str) -> WrittenSettings:
-    return (named.get("components") or {}).get(component) or {}
+def _written_component_settings(written: WrittenSettings, component: str) -> WrittenSettings:
+    components = written.get("components") or {}
+    return components.get(component) or {}
 
 
-def _mode(entry: HostEntry | None, component: str) -> RunMode | None:
-    return entry.run_modes.get(component) if entry else None
-
-
-def _path(host: HostRecord, component: str) -> str:
-    return f"{component} on {host.name}"
+def _written_run_mode(file: ClusterFile, written: WrittenSettings, component: str) -> RunMode | None:
+    """Return the component's cluster-wide run mode in the file, or None if the file does not set it."""
+    if "runMode" not in _written_component_settings(written, component):
+        return None
+    return file.component(component).run_mode
 
 
 def _masked(path: str, value: object) -> object:
     """Hide the values that may be secrets. A plan ends up in the logs of pipelines."""
     if isinstance(value, dict):
-        return {key: _masked(f"{path}.{key}", each) for key, each in value.items()}
+        return {key: _masked(f"{path}.{key}", item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_masked(path, each) for each in value]
-    is_shown = not isinstance(value, str) or is_stored(value) or path.startswith(("files.", "trustedKeys"))  # digests
-    return value if is_shown or not is_secret(tuple(path.split(".")), str(value)) else HIDDEN
+        return [_masked(path, item) for item in value]
+    if not isinstance(value, str):
+        return value
+    is_digest = is_stored(value) or path.startswith(("files.", "trustedKeys"))
+    if not is_digest and is_secret(tuple(path.split(".")), value):
+        return HIDDEN
+    return value
 
 
-def _short(value: object) -> str:
-    return value if isinstance(value, str) and value else json.dumps(msgspec.to_builtins(value))
+def _format_value(value: object) -> str:
+    """Return text as it is, and anything else, including empty text, as JSON."""
+    if isinstance(value, str) and value:
+        return value
+    return json.dumps(msgspec.to_builtins(value))

@@ -18,9 +18,9 @@ class Apply(Feature):
     planners = (planner.PLANNER,)
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
-        async def get(request: wire.GetClusterFileRequest, context: Any) -> wire.GetClusterFileResponse:
-            from kubefort_coordinator.features.apply import view  # it loads the YAML parser
+        async def get_cluster_file(request: wire.GetClusterFileRequest, context: Any) -> wire.GetClusterFileResponse:
+            from kubefort_coordinator.features.apply import view  # late, because it loads the YAML parser
 
             return wire.GetClusterFileResponse(file=msgspec.json.encode(view.of_cluster(coordinator)))
 
-        return {"GetClusterFile": get}
+        return {"GetClusterFile": get_cluster_file}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -14,77 +14,107 @@ from kubefort.model import document
 from kubefort.model.network.bgp import BgpPeer
 from kubefort.model.settings import host_files
 from kubefort.model.settings.addons import Addon
-from kubefort.model.settings.cluster import Cluster, HostEntry, HostFile, Taint
+from kubefort.model.settings.cluster import Cluster, HostFile, Taint
 from kubefort.model.text import format_names
 from msgspec.structs import fields, replace
 
 from kubefort_coordinator.core.desired.load_balancers import kind_of
 
 _KEY_LISTS = ("certSans", "trustedKeys", "etcdSnapshots.recipients")
+"""Lists in which a replaced item counts as a removal. Any other list of plain values must also become shorter."""
+_MAX_LISTED_NAMES = 20
 
 
 def with_kept_hosts(running: ClusterFile, file: ClusterFile) -> tuple[ClusterFile, list[str]]:
-    """Return a complete file with what it may not omit of the hosts, and a line for each such thing.
+    """Put back the hosts and the host settings that a complete file omits, but that an omission does not remove.
 
-    The hosts that it does not list follow the others, as they are now.
+    Return the resulting file, and lines that say what was kept and why. Omitted hosts go after the listed ones.
     """
-    current = {host.name: host for host in running.hosts}
+    unlisted_hosts = {host.name: host for host in running.hosts}
     hosts = []
-    kept = list[str]()
+    kept_lines: list[str] = []
     for entry in file.hosts:
-        old = current.pop(entry.name, entry)
-        own = {}
-        for name, key, reasons in (
-            ("kubelet", "kubelet", complete.KEPT_KUBELET_FIELDS),
-            ("kubelet_extra_args", "kubeletExtraArgs", complete.KEPT_FLAGS["kubelet"]),
-        ):
-            before, after = getattr(old, name), getattr(entry, name)
-            lost = {reason: before[reason] for reason in reasons if reason in before and reason not in after}
-            own[name] = after | lost
-            kept += (f"hosts.{entry.name}.{key}.{each}: {reasons[each]}" for each in lost)
-        hosts.append(replace(entry, address=entry.address or old.address, **own))
-    if current:
-        names = format_names(list(current), 20)
-        kept.append(f"hosts {names}, with their own settings: only `kfctl node remove` removes a host")
-    return replace(file, hosts=(*hosts, *current.values())), kept
+        current = unlisted_hosts.pop(entry.name, entry)
+
+        field_reasons = complete.KEPT_KUBELET_FIELDS
+        kept_fields = _omitted_values(field_reasons, current.kubelet, entry.kubelet)
+        kept_lines += [f"hosts.{entry.name}.kubelet.{key}: {field_reasons[key]}" for key in kept_fields]
+
+        flag_reasons = complete.KEPT_FLAGS["kubelet"]
+        kept_flags = _omitted_values(flag_reasons, current.kubelet_extra_args, entry.kubelet_extra_args)
+        kept_lines += [f"hosts.{entry.name}.kubeletExtraArgs.{key}: {flag_reasons[key]}" for key in kept_flags]
+
+        hosts.append(
+            replace(
+                entry,
+                address=entry.address or current.address,
+                kubelet=entry.kubelet | kept_fields,
+                kubelet_extra_args=entry.kubelet_extra_args | kept_flags,
+            )
+        )
+    if unlisted_hosts:
+        names = format_names(list(unlisted_hosts), _MAX_LISTED_NAMES)
+        kept_lines.append(f"hosts {names}, with their own settings: only `kfctl node remove` removes a host")
+    return replace(file, hosts=(*hosts, *unlisted_hosts.values())), kept_lines
+
+
+def _omitted_values(keys: Collection[str], current: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the current values of those `keys` that `new` lacks."""
+    return {key: current[key] for key in keys if key in current and key not in new}
 
 
 def with_run_modes(file: ClusterFile) -> ClusterFile:
     """Return a complete file in which each host names all of its run modes, so that an omitted override ends."""
+    hosts = []
+    for host in file.hosts:
+        default_modes = {name: file.component(name).run_mode for name in components_of(host.role)}
+        hosts.append(replace(host, run_modes=default_modes | host.run_modes))
+    return replace(file, hosts=tuple(hosts))
 
-    def entry(host: HostEntry) -> HostEntry:
-        modes = {name: file.component(name).run_mode for name in components_of(host.role)}
-        return replace(host, run_modes=modes | host.run_modes)
 
-    return replace(file, hosts=tuple(map(entry, file.hosts)))
-
-
-def with_kept_names(
-    cluster: Cluster, endpoint_sans: Collection[str], file: ClusterFile, named: WrittenSettings
+def with_kept_sans(
+    cluster: Cluster, endpoint_sans: Collection[str], file: ClusterFile, written: WrittenSettings
 ) -> tuple[ClusterFile, list[str]]:
-    """Return the file with the names that stay in `certSans` although it lacks them, and a line for them.
+    """Put back the names that stay in `certSans` although the file omits them.
 
-    A complete file removes a name unless that is or was an address of the API. Those that remain in use get no line.
+    Only a complete file removes a name, and only one that has never been an address of the API (`endpoint_sans`).
+    Return the resulting file, and a line that lists the kept names, except for the addresses that the API still uses.
     """
-    now = _api_addresses(cluster)
-    given = _api_addresses(file)
-    names = [san for san in cluster.cert_sans if san not in file.cert_sans]
+    current_addresses = _api_addresses(cluster)
+    file_addresses = _api_addresses(file)
+    omitted = [name for name in cluster.cert_sans if name not in file.cert_sans]
     if file.complete:
-        names = [name for name in names if name in {*endpoint_sans, *now, *given}]
-    in_use = given if file.complete and (file.endpoint or file.vip or cluster.vip) else now
-    former = [name for name in names if name not in in_use] if file.complete or "certSans" in named else []
-    why = "clients may still use these addresses of the API" if file.complete else "only a complete file removes a name"
-    lines = [f"certSans {format_names(former, 20)}: {why}"] if former else []
-    return replace(file, cert_sans=(*file.cert_sans, *names)), lines
+        api_addresses = set(endpoint_sans) | current_addresses | file_addresses
+        kept = [name for name in omitted if name in api_addresses]
+        reason = "clients may still use these addresses of the API"
+    else:
+        kept = omitted
+        reason = "only a complete file removes a name"
+
+    # Without an endpoint in the file, and without a virtual IP before or after, the API keeps its address.
+    file_decides_addresses = file.complete and bool(file.endpoint or file.vip or cluster.vip)
+    addresses_in_use = file_addresses if file_decides_addresses else current_addresses
+    unused = [name for name in kept if name not in addresses_in_use]
+    file_sets_sans = file.complete or "certSans" in written
+    kept_lines = []
+    if unused and file_sets_sans:
+        kept_lines.append(f"certSans {format_names(unused, _MAX_LISTED_NAMES)}: {reason}")
+    return replace(file, cert_sans=(*file.cert_sans, *kept)), kept_lines
 
 
 def _api_addresses(settings: Cluster) -> set[str]:
-    endpoint = split_endpoint(settings.endpoint)[0] if settings.endpoint else ""
-    return {endpoint, settings.vip.address if settings.vip else ""}
+    """Return the host name or address of the endpoint, and the virtual IP, as far as they are set."""
+    addresses = set()
+    if settings.endpoint:
+        address, _ = split_endpoint(settings.endpoint)
+        addresses.add(address)
+    if settings.vip:
+        addresses.add(settings.vip.address)
+    return addresses
 
 
 def kept_run_modes(cluster: Cluster, file: ClusterFile) -> list[str]:
-    """Return a line for each load balancer that a complete file does not use, and gives another run mode."""
+    """Return a line for each unused load balancer whose run mode stays, although a complete file gives it another."""
     return [
         f"components.{name}.runMode: it changes only while {name} is the load balancer"
         for name in BALANCERS
@@ -98,63 +128,97 @@ def removals(running: ClusterFile, file: ClusterFile, written: WrittenSettings, 
     That is an entry of a map or a list, a whole object, or a value that returns to its default by omission.
     `secrets` are the values that `kfctl config view` replaces with references.
     """
-    idle = set(BALANCERS) - {kind_of(file.load_balancer)}  # their run modes stay as they are
-    components = {
-        name: replace(file.component(name), run_mode=each.run_mode) if name in idle else file.component(name)
-        for name, each in running.components.items()
-    }
-    new = replace(file, kubernetes_version=running.kubernetes_version)
+    # The run mode of an unused load balancer stays as it is (see `kept_run_modes`), so omitting it removes nothing.
+    unused_balancers = set(BALANCERS) - {kind_of(file.load_balancer)}
+    components = {}
+    for name, current in running.components.items():
+        components[name] = file.component(name)
+        if name in unused_balancers:
+            components[name] = replace(components[name], run_mode=current.run_mode)
+    new = replace(file, kubernetes_version=running.kubernetes_version, components=components)
+
     lines = []
-    for path, old in _lost("", running, replace(new, components=components), written):
-        text = document.encode(old)
-        has_secret = host_files.references(text.decode()) or any(document.encode(secret) in text for secret in secrets)
-        lines.append(path + (", with the stored content that its references stand for" if has_secret else ""))
+    for path, removed_value in _removed_parts("", running, new, written):
+        if _contains_secret(removed_value, secrets):
+            lines.append(f"{path}, with the stored content that its references stand for")
+        else:
+            lines.append(path)
     return lines
 
 
-def _lost(path: str, old: Any, new: Any, written: Any) -> Iterator[tuple[str, object]]:
-    """Yield the path and the value of each part of `old` that `new` lacks. `written` is what the file has there."""
+def _contains_secret(value: object, secrets: Collection[str]) -> bool:
+    """Return whether a value contains a reference to a stored file, or one of `secrets`."""
+    encoded = document.encode(value)
+    if host_files.references(encoded.decode()):
+        return True
+    return any(document.encode(secret) in encoded for secret in secrets)
+
+
+def _removed_parts(path: str, old: Any, new: Any, written: Any) -> Iterator[tuple[str, object]]:
+    """Yield the path and the value of each part of `old` that `new` lacks.
+
+    `written` is the raw data that the file has at `path`, or None if the file omits it.
+    """
     if old == new:
         return
-    given = written if isinstance(written, dict) else {}
+    written_map = written if isinstance(written, dict) else {}
     if isinstance(old, msgspec.Struct) and isinstance(new, msgspec.Struct):
-        for each in fields(old):
-            here = f"{path}.{each.encode_name}".removeprefix(".")
-            yield from _lost(here, getattr(old, each.name), getattr(new, each.name), given.get(each.encode_name))
+        for field in fields(old):
+            key = field.encode_name
+            field_path = f"{path}.{key}" if path else key
+            yield from _removed_parts(
+                field_path, getattr(old, field.name), getattr(new, field.name), written_map.get(key)
+            )
     elif isinstance(old, dict) and isinstance(new, dict):
         for key, value in old.items():
-            here = f"{path}.{key}"
-            yield from _lost(here, value, new[key], given.get(key)) if key in new else [(here, value)]
+            if key in new:
+                yield from _removed_parts(f"{path}.{key}", value, new[key], written_map.get(key))
+            else:
+                yield f"{path}.{key}", value
     elif isinstance(old, (tuple, list)) and isinstance(new, (tuple, list)):
-        yield from _lost_items(path, old, new, written if isinstance(written, (tuple, list)) else ())
+        written_items = written if isinstance(written, (tuple, list)) else ()
+        yield from _removed_items(path, old, new, written_items)
     elif written is None and old not in (None, ""):
+        # The value returns to its default by omission. A new value that the file states is a change, not a removal.
         yield path, old
 
 
-def _lost_items(
+def _removed_items(
     path: str, old: Sequence[Any], new: Sequence[Any], written: Sequence[Any]
 ) -> Iterator[tuple[str, object]]:
-    if old and isinstance(old[0], msgspec.Struct):
-        positions = {_name(each): number for number, each in enumerate(new)}
-        for each in (each for each in old if each not in new):
-            here = f"{path}.{_name(each)}"
-            at = positions.get(_name(each))
-            if at is None or (isinstance(each, Addon) and _place(each) != _place(new[at])):
-                yield here, each
-            else:
-                yield from _lost(here, each, new[at], written[at] if at < len(written) else None)
-    elif (gone := [each for each in old if each not in new]) and (len(new) < len(old) or path in _KEY_LISTS):
-        yield f"{path} ({len(gone)} of {len(old)})", gone
+    """Yield the path and the value of what the list `new` lacks of `old`. Objects are matched by their names."""
+    changed_items = [item for item in old if item not in new]
+    if not changed_items:
+        return
+    has_plain_values = not isinstance(old[0], msgspec.Struct)
+    if has_plain_values:
+        if len(new) < len(old) or path in _KEY_LISTS:
+            yield f"{path} ({len(changed_items)} of {len(old)})", changed_items
+        return
+
+    new_index_by_name = {_item_name(item): index for index, item in enumerate(new)}
+    for item in changed_items:
+        item_path = f"{path}.{_item_name(item)}"
+        index = new_index_by_name.get(_item_name(item))
+        if index is None or (isinstance(item, Addon) and not _is_same_installation(item, new[index])):
+            yield item_path, item
+        else:
+            written_item = written[index] if index < len(written) else None
+            yield from _removed_parts(item_path, item, new[index], written_item)
 
 
-def _name(item: Any) -> str:
+def _item_name(item: Any) -> str:
+    """Return what identifies an object in its list."""
     if isinstance(item, Taint):
         return f"{item.key}:{item.effect}"
     if isinstance(item, HostFile):
         return item.path
-    return item.address if isinstance(item, BgpPeer) else str(item.name)
+    if isinstance(item, BgpPeer):
+        return item.address
+    return str(item.name)
 
 
-def _place(addon: Addon) -> tuple[str, bool]:
-    """Return what, besides its name, makes an add-on the same installation."""
-    return addon.namespace, addon.chart is None
+def _is_same_installation(old: Addon, new: Addon) -> bool:
+    """Return whether an add-on stays in its namespace, and does not switch between a chart and manifests."""
+    is_same_kind = (old.chart is None) == (new.chart is None)
+    return old.namespace == new.namespace and is_same_kind

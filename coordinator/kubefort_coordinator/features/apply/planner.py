@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterable
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.document import Document
 from kubefort.model.operations.operation import (
     ApplyArguments,
     ConfigureArguments,
@@ -22,15 +20,14 @@ from kubefort.model.operations.operation import (
 from kubefort.model.operations.reboot import drain_settings, gate_settings
 from kubefort.model.settings import host_files
 from kubefort.model.settings.addons import Addon
-from kubefort.model.settings.cluster import RunMode
+from kubefort.model.settings.cluster import Cluster, RunMode
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import Kinds
 from kubefort_coordinator.core.engine.planner import Planner, Steps
-from kubefort_coordinator.features.addons import drift
+from kubefort_coordinator.features.addons import drift, own_objects
 from kubefort_coordinator.features.addons import operations as addons
-from kubefort_coordinator.features.addons import own_objects as core
 from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.address_changes import set_address
 from kubefort_coordinator.features.apply import version
@@ -41,6 +38,12 @@ from kubefort_coordinator.features.reconfigure.core_components import turned_off
 from kubefort_coordinator.features.reconfigure.validation import check_settings
 from kubefort_coordinator.features.replication import store
 from kubefort_coordinator.features.service_addresses import pool as service_pool
+
+# These modules load the YAML parser. Functions import them late, so that it takes no memory until a file is applied.
+if TYPE_CHECKING:
+    from kubefort.config.loader import ClusterFile, WrittenSettings
+
+    from kubefort_coordinator.features.apply.diff import Changes
 
 _KINDS: Kinds = {
     kind.name: kind
@@ -58,146 +61,250 @@ _KINDS: Kinds = {
 _PODS_TIMEOUT_S = 5.0
 
 
+class _ResolvedFile(NamedTuple):
+    """A cluster.yaml whose references and omissions have been resolved against the running cluster.
+
+    Attributes:
+        file: The parsed file, including what stays although it was omitted.
+        written: Data whose keys tell which settings the file sets. A complete file sets all.
+        warnings: Lines about doubtful settings.
+        removals: Lines about what the file removes by omission.
+        kept: Lines about what stays although the file omits it.
+    """
+
+    file: ClusterFile
+    written: WrittenSettings
+    warnings: list[str]
+    removals: list[str]
+    kept: list[str]
+
+
 def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     """Return the operations that make the cluster match the file.
 
     Raises InvalidInput if the file is invalid or changes an immutable setting, and Refused if an operation cannot run.
     """
-    # Imported here, so that the YAML parser takes no memory until a file is applied.
-    from kubefort.config import addon_files, complete, loader
-
-    from kubefort_coordinator.features.apply import omissions
-    from kubefort_coordinator.features.apply.diff import changes
-    from kubefort_coordinator.features.apply.view import as_file, in_effect, secret_values, with_secrets
+    from kubefort.config import loader
 
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
-    file, warnings = loader.parse(arguments.content, arguments.name, cluster)
-    file = host_files.with_sources(with_secrets(file, coordinator), lambda source: arguments.stored.get(source, source))
-    file = msgspec.structs.replace(file, hosts=host_files.with_stored_bmcs(file.hosts, arguments.stored))
-    named = loader.explicit_settings(arguments.content, arguments.name)
-    effective, hosts = in_effect(cluster, coordinator.hosts.members())
-    file, names = omissions.with_kept_names(cluster, coordinator.records.require_cluster().endpoint_sans, file, named)
-    removals = list[str]()
-    kept = list[str]()
-    if file.complete:
-        running, (written, reasons) = as_file(effective, hosts), loader.with_kept(named, cluster)
-        file, kept = omissions.with_kept_hosts(running, file)
-        kept = [*(f"{path}: {why}" for path, why in reasons), *kept, *omissions.kept_run_modes(cluster, file)]
-        stored = addon_files.with_stored(file, arguments.stored)
-        removals = omissions.removals(running, stored, written, secret_values(coordinator))
-        file, named = omissions.with_run_modes(file), complete.all_keys({**written, "hosts": file.hosts}, cluster)
-    kept += names
-    found = changes(effective, hosts, file, named)
-    if any(isinstance(each, ConfigureArguments) for _, each in found.operations):  # also forget the dropped flags
-        found = changes(cluster, coordinator.hosts.members(), file, named)
-    given: dict[str, object] = {"addons": file.addons} if "addons" in named else {}
-    after = msgspec.structs.replace(loader.overlay(cluster, file, named), endpoint=cluster.endpoint)
-    given |= {"kubelet": after.kubelet, "kubelet_serving_certificates": after.kubelet_serving_certificates}
-    given |= {"addons": after.with_basic_addons} if arguments.basic_addons else {}
-    wanted = addon_files.with_stored(msgspec.structs.replace(cluster, **given), arguments.stored)
-    own = core.wanted(coordinator, after) if coordinator.memory(CoreObjects).missing else {}
-    lines, step = addons.changes(
-        coordinator, wanted, [ref for ref in coordinator.memory(CoreObjects).missing if ref in own]
+    resolved = _resolve_file(arguments, cluster, coordinator)
+    changes = _compare_settings(resolved, cluster, coordinator)
+    _plan_addons(changes, resolved, arguments, cluster, coordinator)
+
+    differences = changes.differences
+    warnings = list(resolved.warnings)
+    operations = _with_rollout_options(changes.operations, arguments)
+    etcd_steps: tuple[EtcdStep, ...] = ()
+    target = version.target(resolved.file.kubernetes_version, coordinator, arguments.awaited_bundles)
+    missing_bundles = [bundle for bundle in arguments.awaited_bundles if not coordinator.bundles.has(bundle)]
+    if target is None:
+        _check_operations(operations, coordinator, None)
+    elif missing_bundles:
+        operations = []
+        differences = [_describe_upgrade(cluster, target), *differences]
+        names = ", ".join(missing_bundles)
+        warnings.append(f"the steps are not listed or checked until `kfctl apply` has added the bundle {names}")
+    else:
+        upgrade = _upgrade_arguments(arguments, target)
+        wanted = loader.overlay(cluster, resolved.file, resolved.written)
+        operations, etcd_steps = version.with_upgrades(operations, upgrade, wanted, coordinator)
+        differences = [_describe_upgrade(cluster, target), *map(str, etcd_steps), *differences]
+        _check_operations(operations, coordinator, target)
+
+    return Steps(
+        operations=tuple(operations),
+        differences=tuple(differences),
+        warnings=tuple(warnings),
+        removals=tuple(resolved.removals),
+        kept=tuple(resolved.kept),
+        unconfirmed=_unconfirmed_questions(arguments, resolved.removals, etcd_steps),
+        etcd_steps=etcd_steps,
     )
+
+
+def _resolve_file(arguments: ApplyArguments, cluster: Cluster, coordinator: Coordinator) -> _ResolvedFile:
+    """Parse the file, and work out what its references and omissions mean. Raises InvalidInput."""
+    from kubefort.config import addon_files, complete, loader
+
+    from kubefort_coordinator.features.apply import omissions, view
+
+    file, warnings = loader.parse(arguments.content, arguments.name, cluster)
+    file = view.with_secrets(file, coordinator)
+    # Replace the paths of the files that kfctl has uploaded with references to the stored copies.
+    file = host_files.with_sources(file, lambda source: arguments.stored.get(source, source))
+    file = msgspec.structs.replace(file, hosts=host_files.with_stored_bmcs(file.hosts, arguments.stored))
+
+    written = loader.explicit_settings(arguments.content, arguments.name)
+    endpoint_sans = coordinator.records.require_cluster().endpoint_sans
+    file, kept_sans = omissions.with_kept_sans(cluster, endpoint_sans, file, written)
+    if not file.complete:
+        return _ResolvedFile(file, written, warnings, removals=[], kept=kept_sans)
+
+    # A complete file removes what it omits, with some exceptions.
+    effective_cluster, effective_hosts = view.in_effect(cluster, coordinator.hosts.members())
+    running = view.as_file(effective_cluster, effective_hosts)
+    written, kept_settings = loader.with_kept(written, cluster)
+    file, kept_hosts = omissions.with_kept_hosts(running, file)
+    kept = [f"{path}: {reason}" for path, reason in kept_settings]
+    kept += kept_hosts
+    kept += omissions.kept_run_modes(cluster, file)
+    kept += kept_sans
+
+    with_stored_addons = addon_files.with_stored(file, arguments.stored)
+    removals = omissions.removals(running, with_stored_addons, written, view.secret_values(coordinator))
+    every_key = complete.all_keys({**written, "hosts": file.hosts}, cluster)
+    return _ResolvedFile(omissions.with_run_modes(file), every_key, warnings, removals=removals, kept=kept)
+
+
+def _compare_settings(resolved: _ResolvedFile, cluster: Cluster, coordinator: Coordinator) -> Changes:
+    """Return what the file changes, except for the add-ons and the Kubernetes version.
+
+    The records keep the flags that an upgrade has dropped, for a rollback. Those alone are no reason for an operation,
+    but a `configure` that runs anyway also removes them.
+    """
+    from kubefort_coordinator.features.apply import diff, view
+
+    effective_cluster, effective_hosts = view.in_effect(cluster, coordinator.hosts.members())
+    changes = diff.changes(effective_cluster, effective_hosts, resolved.file, resolved.written)
+    if any(isinstance(step, ConfigureArguments) for _, step in changes.operations):
+        return diff.changes(cluster, coordinator.hosts.members(), resolved.file, resolved.written)
+    return changes
+
+
+def _plan_addons(
+    changes: Changes, resolved: _ResolvedFile, arguments: ApplyArguments, cluster: Cluster, coordinator: Coordinator
+) -> None:
+    """Add to `changes` the operation that changes the add-ons, and puts back Kubefort's own missing objects."""
+    from kubefort.config import addon_files, loader
+
+    new_settings = loader.overlay(cluster, resolved.file, resolved.written)
+    new_settings = msgspec.structs.replace(new_settings, endpoint=cluster.endpoint)
+    wanted = msgspec.structs.replace(
+        cluster, kubelet=new_settings.kubelet, kubelet_serving_certificates=new_settings.kubelet_serving_certificates
+    )
+    if arguments.basic_addons:
+        wanted = msgspec.structs.replace(wanted, addons=new_settings.with_basic_addons)
+    elif "addons" in resolved.written:
+        wanted = msgspec.structs.replace(wanted, addons=resolved.file.addons)
+    wanted = addon_files.with_stored(wanted, arguments.stored)
+
+    objects_to_restore = []
+    if missing_objects := coordinator.memory(CoreObjects).missing:
+        wanted_objects = own_objects.wanted(coordinator, new_settings)
+        objects_to_restore = [ref for ref in missing_objects if ref in wanted_objects]
+
+    differences, step = addons.changes(coordinator, wanted, objects_to_restore)
+    if not differences:
+        return
     step = msgspec.structs.replace(
         step, remove_pod_network=arguments.remove_pod_network, skip_delete_hooks=arguments.skip_delete_hooks
     )
-    if lines:
-        found.differences += lines
-        installed = [addon for addon in wanted.all_addons if addon.name in step.install]
-        found.operations.insert(_place_of_addons(found.operations, installed, coordinator), ("addons", step))
-    steps = [
-        (name, arguments.applied_to(each) if isinstance(each, RolloutOptions) else each)
-        for name, each in found.operations
+    changes.differences += differences
+    to_install = [addon for addon in wanted.all_addons if addon.name in step.install]
+    changes.operations.insert(_index_for_addons(changes.operations, to_install, coordinator), ("addons", step))
+
+
+def _with_rollout_options(operations: list[version.Step], arguments: ApplyArguments) -> list[version.Step]:
+    """Return the operations, with the rollout options of `kfctl apply` in each one that is a rollout."""
+    return [
+        (kind, arguments.applied_to(step) if isinstance(step, RolloutOptions) else step) for kind, step in operations
     ]
-    of_etcd: tuple[EtcdStep, ...] = ()
-
-    def result(operations: Iterable[tuple[str, Document]]) -> Steps:
-        questions = () if arguments.yes else (*removals, *etcd_questions(of_etcd))
-        unconfirmed = tuple(question for question in questions if question not in arguments.confirmed)
-        return Steps(
-            tuple(operations),
-            tuple(found.differences),
-            tuple(warnings),
-            tuple(removals),
-            tuple(kept),
-            unconfirmed,
-            of_etcd,
-        )
-
-    if target := version.target(file.kubernetes_version, coordinator, arguments.awaited_bundles):
-        how = "finish the upgrade to" if target == cluster.kubernetes_version else f"{cluster.kubernetes_version} ->"
-        found.differences.insert(0, f"kubernetesVersion: {how} {target}")
-        if missing := ", ".join(bundle for bundle in arguments.awaited_bundles if not coordinator.bundles.has(bundle)):
-            warnings.append(f"the steps are not listed or checked until `kfctl apply` has added the bundle {missing}")
-            return result(())
-        options = UpgradeArguments(target, arguments.drain, False, arguments.bandwidth, arguments.ignored_checks)
-        steps, of_etcd = version.with_upgrades(
-            steps, arguments.applied_to(options), loader.overlay(cluster, file, named), coordinator
-        )
-        found.differences[1:1] = map(str, of_etcd)
-    _check(steps, coordinator, target)
-    return result(steps)
 
 
-def _place_of_addons(operations: list[tuple[str, Document]], installed: list[Addon], coordinator: Coordinator) -> int:
-    """Return the index at which the add-ons change.
+def _upgrade_arguments(arguments: ApplyArguments, target: str) -> UpgradeArguments:
+    upgrade = UpgradeArguments(
+        version=target,
+        drain=arguments.drain,
+        rollback=False,
+        bandwidth=arguments.bandwidth,
+        ignored_checks=arguments.ignored_checks,
+    )
+    return arguments.applied_to(upgrade)
+
+
+def _describe_upgrade(cluster: Cluster, target: str) -> str:
+    if target == cluster.kubernetes_version:
+        return f"kubernetesVersion: finish the upgrade to {target}"
+    return f"kubernetesVersion: {cluster.kubernetes_version} -> {target}"
+
+
+def _unconfirmed_questions(
+    arguments: ApplyArguments, removals: list[str], etcd_steps: tuple[EtcdStep, ...]
+) -> tuple[str, ...]:
+    """Return the removals and the etcd steps that the operator has yet to confirm."""
+    if arguments.yes:
+        return ()
+    questions = (*removals, *etcd_questions(etcd_steps))
+    return tuple(question for question in questions if question not in arguments.confirmed)
+
+
+def _index_for_addons(operations: list[version.Step], to_install: list[Addon], coordinator: Coordinator) -> int:
+    """Return the index in `operations` at which the add-ons change.
 
     They go last, because they can depend on the other settings, and one that fails must not hold those up. But they go
-    before CoreDNS or kube-proxy is deleted, because one may replace it, unless they cannot run with it.
+    before CoreDNS or kube-proxy is deleted, because one may replace it, unless one takes its name or its ports.
     """
     cluster = coordinator.records.require_cluster().cluster
     for index, (_, step) in enumerate(operations):
-        deleted = turned_off(cluster, step.fields) if isinstance(step, ConfigureArguments) else ()
-        if deleted and installed and not any(core.displaces(coordinator, each, deleted) for each in installed):
+        if not isinstance(step, ConfigureArguments):
+            continue
+        deleted_components = turned_off(cluster, step.fields)
+        if not deleted_components or not to_install:
+            continue
+        has_conflict = any(own_objects.displaces(coordinator, addon, deleted_components) for addon in to_install)
+        if not has_conflict:
             return index
     return len(operations)
 
 
-def _check(operations: list[tuple[str, Document]], coordinator: Coordinator, target: str) -> None:
-    """Check each operation now, except for the upgrades to `target`, which are checked already.
+def _check_operations(operations: list[version.Step], coordinator: Coordinator, target: str | None) -> None:
+    """Raise InvalidInput or Refused if an operation cannot run.
 
-    Settings are validated for that version, and with the run modes that the conversions before them leave.
+    Settings are validated with the run modes that the conversions before them leave, and for the Kubernetes version
+    `target`, which is None if there is no upgrade.
     """
-    converted: dict[str, RunMode] = {}
-    configured: ConfigureArguments | None = None
-    for name, step in (operation for operation in operations if not isinstance(operation[1], UpgradeArguments)):
-        arguments = _KINDS[name].admission.resolve(step, coordinator)
-        if isinstance(arguments, ConvertArguments) and arguments.cluster_wide:
-            converted |= dict.fromkeys(arguments.components, arguments.to)
-        elif isinstance(arguments, ConfigureArguments):
-            arguments = msgspec.structs.replace(arguments, run_modes=converted | arguments.run_modes)
-            check_settings(arguments, coordinator, target)
-            configured = arguments
-            continue
+    converted_run_modes: dict[str, RunMode] = {}
+    earlier_configure: ConfigureArguments | None = None
+    for kind, step in operations:
+        if isinstance(step, UpgradeArguments):
+            continue  # it was checked when it was planned
+        admission = _KINDS[kind].admission
+        arguments = admission.resolve(step, coordinator)
+        if isinstance(arguments, ConfigureArguments):
+            earlier_configure = msgspec.structs.replace(arguments, run_modes=converted_run_modes | arguments.run_modes)
+            check_settings(earlier_configure, coordinator, target or "")
         elif isinstance(arguments, LoadBalancerArguments):
-            load_balancer.check(arguments, coordinator, configured)
-            continue
-        _KINDS[name].admission.check(arguments, coordinator)
+            load_balancer.check(arguments, coordinator, earlier_configure)
+        else:
+            admission.check(arguments, coordinator)
+        if isinstance(arguments, ConvertArguments) and arguments.cluster_wide:
+            converted_run_modes |= dict.fromkeys(arguments.components, arguments.to)
 
 
 async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    """Name the pods at which the file's reboot schedule would stop. Say nothing if the API does not answer."""
+    """Warn about the pods at which the file's reboot schedule would stop. Return nothing if the API does not answer."""
     from kubefort.config import loader
 
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
-    schedule = loader.parse(arguments.content, arguments.name, cluster)[0].reboot_schedule
-    if schedule.windows:
-        with contextlib.suppress(KubefortError, TimeoutError):
-            hosts = tuple(host.name for host in coordinator.hosts.members())
-            options = RolloutOptions(gate=gate_settings(schedule))
-            drain = hooks.PlannedDrain(
-                hosts, drain_settings(schedule), maintenance=True, ends_pods=True, options=options
-            )
-            return tuple(f"rebootSchedule: {each}" for each in await blockers.find(coordinator, drain, _PODS_TIMEOUT_S))
-    return ()
+    file, _ = loader.parse(arguments.content, arguments.name, cluster)
+    schedule = file.reboot_schedule
+    if not schedule.windows:
+        return ()
+    try:
+        hosts = tuple(host.name for host in coordinator.hosts.members())
+        options = RolloutOptions(gate=gate_settings(schedule))
+        drain = hooks.PlannedDrain(hosts, drain_settings(schedule), maintenance=True, ends_pods=True, options=options)
+        drain_blockers = await blockers.find(coordinator, drain, _PODS_TIMEOUT_S)
+    except (KubefortError, TimeoutError):
+        return ()
+    return tuple(f"rebootSchedule: {blocker}" for blocker in drain_blockers)
 
 
 def _identity(arguments: ApplyArguments) -> bytes:
     """Return what makes two requests the same: cluster.yaml, the files that it names, and the flags."""
     flags = msgspec.structs.replace(arguments, name="", content=b"", stored={}, confirmed=(), yes=False)
     flags = without_confirmation(flags)
-    # JSON omits a default only if it was not given.
+    # Use repr, because JSON can differ between a default that was given and one that was not.
     return arguments.content + "".join(arguments.stored.values()).encode() + repr(flags).encode()
 
 

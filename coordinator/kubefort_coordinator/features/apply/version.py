@@ -26,90 +26,110 @@ from kubefort_coordinator.features.reconfigure.validation import check_settings
 Step = tuple[str, Document]
 
 
-def target(wanted: str, coordinator: Coordinator, awaited: Collection[str] = ()) -> str:
-    """Return the version to upgrade to, or "" if every host runs `wanted`. Raises Refused for a downgrade.
+def target(wanted: str, coordinator: Coordinator, awaited_bundles: Collection[str] = ()) -> str | None:
+    """Return the version to upgrade to, or None if the file names none or every host runs it.
 
     A minor version stands for the patch that the cluster runs or is upgrading to, or else for that of the newest
-    bundle, including the `awaited` ones.
+    bundle, including the `awaited_bundles` that kfctl has yet to add. Raises Refused for a downgrade.
     """
     if not wanted:
-        return ""
+        return None
     record = coordinator.records.require_cluster()
     members = coordinator.hosts.members()
     current = record.cluster.kubernetes_version
-    last = record.upgrade
-    unfinished = last.new if last and not last.done else ""
-    bundles = [*(each.kubernetes_version for each in coordinator.bundles.all()), *awaited]
-    version = newest_patch(wanted, filter(None, (current, unfinished))) or newest_patch(wanted, bundles)
-    version = version or wanted
-    reached = (
-        unfinished if unfinished and any(has_switched(coordinator, member.name) for member in members) else current
-    )
+    upgrading_to = record.upgrade.new if record.upgrade and not record.upgrade.done else None
+
+    versions_in_use = [current, upgrading_to] if upgrading_to else [current]
+    bundle_versions = [bundle.kubernetes_version for bundle in coordinator.bundles.all()]
+    bundle_versions += awaited_bundles
+    version = newest_patch(wanted, versions_in_use) or newest_patch(wanted, bundle_versions) or wanted
+
+    # An unfinished upgrade counts as soon as one host has switched to its version.
+    reached = current
+    if upgrading_to and any(has_switched(coordinator, member.name) for member in members):
+        reached = upgrading_to
     if sort_key(parse(pinned(version))) < sort_key(parse(reached)):
-        can_return = last is not None and newest_patch(wanted, [last.old])
-        raise Refused(
-            f"cannot change kubernetesVersion from {reached} to {wanted}: downgrades are not supported",
-            "run `kfctl upgrade rollback`, then apply the file again"
-            if can_return
-            else f"set kubernetesVersion: {reached}; `kfctl upgrade rollback` undoes only the last upgrade",
-        )
-    is_complete = version == current != unfinished and all(version_of(record, member) == version for member in members)
-    return "" if is_complete else version
+        if record.upgrade is not None and newest_patch(wanted, [record.upgrade.old]):
+            hint = "run `kfctl upgrade rollback`, then apply the file again"
+        else:
+            hint = f"set kubernetesVersion: {reached}; `kfctl upgrade rollback` undoes only the last upgrade"
+        raise Refused(f"cannot change kubernetesVersion from {reached} to {wanted}: downgrades are not supported", hint)
+
+    if version != current or version == upgrading_to:
+        return version
+    every_host_runs_it = all(version_of(record, member) == version for member in members)
+    return None if every_host_runs_it else version
 
 
 def with_upgrades(
     steps: list[Step], arguments: UpgradeArguments, wanted: Cluster, coordinator: Coordinator
 ) -> tuple[list[Step], tuple[EtcdStep, ...]]:
-    """Return the steps with the checked upgrades, and how these change etcd. `wanted` has the file's settings.
+    """Insert the checked upgrades among the steps. Return all steps, and how the upgrades change etcd.
 
-    The file is written for the new version. So the add-ons follow the upgrades, and so do the settings of the hosts,
-    unless the upgrades depend on them and the old version accepts them. If those settings delete CoreDNS or kube-proxy,
-    the add-ons stay with them, because one may replace it.
+    `wanted` has the file's settings, which are written for the new version. So `configure` and `addons` normally follow
+    the upgrades. `configure` goes first if the upgrades depend on it and the old version accepts it.
     """
-    change = next((step for _, step in steps if isinstance(step, ConfigureArguments)), None)
-    found, change_first = _upgrades(arguments, wanted, change, coordinator)
-    later: tuple[str, ...] = ("configure", "addons")
-    if change and change_first:
-        later = () if turned_off(coordinator.records.require_cluster().cluster, change.fields) else ("addons",)
-    return [
-        *(step for step in steps if step[0] not in later),
-        *found.operations,
-        *(step for step in steps if step[0] in later),
-    ], found.etcd_steps
+    configure = next((step for _, step in steps if isinstance(step, ConfigureArguments)), None)
+    upgrades, configure_goes_first = _plan_upgrades(arguments, wanted, configure, coordinator)
+
+    kinds_after_upgrades: tuple[str, ...]
+    if configure is None or not configure_goes_first:
+        kinds_after_upgrades = ("configure", "addons")
+    elif turned_off(coordinator.records.require_cluster().cluster, configure.fields):
+        # `configure` deletes CoreDNS or kube-proxy. The add-ons stay with it, because one may be the replacement.
+        kinds_after_upgrades = ()
+    else:
+        kinds_after_upgrades = ("addons",)
+
+    before = [(kind, step) for kind, step in steps if kind not in kinds_after_upgrades]
+    after = [(kind, step) for kind, step in steps if kind in kinds_after_upgrades]
+    return [*before, *upgrades.operations, *after], upgrades.etcd_steps
 
 
-def _upgrades(
-    arguments: UpgradeArguments, wanted: Cluster, change: ConfigureArguments | None, coordinator: Coordinator
+def _plan_upgrades(
+    arguments: UpgradeArguments, wanted: Cluster, configure: ConfigureArguments | None, coordinator: Coordinator
 ) -> tuple[Steps, bool]:
-    """Return the upgrades, and whether `change` must go before them."""
+    """Return the upgrades, and whether the `configure` operation must go before them.
+
+    If the old version accepts it, it goes first in two cases: an earlier change or upgrade has stopped, for which it
+    may be the fix, or the upgrades are refused without it.
+    """
     current = coordinator.records.require_cluster().cluster
     members = coordinator.hosts.members()
-    modes = {name: each.run_mode for name, each in wanted.components.items()}
-    unchanged = replace(with_run_modes(current, modes), load_balancer=wanted.load_balancer)
-    can_go_first = change is not None and _is_valid_now(change, coordinator)
-    stopped = any(member.settings or member.fields or member.attempt for member in members) or _is_new_since_stop(
-        change, coordinator
-    )
-    if not (stopped and can_go_first):  # otherwise the change may be the fix
-        try:
-            return multi_minor.plan(arguments, coordinator, unchanged), False
-        except Refused:
-            if not can_go_first:
-                raise
+    # The run modes and the load balancer have operations of their own, which always precede the upgrades.
+    run_modes = {name: component.run_mode for name, component in wanted.components.items()}
+    without_configure = replace(with_run_modes(current, run_modes), load_balancer=wanted.load_balancer)
+
+    can_go_first = configure is not None and _is_valid_now(configure, coordinator)
+    has_interrupted_change = any(member.settings or member.fields or member.attempt for member in members)
+    may_be_fix = has_interrupted_change or _is_new_since_upgrade_stopped(configure, coordinator)
+    if can_go_first and may_be_fix:
+        return multi_minor.plan(arguments, coordinator, wanted), True
+
+    try:
+        return multi_minor.plan(arguments, coordinator, without_configure), False
+    except Refused:
+        if not can_go_first:
+            raise
     return multi_minor.plan(arguments, coordinator, wanted), True
 
 
-def _is_new_since_stop(change: ConfigureArguments | None, coordinator: Coordinator) -> bool:
-    """Return whether the last upgrade has stopped, and `change` is not the one that was planned to follow it."""
+def _is_new_since_upgrade_stopped(configure: ConfigureArguments | None, coordinator: Coordinator) -> bool:
+    """Return whether the last upgrade has stopped, and `configure` is not the change that was queued to follow it."""
     operations = coordinator.records.operations()
-    started = [
+    started_upgrades = [
         operation.state
         for operation in operations
         if operation.state.kind == upgrade.OPERATION_TYPE.name and not operation.deferred
     ]
-    if change is None or not started or started[-1].status not in ("failed", "paused", "aborted"):
+    if configure is None or not started_upgrades:
         return False
-    return not any(operation.deferred and operation.arguments == journal.stored(change) for operation in operations)
+    if started_upgrades[-1].status not in ("failed", "paused", "aborted"):
+        return False
+    was_queued = any(
+        operation.deferred and operation.arguments == journal.stored(configure) for operation in operations
+    )
+    return not was_queued
 
 
 def _is_valid_now(change: ConfigureArguments, coordinator: Coordinator) -> bool:

@@ -1,16 +1,15 @@
 """Describe the running cluster as a cluster.yaml that changes nothing, and read its references back.
 
 Files are references already (see kubefort.model.settings.host_files). A secret that is part of the settings, such as
-the value
-of an environment variable, gets a reference of the same form: a keyed digest, so that a guess cannot be tested. It
-is valid for as long as the cluster has that value.
+the value of an environment variable, gets a reference of the same form: a keyed digest, so that a guess cannot be
+tested. It is valid for as long as the cluster has that value.
 """
 
 from __future__ import annotations
 
 import hmac
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from kubefort.config.loader import ClusterFile
@@ -27,13 +26,23 @@ from kubefort_coordinator.core.desired.load_balancers import default_endpoint
 from kubefort_coordinator.core.desired.render import run_modes
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
-Keys = tuple[str, ...]
-_PUBLIC = {field.encode_name for field in fields(Cluster) if SETTINGS[field.name].public}
+KeyPath = tuple[str, ...]
+_PUBLIC_SETTINGS = {field.encode_name for field in fields(Cluster) if SETTINGS[field.name].public}
+
+
+_REFERENCE_DIGEST_LENGTH = 32
+
+
+class _RedactedFile(NamedTuple):
+    """A cluster.yaml as JSON data with references in place of its secrets, and those secrets."""
+
+    data: Object
+    secrets_by_reference: dict[str, str]
 
 
 def of_cluster(coordinator: Coordinator) -> Object:
     """Return the cluster.yaml of the running cluster as JSON data, without secrets. Raises Refused if there is none."""
-    return _with_references(coordinator)[0]
+    return _redacted_file(coordinator).data
 
 
 def with_secrets(file: ClusterFile, coordinator: Coordinator) -> ClusterFile:
@@ -41,102 +50,140 @@ def with_secrets(file: ClusterFile, coordinator: Coordinator) -> ClusterFile:
     data = msgspec.to_builtins(file)
     if not host_files.references(msgspec.json.encode(data).decode()):
         return file
-    known = _with_references(coordinator)[1]
-    stored = coordinator.pki.stored_files()
-    files = (*host_files.sources(file), *(f for addon in file.addons for f in addon.files))
-    files += tuple(host_files.bmc_sources(host.bmc for host in file.hosts))
-    known |= {each: each for each in files if host_files.secret_name(each) in stored}
+    values_by_reference = _redacted_file(coordinator).secrets_by_reference
+    # A reference to a file that the coordinator stores is valid too, and stays as it is.
+    stored_files = coordinator.pki.stored_files()
+    for source in _file_sources(file):
+        if host_files.secret_name(source) in stored_files:
+            values_by_reference[source] = source
 
-    def value(keys: Keys, text: str) -> str:
-        if host_files.is_stored(text) and text not in known:
+    def resolve_reference(keys: KeyPath, text: str) -> str:
+        if host_files.is_stored(text) and text not in values_by_reference:
             raise InvalidInput(
                 f"{'.'.join(keys)}: unknown reference {text}: it was replaced since, or belongs to another cluster",
                 "write the file's path or the value in its place, or take the reference from `kfctl config view`",
             )
-        return known.get(text, text)
+        return values_by_reference.get(text, text)
 
-    return msgspec.convert(_with_strings(data, value), ClusterFile)
+    return msgspec.convert(_map_strings(data, resolve_reference), ClusterFile)
+
+
+def _file_sources(file: ClusterFile) -> list[str]:
+    """Return the paths of, or the references to, the files that a cluster.yaml names for hosts, add-ons and BMCs."""
+    sources = list(host_files.sources(file))
+    for addon in file.addons:
+        sources += addon.files
+    sources += host_files.bmc_sources(host.bmc for host in file.hosts)
+    return sources
 
 
 def secret_values(coordinator: Coordinator) -> list[str]:
     """Return the values that `of_cluster` replaces with references."""
-    return list(_with_references(coordinator)[1].values())
+    return list(_redacted_file(coordinator).secrets_by_reference.values())
 
 
 def as_file(cluster: Cluster, members: list[HostRecord]) -> ClusterFile:
     """Return the complete cluster.yaml of these records, with its secrets."""
-    return msgspec.convert(_described(cluster, members), ClusterFile)
+    return msgspec.convert(_as_data(cluster, members), ClusterFile)
 
 
 def in_effect(cluster: Cluster, members: list[HostRecord]) -> tuple[Cluster, list[HostRecord]]:
     """Return the records without the flags and feature gates that an upgrade has dropped, and keeps for a rollback."""
-
-    def known(own: HostKubelet) -> HostKubelet:
-        alone = Cluster("", kubelet=own.fields, components={"kubelet": ComponentSettings(extra_args=own.flags)})
-        alone = in_version(alone, cluster.kubernetes_version)
-        return HostKubelet(alone.kubelet, alone.component("kubelet").extra_args)
-
-    hosts = [
-        member if member.kubelet == HostKubelet() else replace(member, kubelet=known(member.kubelet))
-        for member in members
-    ]
+    hosts = []
+    for member in members:
+        if member.kubelet == HostKubelet():
+            hosts.append(member)
+        else:
+            hosts.append(replace(member, kubelet=_kubelet_in_version(member.kubelet, cluster.kubernetes_version)))
     return in_version(cluster), hosts
 
 
-def _with_references(coordinator: Coordinator) -> tuple[Object, dict[str, str]]:
-    """Return the cluster.yaml, and reference → secret."""
+def _kubelet_in_version(kubelet: HostKubelet, version: str) -> HostKubelet:
+    """Return a host's kubelet settings without the flags and feature gates that `version` has removed."""
+    # `in_version` works on a Cluster, so wrap the settings in an otherwise empty one.
+    wrapper = Cluster("", kubelet=kubelet.fields, components={"kubelet": ComponentSettings(extra_args=kubelet.flags)})
+    wrapper = in_version(wrapper, version)
+    return HostKubelet(wrapper.kubelet, wrapper.component("kubelet").extra_args)
+
+
+def _redacted_file(coordinator: Coordinator) -> _RedactedFile:
+    """Return the cluster.yaml of the running cluster, in which item secret is replaced with a reference."""
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
-    data = _described(*in_effect(cluster, coordinator.hosts.members()))
-    secrets = dict[str, str]()
+    cluster, members = in_effect(cluster, coordinator.hosts.members())
+    data = _as_data(cluster, members)
+    secrets_by_reference: dict[str, str] = {}
     # Every coordinator and every backup has the first version of this key, also after a rotation.
-    key = hmac.digest(coordinator.pki.secret("pki/sa.key"), b"references in cluster.yaml", "sha256")
+    digest_key = hmac.digest(coordinator.pki.secret("pki/sa.key"), b"references in cluster.yaml", "sha256")
 
-    def reference(keys: Keys, text: str) -> str:
-        public = keys[0] in _PUBLIC or (keys[0] == "hosts" and not keys[1].startswith("kubelet"))
-        if public or host_files.is_stored(text) or not is_secret(keys, text):
+    def redact(keys: KeyPath, text: str) -> str:
+        if _is_public(keys) or host_files.is_stored(text) or not is_secret(keys, text):
             return text
-        name = host_files.STORED + hmac.digest(key, text.encode(), "sha256").hex()[:32]
-        secrets[name] = text
-        return name
+        digest = hmac.digest(digest_key, text.encode(), "sha256").hex()
+        reference = host_files.STORED + digest[:_REFERENCE_DIGEST_LENGTH]
+        secrets_by_reference[reference] = text
+        return reference
 
-    return _with_strings(data, reference), secrets
+    return _RedactedFile(_map_strings(data, redact), secrets_by_reference)
 
 
-def _described(cluster: Cluster, members: list[HostRecord]) -> Object:
-    """Return every setting, also those at their defaults, so that a return to this file states each value."""
-    cluster = replace(
-        cluster,
-        endpoint="" if _follows(cluster, members) else cluster.endpoint,
-        components={name: each for name, each in sorted(cluster.components.items()) if each != ComponentSettings()},
-    )
-    settings = {name: _all_fields(each) for name, each in _all_fields(cluster).items()}
-    hosts = [_entry(cluster, member) for member in sorted(members, key=lambda each: (each.role, each.name))]
-    head = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True}
-    data: Object = msgspec.to_builtins({**head, **settings, "hosts": hosts})
+def _is_public(keys: KeyPath) -> bool:
+    """Return whether the setting at this path is never redacted. Of a host, only the kubelet's settings can be."""
+    if keys[0] in _PUBLIC_SETTINGS:
+        return True
+    return keys[0] == "hosts" and not keys[1].startswith("kubelet")
+
+
+def _as_data(cluster: Cluster, members: list[HostRecord]) -> Object:
+    """Return the records as the JSON data of a complete cluster.yaml.
+
+    It includes the settings that are at their defaults, so that applying the file later restores item value.
+    """
+    endpoint = "" if _is_endpoint_derived(cluster, members) else cluster.endpoint
+    customized_components = {
+        name: component for name, component in sorted(cluster.components.items()) if component != ComponentSettings()
+    }
+    cluster = replace(cluster, endpoint=endpoint, components=customized_components)
+    settings = {name: _all_fields(value) for name, value in _all_fields(cluster).items()}
+    sorted_members = sorted(members, key=lambda host: (host.role, host.name))
+    hosts = [_host_entry(cluster, member) for member in sorted_members]
+    header = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True}
+    data: Object = msgspec.to_builtins({**header, **settings, "hosts": hosts})
     return data
 
 
-def _follows(cluster: Cluster, members: list[HostRecord]) -> bool:
+def _is_endpoint_derived(cluster: Cluster, members: list[HostRecord]) -> bool:
     """Return whether the endpoint follows from other settings. If it were printed, it would contradict their change."""
     return cluster.load_balancer != "external" and cluster.endpoint == default_endpoint(cluster, members)
 
 
-def _entry(cluster: Cluster, host: HostRecord) -> HostEntry:
-    modes = {name: mode for name, mode in run_modes(cluster, host).items() if mode != cluster.component(name).run_mode}
-    kubelet = host.kubelet.fields, host.kubelet.flags
-    return HostEntry(host.name, host.role, host.address, host.labels, host.taints, modes, *kubelet, host.bmc)
+def _host_entry(cluster: Cluster, host: HostRecord) -> HostEntry:
+    overridden_run_modes = {
+        name: mode for name, mode in run_modes(cluster, host).items() if mode != cluster.component(name).run_mode
+    }
+    return HostEntry(
+        name=host.name,
+        role=host.role,
+        address=host.address,
+        labels=host.labels,
+        taints=host.taints,
+        run_modes=overridden_run_modes,
+        kubelet=host.kubelet.fields,
+        kubelet_extra_args=host.kubelet.flags,
+        bmc=host.bmc,
+    )
 
 
 def _all_fields(value: object) -> Any:
+    """Return a document as a dict that includes the defaults, which encoding omits. Return any other value as it is."""
     if not isinstance(value, Document):
         return value
     return {field.encode_name: getattr(value, field.name) for field in fields(value)}
 
 
-def _with_strings(data: Any, change: Callable[[Keys, str], str], keys: Keys = ()) -> Any:
-    """Return JSON data in which `change` has replaced each string. It also gets the keys that lead to the string."""
+def _map_strings(data: Any, change: Callable[[KeyPath, str], str], keys: KeyPath = ()) -> Any:
+    """Return JSON data in which `change` has replaced item string. It also gets the keys that lead to the string."""
     if isinstance(data, dict):
-        return {key: _with_strings(each, change, (*keys, key)) for key, each in data.items()}
+        return {key: _map_strings(item, change, (*keys, key)) for key, item in data.items()}
     if isinstance(data, (list, tuple)):
-        return [_with_strings(each, change, keys) for each in data]
+        return [_map_strings(item, change, keys) for item in data]
     return change(keys, data) if isinstance(data, str) else data

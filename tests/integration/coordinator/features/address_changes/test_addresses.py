@@ -261,7 +261,10 @@ async def test_hosts_move_to_another_rack(running: Running, mode: AddressMode) -
 
     await boot(running, "cp-3", "198.51.100.3", network=NEW)
     host = coordinator.records.require_host("cp-3")
-    moved, cluster = host_addresses.at(coordinator, host, "198.51.100.3"), coordinator.records.require_cluster().cluster
+    moved, cluster = (
+        host_addresses.with_address(coordinator, host, "198.51.100.3"),
+        coordinator.records.require_cluster().cluster,
+    )
     with pytest.raises(Refused) if mode == "layer2" else contextlib.nullcontext():
         host_addresses.check(coordinator, [moved], cluster)
     with pytest.raises(Refused) if mode == "layer2" else contextlib.nullcontext():
@@ -308,7 +311,7 @@ async def test_disconnected_hosts_find_the_coordinators_new_address_on_their_nod
     await running.world.host_named("w-1").stop()
     await boot(running, "cp-1", "192.0.2.50", source="127.0.0.1")
     await follow(running)
-    await controller.tell_nodes(running.world.coordinator, {})
+    await controller.annotate_nodes(running.world.coordinator, {})
     found = {name: node["metadata"].get("annotations", {}) for name, node in running.fakes.kubernetes.nodes.items()}
     told = {name: each[COORDINATOR_ADDRESS] for name, each in found.items() if COORDINATOR_ADDRESS in each}
     assert told == {"w-1": "192.0.2.50"}

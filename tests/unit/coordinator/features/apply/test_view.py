@@ -381,7 +381,7 @@ def configured(steps: Steps) -> ConfigureArguments:
 @pytest.fixture
 def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the checks of the operations, which need bundles and agents."""
-    monkeypatch.setattr(planner, "_check", lambda *_: None)
+    monkeypatch.setattr(planner, "_check_operations", lambda *_: None)
 
 
 @pytest.mark.parametrize("key", KEYS.values())
@@ -637,7 +637,7 @@ def test_a_replacement_that_needs_the_same_name_or_port_follows_the_deletion(
     displaces: bool,
 ) -> None:
     create(coordinator)
-    monkeypatch.setattr(planner, "_check", lambda *_: None)  # a chart needs a bundle with helm
+    monkeypatch.setattr(planner, "_check_operations", lambda *_: None)  # a chart needs a bundle with helm
     store, addon = coordinator.pki.store_file, dict[str, Any](name="a", namespace="kube-system")
     if workload:
         kind, name, namespace = workload
@@ -655,7 +655,7 @@ def test_no_upgrade_runs_between_a_deletion_and_its_replacement(
     coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch, deletes: bool
 ) -> None:
     cluster, upgrade = create(coordinator), UpgradeArguments("v1.37.0")
-    monkeypatch.setattr(version, "_upgrades", lambda *_: (Steps((("upgrade", upgrade),)), True))
+    monkeypatch.setattr(version, "_plan_upgrades", lambda *_: (Steps((("upgrade", upgrade),)), True))
     change = ConfigureArguments(fields={"dns": "none"} if deletes else {})
     steps, _ = version.with_upgrades([("addons", upgrade), ("configure", change)], upgrade, cluster, coordinator)
     assert [name for name, _ in steps] == (
