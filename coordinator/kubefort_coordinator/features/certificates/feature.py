@@ -27,4 +27,4 @@ class Certificates(Feature):
     controllers = (clock.Clock,)
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
-        return (*rotate.unfinished(coordinator), *clock.restarts_due(coordinator))
+        return (*rotate.report_unfinished(coordinator), *clock.restarts_due(coordinator))

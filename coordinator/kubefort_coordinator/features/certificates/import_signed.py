@@ -31,26 +31,28 @@ class StoreCertificates(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.records.transaction():
-            for each in self.answers:
-                coordinator.records.put_csr(each)
+            for answer in self.answers:
+                coordinator.records.put_csr(answer)
         return DONE
 
 
 def phases(arguments: ImportArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """Match certificates to CSRs by public key, not by file name. Raises InvalidInput that lists every error."""
-    requests = {identity.public_key_hash(load_csr(csr.request.csr)): csr for csr in coordinator.records.csrs()}
+    csrs_by_public_key = {
+        identity.public_key_hash(load_csr(csr.request.csr)): csr for csr in coordinator.records.csrs()
+    }
     answers = []
     errors = []
     for file, text in arguments.certificates.items():
-        found = identity.load_certificate(text)
-        record = requests.get(identity.public_key_hash(found))
+        certificate = identity.load_certificate(text)
+        record = csrs_by_public_key.get(identity.public_key_hash(certificate))
         if record is None:
             errors.append(f"{file} does not match any pending CSR")
             continue
         ca = coordinator.credentials.ca(record.request.ca).certificate
-        if error := external_ca.validation_error(found, record.request.csr, ca, coordinator.clock()):
+        if error := external_ca.validation_error(certificate, record.request.csr, ca, coordinator.clock()):
             errors.append(f"{file} {error}")
-        answers.append(CSRRecord(record.host, record.request, external_ca.pem(found)))
+        answers.append(CSRRecord(record.host, record.request, external_ca.pem(certificate)))
     if errors:
         raise InvalidInput("\n".join(errors), f"nothing was imported; {external_ca.HINT}")
     return (StoreCertificates(answers=tuple(answers)),)

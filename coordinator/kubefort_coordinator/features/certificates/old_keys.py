@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from http import HTTPStatus
+from typing import ClassVar
 
 from kubefort.model.document import Object
 
@@ -26,18 +27,22 @@ class ReencryptSecrets(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
-        for name in [full_name(each) async for page in kubernetes.pages("Secret") for each in page]:
+        names: list[str] = []
+        async for page in kubernetes.pages("Secret"):
+            names += [full_name(secret) for secret in page]
+        for name in names:
             await patch_object(kubernetes, "Secret", name, {})
         return DONE
 
 
-async def patch_object(kubernetes: KubernetesClient, kind: str, name: str, patch: Object) -> None:
-    """Patch the Secret or workload namespace/name, unless it has been deleted in the meantime."""
-    namespace, _, name = name.partition("/")
+async def patch_object(kubernetes: KubernetesClient, kind: str, namespaced_name: str, patch: Object) -> None:
+    """Patch the Secret or workload "namespace/name", unless it has been deleted in the meantime."""
+    namespace, _, name = namespaced_name.partition("/")
+    api_version = "v1" if kind == "Secret" else "apps/v1"
     try:
-        await kubernetes.patch(kind, name, patch, namespace, "v1" if kind == "Secret" else "apps/v1")
+        await kubernetes.patch(kind, name, patch, namespace, api_version)
     except ApiError as error:
-        if error.code != 404:
+        if error.code != HTTPStatus.NOT_FOUND:
             raise
 
 
@@ -49,11 +54,10 @@ class DropOldCAs(Phase):
     title: ClassVar[str] = "Remove the old CAs from extension-apiserver-authentication"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        fields: tuple[tuple[str, Literal["kubernetes", "front-proxy"]], ...] = (
-            (CLIENT, "kubernetes"),
-            (REQUEST_HEADER, "front-proxy"),
-        )
-        data = {field: coordinator.credentials.ca(name).certificate for field, name in fields}
+        data = {
+            CLIENT: coordinator.credentials.ca("kubernetes").certificate,
+            REQUEST_HEADER: coordinator.credentials.ca("front-proxy").certificate,
+        }
         name = "extension-apiserver-authentication"
         namespace = "kube-system"
         await coordinator.kubernetes().patch("ConfigMap", name, {"data": data}, namespace)

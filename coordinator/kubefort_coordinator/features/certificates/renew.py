@@ -32,14 +32,18 @@ def phases(arguments: RenewArguments, coordinator: Coordinator) -> tuple[Phase, 
 def check(arguments: RenewArguments, coordinator: Coordinator) -> None:
     """Raise Refused if a host is not a control-plane host, and so has no certificates to renew."""
     coordinator.records.require_bootstrapped_cluster()
-    running = [host.name for host in coordinator.hosts.control_planes() if host.joined]
-    others = [name for name in arguments.hosts if name not in running]
-    if others or not arguments.hosts:
-        raise Refused(
-            f"{', '.join(others)}: not a control-plane host of this cluster" if others else "no host was selected",
-            f"choose from {', '.join(running)}; the certificates of a worker renew automatically",
-        )
+    control_planes = [host.name for host in coordinator.hosts.control_planes() if host.joined]
+    hint = f"choose from {', '.join(control_planes)}; the certificates of a worker renew automatically"
+    if not arguments.hosts:
+        raise Refused("no host was selected", hint)
+    if invalid_hosts := [name for name in arguments.hosts if name not in control_planes]:
+        raise Refused(f"{', '.join(invalid_hosts)}: not a control-plane host of this cluster", hint)
     rollout.check(arguments, coordinator)
+
+
+def begin(arguments: RenewArguments, coordinator: Coordinator) -> None:
+    """Record the time of the request. Each host then replaces the certificates that were issued before it."""
+    coordinator.publisher.update_cluster(renew_before=coordinator.clock())
 
 
 @dataclass(frozen=True)
@@ -55,8 +59,8 @@ class RenewCertificates(ChangeHosts):
         return f"Renew certificates on {self.host}"
 
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
-        time = coordinator.records.require_cluster().renew_before
-        return {"renew_before": time} if host.renew_before < time else {}
+        requested_at = coordinator.records.require_cluster().renew_before
+        return {"renew_before": requested_at} if host.renew_before < requested_at else {}
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         return await host_health.stop_blocker(coordinator, host.name, "kube-apiserver")
@@ -73,9 +77,7 @@ OPERATION_TYPE: OperationType[RenewArguments] = OperationType(
     hosts=lambda arguments: arguments.hosts,
     needs=concurrency.ROLLING,
     admission=Admission(resolve=resolve, check=check),
-    lifecycle=Lifecycle(
-        on_begin=lambda _, coordinator: coordinator.publisher.update_cluster(renew_before=coordinator.clock())
-    ),
+    lifecycle=Lifecycle(on_begin=begin),
     replanning=Replanning(replan=rollout.without_removed),
     precedence=Precedence(is_repair=True),
 )

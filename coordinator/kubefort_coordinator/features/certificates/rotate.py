@@ -59,51 +59,59 @@ STEP_TITLES: dict[KeyStep, str] = {
 
 def resolve(arguments: RotateArguments, coordinator: Coordinator) -> RotateArguments:
     """Choose the hosts and their order. Only the `kubernetes` CA involves the workers."""
-    everyone = "kubernetes" in arguments.keys
-    hosts = (host for host in coordinator.hosts.members() if everyone or host.role == CONTROL_PLANE)
+    includes_workers = "kubernetes" in arguments.keys
+    hosts = (host for host in coordinator.hosts.members() if includes_workers or host.role == CONTROL_PLANE)
     return rollout.resolve(arguments, coordinator, [host.name for host in hosts])
 
 
 def phases(arguments: RotateArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     rotation = coordinator.records.require_cluster().rotation or Rotation(arguments.keys)
-    steps = STEPS[STEPS.index(rotation.begun) + 1 : STEPS.index(arguments.until) + 1]
-    return tuple(phase for step in steps for phase in _step(step, arguments, rotation, coordinator))
+    # Earlier operations have finished the steps up to and including `begun`.
+    first_index = STEPS.index(rotation.begun) + 1
+    last_index = STEPS.index(arguments.until)
+    all_phases: list[Phase] = []
+    for step in STEPS[first_index : last_index + 1]:
+        all_phases += _phases_of_step(step, arguments, rotation, coordinator)
+    return tuple(all_phases)
 
 
-def _step(step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordinator: Coordinator) -> tuple[Phase, ...]:
-    api = "kubernetes" in rotation.keys
-    hosts = coordinator.hosts.members() if api else coordinator.hosts.control_planes()
-    awaits_tokens = step == "drop" and "service-account" in rotation.keys
-    return (
-        *((AwaitTokens(seconds=arguments.token_refresh_s),) if awaits_tokens else ()),
-        *rollout.phases(
-            arguments,
-            coordinator,
-            lambda batch: [ApplyKeyStep(hosts=batch, step=step)],
-            order=rollout.batches(arguments, coordinator, (host.name for host in hosts)),
-            done=lambda name: has_reached_step(coordinator.records.require_host(name), step),
-            after=(
-                RecordKeyStep(step=step),
-                *((ApplyObjects(), PublishCABundle()) if api else ()),
-                *_after(step, arguments, rotation),
-            ),
-        ),
-        CompleteRotation() if step == "drop" else FinishKeyStep(step=step),
+def _phases_of_step(
+    step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordinator: Coordinator
+) -> list[Phase]:
+    """Return the phases that roll one step out to the hosts, and then update workloads and API objects."""
+    includes_workers = "kubernetes" in rotation.keys
+    hosts = coordinator.hosts.members() if includes_workers else coordinator.hosts.control_planes()
+    step_phases: list[Phase] = []
+    if step == "drop" and "service-account" in rotation.keys:
+        step_phases.append(AwaitTokens(seconds=arguments.token_refresh_s))
+    step_phases += rollout.phases(
+        arguments,
+        coordinator,
+        lambda batch: [ApplyKeyStep(hosts=batch, step=step)],
+        order=rollout.batches(arguments, coordinator, (host.name for host in hosts)),
+        done=lambda name: has_reached_step(coordinator.records.require_host(name), step),
+        after=_phases_after_rollout(step, arguments, rotation),
     )
+    step_phases.append(CompleteRotation() if step == "drop" else FinishKeyStep(step=step))
+    return step_phases
 
 
-def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tuple[Phase, ...]:
-    """Return the phases that update workloads and API objects once every host has completed the step."""
+def _phases_after_rollout(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> list[Phase]:
+    """Return the phases that record the step, and update workloads and API objects, once every host has applied it."""
+    after: list[Phase] = [RecordKeyStep(step=step)]
+    if "kubernetes" in rotation.keys:
+        after += [ApplyObjects(), PublishCABundle()]
     if step == "accept":
-        restart = RestartPods(max_unavailable=arguments.max_unavailable)
-        return (restart,) if "kubernetes" in rotation.keys and arguments.pods == "restart" else ()
-    if step == "use":
-        return (
-            *((ReencryptSecrets(),) if "encryption" in rotation.keys else ()),
-            *((RenewTokens(),) if "service-account" in rotation.keys else ()),
-        )
-    published = {"kubernetes", "front-proxy"} & set(rotation.keys)
-    return (DropOldCAs(),) if published else ()
+        if "kubernetes" in rotation.keys and arguments.pods == "restart":
+            after.append(RestartPods(max_unavailable=arguments.max_unavailable))
+    elif step == "use":
+        if "encryption" in rotation.keys:
+            after.append(ReencryptSecrets())
+        if "service-account" in rotation.keys:
+            after.append(RenewTokens())
+    elif "kubernetes" in rotation.keys or "front-proxy" in rotation.keys:
+        after.append(DropOldCAs())
+    return after
 
 
 def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
@@ -119,9 +127,11 @@ def _check_cluster(arguments: RotateArguments, coordinator: Coordinator) -> None
     clocks.require_undisputed(coordinator, "rotate keys")
     if not arguments.keys or len(set(arguments.keys)) != len(arguments.keys):
         raise InvalidInput("specify at least one key, and each key only once", f"choose from {', '.join(SECRETS)}")
-    external = {*record.cluster.external_cas, *(("etcd",) if record.cluster.external_etcd else ())}
-    if named := sorted(external.intersection(arguments.keys)):
-        raise Refused(f"cannot rotate an external CA: {', '.join(named)}", "select other CAs with --ca")
+    external_cas: set[str] = set(record.cluster.external_cas)
+    if record.cluster.external_etcd:
+        external_cas.add("etcd")
+    if requested_external := sorted(external_cas.intersection(arguments.keys)):
+        raise Refused(f"cannot rotate an external CA: {', '.join(requested_external)}", "select other CAs with --ca")
     if "encryption" in arguments.keys and not record.cluster.encryption_at_rest:
         raise Refused(
             "cannot rotate the encryption key: Secrets are not encrypted at rest in this cluster",
@@ -130,8 +140,8 @@ def _check_cluster(arguments: RotateArguments, coordinator: Coordinator) -> None
     if record.upgrade is not None and not record.upgrade.done:
         raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")
     # A new worker decides itself how long its join takes, so it follows the rotation without being waited for.
-    needed = (host for host in coordinator.records.hosts() if host.role == CONTROL_PLANE or host.adopted)
-    joining = [host.name for host in needed if reaches(host, "prepared") and not host.joined]
+    awaited_hosts = (host for host in coordinator.records.hosts() if host.role == CONTROL_PLANE or host.adopted)
+    joining = [host.name for host in awaited_hosts if reaches(host, "prepared") and not host.joined]
     if joining:
         raise Refused(
             f"{', '.join(joining)} has not finished joining",
@@ -146,6 +156,9 @@ def _check_cluster(arguments: RotateArguments, coordinator: Coordinator) -> None
 
 
 def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
+    """Raise Refused if a rotation of other keys is in progress, or if this one has already finished the requested
+    step.
+    """
     if rotation is None:
         return
     if set(rotation.keys) != set(arguments.keys):
@@ -158,6 +171,7 @@ def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
 
 
 def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
+    """Create the new keys and record the rotation, or continue the rotation that is in progress."""
     record = coordinator.records.require_cluster()
     if record.rotation is not None:
         skip_finished_steps(coordinator)
@@ -168,41 +182,55 @@ def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
 
 
 def skip_finished_steps(coordinator: Coordinator) -> None:
-    """Leave those steps out of the phases. They would wait for a CA bundle that a later step has replaced."""
+    """Make `phases` omit the steps that are finished. They would wait for a CA bundle that a later step has
+    replaced.
+    """
     if rotation := coordinator.records.require_cluster().rotation:
         coordinator.publisher.update_cluster(rotation=msgspec.structs.replace(rotation, begun=rotation.finished))
 
 
-def unfinished(coordinator: Coordinator) -> Iterator[Finding]:
+def report_unfinished(coordinator: Coordinator) -> Iterator[Finding]:
     """Report a rotation that no operation is going to finish, with the command for exactly its keys."""
     record = coordinator.records.cluster()
-    operations = coordinator.records.operations()
-    last = next(
-        (operation.state for operation in reversed(operations) if operation.state.kind == OPERATION_TYPE.name), None
-    )
-    if record is None or record.rotation is None or (last and last.status not in ("succeeded", "aborted")):
+    if record is None or record.rotation is None:
         return
+    operations = coordinator.records.operations()
+    rotations = [operation.state for operation in operations if operation.state.kind == OPERATION_TYPE.name]
+    if rotations and rotations[-1].status not in ("succeeded", "aborted"):
+        return  # that operation is still running, or can be resumed
+
     keys = record.rotation.keys
-    key = {"service-account": "sa-key", "encryption": "encryption-key"}.get(keys[0], "ca")
-    finish = fixes.kfctl("certs", "rotate", key, *(f"--ca={each}" for each in keys if key == "ca"))
-    what = f"the rotation of {', '.join(keys)} is not finished"
-    why = "until it is, no other key can be rotated"
-    when = "if a workload cannot become ready; pods that you do not restart yourself lose access to the API"
-    without = (fixes.run(*finish.arguments, "--no-restart-workloads", when=when),) if "kubernetes" in keys else ()
-    yield findings.KEY_ROTATION_UNFINISHED.report(what, why, fixes=(finish, *without))
+    finish = fixes.kfctl("certs", "rotate", *_command_arguments(keys))
+    next_steps = [finish]
+    if "kubernetes" in keys:
+        when = "if a workload cannot become ready; pods that you do not restart yourself lose access to the API"
+        next_steps.append(fixes.run(*finish.arguments, "--no-restart-workloads", when=when))
+    message = f"the rotation of {', '.join(keys)} is not finished"
+    effect = "until it is, no other key can be rotated"
+    yield findings.KEY_ROTATION_UNFINISHED.report(message, effect, fixes=tuple(next_steps))
+
+
+def _command_arguments(keys: tuple[str, ...]) -> list[str]:
+    """Return the arguments of `kfctl certs rotate` that select these keys."""
+    if keys[0] == "service-account":
+        return ["sa-key"]
+    if keys[0] == "encryption":
+        return ["encryption-key"]
+    return ["ca", *(f"--ca={name}" for name in keys)]
 
 
 def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Return the warnings to show before the operator confirms."""
-    found = downtime_warning(coordinator)
+    lines = downtime_warning(coordinator)
     if "kubernetes" in arguments.keys:
-        found.append(
+        lines.append(
             "distributed kubeconfig files stop working; to avoid a gap, issue new ones with `kfctl kubeconfig` "
             "after --until accept, and again after --until use"
         )
-    if "service-account" in arguments.keys and arguments.token_refresh_s < RotateArguments(()).token_refresh_s:
-        found.append("pods with a token signed by the old key lose API access from `drop` until it is refreshed")
-    return tuple(found)
+    default_token_refresh_s = RotateArguments(keys=()).token_refresh_s
+    if "service-account" in arguments.keys and arguments.token_refresh_s < default_token_refresh_s:
+        lines.append("pods with a token signed by the old key lose API access from `drop` until it is refreshed")
+    return tuple(lines)
 
 
 @dataclass(frozen=True)
@@ -223,10 +251,13 @@ class ApplyKeyStep(ChangeHosts):
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         rotation = coordinator.records.require_cluster().rotation
-        serving = "etcd" if rotation and "etcd" in rotation.keys else "kube-apiserver"
-        return await host_health.stop_blocker(
-            coordinator, host.name, serving if host.role == CONTROL_PLANE else "kubelet"
-        )
+        if host.role != CONTROL_PLANE:
+            component = "kubelet"
+        elif rotation and "etcd" in rotation.keys:
+            component = "etcd"
+        else:
+            component = "kube-apiserver"
+        return await host_health.stop_blocker(coordinator, host.name, component)
 
     async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
         return await host_health.keys_blocker(coordinator, name)
@@ -238,8 +269,8 @@ def _step_changes(coordinator: Coordinator, host: HostRecord, step: KeyStep) -> 
     if rotation is None or has_reached_step(host, step):
         return {}
     running = run_modes(coordinator.publisher.spec(host.name))
-    due = [component for component in restarted_for(rotation.keys) if component in running]
-    return {"key_step": step, "restarts": {**host.restarts, **dict.fromkeys(due, now(coordinator))}}
+    to_restart = [component for component in restarted_for(rotation.keys) if component in running]
+    return {"key_step": step, "restarts": {**host.restarts, **dict.fromkeys(to_restart, now(coordinator))}}
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ import base64
 import hashlib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from typing import ClassVar
 
 from kubefort.kubeadm.names import PROXY
@@ -24,31 +25,38 @@ from kubefort_coordinator.features.certificates.old_keys import patch_object
 MAX_CONCURRENT = 5
 """The maximum number of workloads that restart concurrently."""
 
-TOKENS = "type=kubernetes.io/service-account-token"
+SERVICE_ACCOUNT_SELECTOR = "type=kubernetes.io/service-account-token"
+_MAX_ERROR_LENGTH = 300
+_CA_STAMP_LENGTH = 16
 
 
-async def _mutable(coordinator: Coordinator, kind: str, fields: str) -> AsyncIterator[Object]:
+async def _mutable_objects(coordinator: Coordinator, kind: str, field_selector: str) -> AsyncIterator[Object]:
     """Yield the objects that can be updated, and report the others, for which a rotation would wait forever."""
-    skipped = []
-    async for page in coordinator.kubernetes().pages(kind, fields=fields):
-        for each in page:
-            if each.get("immutable"):
-                skipped.append(full_name(each))
-            elif "deletionTimestamp" not in each["metadata"]:  # a finalizer can keep it forever
-                yield each
-    if skipped:
-        message = f"immutable {kind}s keep the old keys until they are recreated: {format_names(skipped)}"
+    immutable_names = []
+    async for page in coordinator.kubernetes().pages(kind, fields=field_selector):
+        for api_object in page:
+            if api_object.get("immutable"):
+                immutable_names.append(full_name(api_object))
+            elif "deletionTimestamp" not in api_object["metadata"]:  # a finalizer can keep it forever
+                yield api_object
+    if immutable_names:
+        message = f"immutable {kind}s keep the old keys until they are recreated: {format_names(immutable_names)}"
         coordinator.events.warn_rarely("", f"{kind}NotRotated", message)
 
 
-async def _mark(coordinator: Coordinator, kind: str, found: Object, patch: Object) -> bool:
-    """Patch an object. Report it and return False if its owner has made it too large for our annotation."""
+async def _try_patch(coordinator: Coordinator, kind: str, api_object: Object, patch: Object) -> bool:
+    """Patch an object and return True, or report it and return False if it is too large for our annotation.
+
+    In kube-system, that failure raises ApiError like any other.
+    """
     try:
-        await patch_object(coordinator.kubernetes(), kind, full_name(found), patch)
+        await patch_object(coordinator.kubernetes(), kind, full_name(api_object), patch)
     except ApiError as error:
-        if error.code not in (413, 422) or found["metadata"]["namespace"] == "kube-system":
+        is_too_large = error.code in (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
+        if not is_too_large or api_object["metadata"]["namespace"] == "kube-system":
             raise
-        message = f"{kind} {full_name(found)} keeps the old keys until it is recreated: {error.message[:300]}"
+        cause = error.message[:_MAX_ERROR_LENGTH]
+        message = f"{kind} {full_name(api_object)} keeps the old keys until it is recreated: {cause}"
         coordinator.events.warn_rarely("", f"{kind}NotRotated", message)
         return False
     return True
@@ -62,19 +70,18 @@ class PublishCABundle(Phase):
     title: ClassVar[str] = "Wait for the CA bundle to reach every namespace"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        wanted = coordinator.credentials.ca("kubernetes").certificate
-        waits = [
-            f"kube-root-ca.crt in {each['metadata']['namespace']}"
-            async for each in _mutable(coordinator, "ConfigMap", "metadata.name=kube-root-ca.crt")
-            if (each.get("data") or {}).get("ca.crt", "").strip() != wanted.strip()
-        ]
-        encoded = base64.b64encode(wanted.encode()).decode()
-        waits += [
-            f"the Secret {each['metadata']['name']} in {each['metadata']['namespace']}"
-            async for each in _mutable(coordinator, "Secret", TOKENS)
-            if (each.get("data") or {}).get("ca.crt") != encoded
-        ]
-        return wait_for_all([f"{wait} to contain the CA bundle" for wait in waits], 2.0)
+        bundle = coordinator.credentials.ca("kubernetes").certificate
+        outdated = []
+        async for config_map in _mutable_objects(coordinator, "ConfigMap", "metadata.name=kube-root-ca.crt"):
+            data = config_map.get("data") or {}
+            if data.get("ca.crt", "").strip() != bundle.strip():
+                outdated.append(f"kube-root-ca.crt in {config_map['metadata']['namespace']}")
+        encoded_bundle = base64.b64encode(bundle.encode()).decode()
+        async for secret in _mutable_objects(coordinator, "Secret", SERVICE_ACCOUNT_SELECTOR):
+            data = secret.get("data") or {}
+            if data.get("ca.crt") != encoded_bundle:
+                outdated.append(f"the Secret {secret['metadata']['name']} in {secret['metadata']['namespace']}")
+        return wait_for_all([f"{name} to contain the CA bundle" for name in outdated], 2.0)
 
 
 @dataclass(frozen=True)
@@ -91,24 +98,48 @@ class RestartPods(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
-        stamp = hashlib.sha256(coordinator.credentials.ca("kubernetes").certificate.encode()).hexdigest()[:16]
-        found = [(kind, each) for kind in KINDS for each in await kubernetes.list(kind, api_version="apps/v1")]
+        # A restart writes this stamp to the pod template, so that each workload restarts once for this CA bundle.
+        bundle = coordinator.credentials.ca("kubernetes").certificate
+        stamp = hashlib.sha256(bundle.encode()).hexdigest()[:_CA_STAMP_LENGTH]
+        system_workloads = []
+        other_workloads = []
+        for kind in KINDS:
+            for workload in await kubernetes.list(kind, api_version="apps/v1"):
+                if workload["metadata"]["namespace"] == "kube-system":
+                    system_workloads.append((kind, workload))
+                else:
+                    other_workloads.append((kind, workload))
+
+        # The other workloads restart only after those of kube-system have rolled out.
+        if waits := await self._restart_workloads(coordinator, system_workloads, stamp):
+            return wait_for_all(waits, 2.0, later=len(system_workloads) + len(other_workloads))
+        waits = await self._restart_workloads(coordinator, other_workloads, stamp)
+        return wait_for_all(waits, 2.0)
+
+    async def _restart_workloads(
+        self, coordinator: Coordinator, workloads: list[tuple[str, Object]], stamp: str
+    ) -> list[str]:
+        """Restart those (kind, workload) pairs that use the API, MAX_CONCURRENT at a time. Return what to wait for."""
         waits: list[str] = []
-        for system in (True, False):
-            for kind, workload in found:
-                metadata = workload["metadata"]
-                if not uses_api(workload) or (metadata["namespace"] == "kube-system") is not system:
-                    continue
-                patch = restart(workload, stamp)
-                if patch and len(waits) < MAX_CONCURRENT and not await _mark(coordinator, kind, workload, patch):
-                    continue
-                if system and not patch and (kind, metadata["name"]) == ("DaemonSet", PROXY):
-                    await self._pace.adjust(coordinator, workload, self.max_unavailable)
-                if why := "not started" if patch else rollout_status(workload):
-                    waits.append(f"{kind} {metadata['namespace']}/{metadata['name']} to roll out ({why})")
-            if waits:
-                return wait_for_all(waits, 2.0, later=len(found) if system else 0)
-        return DONE
+        for kind, workload in workloads:
+            if not uses_api(workload):
+                continue
+            name = f"{workload['metadata']['namespace']}/{workload['metadata']['name']}"
+            restart_patch = restart(workload, stamp)
+            if restart_patch:
+                if len(waits) < MAX_CONCURRENT:
+                    is_patched = await _try_patch(coordinator, kind, workload, restart_patch)
+                    if not is_patched:
+                        continue
+                waits.append(f"{kind} {name} to roll out (not started)")
+                continue
+
+            # An earlier call has restarted this workload.
+            if kind == "DaemonSet" and name == f"kube-system/{PROXY}":
+                await self._pace.adjust(coordinator, workload, self.max_unavailable)
+            if progress := rollout_status(workload):
+                waits.append(f"{kind} {name} to roll out ({progress})")
+        return waits
 
 
 @dataclass(frozen=True)
@@ -122,17 +153,19 @@ class RenewTokens(Phase):
         rotation = coordinator.records.require_cluster().rotation
         if rotation is None:
             return DONE
+        # The stamp marks a Secret whose token this rotation has cleared, so that it is cleared only once.
         stamp = f"{rotation.done_at:.0f}"
-        waits = []
-        async for secret in _mutable(coordinator, "Secret", TOKENS):
-            name = full_name(secret)
-            if (secret["metadata"].get("annotations") or {}).get(KEYS) != stamp:
+        without_token = []
+        async for secret in _mutable_objects(coordinator, "Secret", SERVICE_ACCOUNT_SELECTOR):
+            annotations = secret["metadata"].get("annotations") or {}
+            data = secret.get("data") or {}
+            if annotations.get(KEYS) != stamp:
                 patch = {"metadata": {"annotations": {KEYS: stamp}}, "data": {"token": None}}
-                if await _mark(coordinator, "Secret", secret, patch):
-                    waits.append(name)
-            elif not (secret.get("data") or {}).get("token"):
-                waits.append(name)
-        return wait_for_all([f"a new token in the Secret {name}" for name in waits], 2.0)
+                if await _try_patch(coordinator, "Secret", secret, patch):
+                    without_token.append(full_name(secret))
+            elif not data.get("token"):
+                without_token.append(full_name(secret))
+        return wait_for_all([f"a new token in the Secret {name}" for name in without_token], 2.0)
 
 
 @dataclass(frozen=True)
@@ -151,8 +184,6 @@ class AwaitTokens(Phase):
         if clocks.compare(coordinator).disputed:
             return Wait("the coordinator's clock to agree with those of the hosts; run `kfctl doctor`")
         wait_s = rotation.done_at + self.seconds - coordinator.clock()
-        return (
-            DONE
-            if wait_s <= 0
-            else Wait(f"old tokens to be refreshed (up to {wait_s / 60:.0f} min)", min(wait_s, 60.0), planned=True)
-        )
+        if wait_s <= 0:
+            return DONE
+        return Wait(f"old tokens to be refreshed (up to {wait_s / 60:.0f} min)", min(wait_s, 60.0), planned=True)

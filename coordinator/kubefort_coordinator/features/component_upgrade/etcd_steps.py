@@ -11,7 +11,7 @@ from kubefort.model.versions import ETCD_PATCHES, OLDEST, PATCHES, parse
 
 from kubefort_coordinator.core.desired.version_overrides import LAST_STOPS, etcd_blocker, etcd_sort_key
 
-HAS_RUN = ((3, 4), (3, 5))
+TESTED_MINOR_STEP = ((3, 4), (3, 5))
 """The only step that the tests take with a real etcd. The lab has no later minor version."""
 
 
@@ -21,32 +21,46 @@ def plan(current: str, etcd: str, path: Sequence[str], bundles: Mapping[str, str
     `bundles` maps each stored bundle to its etcd version. etcd moves to that of each bundle in `path` if it is newer,
     and before that only to what its own upgrade guides require. Raises Refused if no such release is known.
     """
-    known = dict(bundles)
-    missing = set[str]()
+    etcd_by_bundle = dict(bundles)  # also gets the bundles that the operator has yet to create
     for version in path:
-        while etcd_sort_key(target := known[version]) > etcd_sort_key(etcd):
+        target = etcd_by_bundle[version]
+        while etcd_sort_key(etcd) < etcd_sort_key(target):
             bundle = version
-            if etcd_blocker(etcd, target):
-                least = _next_stop(etcd)
-                suitable = [name for name, each in known.items() if least <= etcd_sort_key(each) < _next_minor(least)]
-                bundle = max(suitable, key=lambda name: etcd_sort_key(known[name]), default="")
-                if not bundle and least[1] not in ETCD_PATCHES:
+            if blocker := etcd_blocker(etcd, target):
+                # etcd cannot reach the target directly, so it first takes a release from another bundle.
+                release = _next_required_release(etcd)
+                major, minor = release[:2]
+                if suitable_bundle := _newest_bundle_with(release, etcd_by_bundle):
+                    bundle = suitable_bundle
+                elif minor in ETCD_PATCHES:
+                    bundle = _unused_bundle_name(current, etcd_by_bundle)
+                    etcd_by_bundle[bundle] = f"3.{minor}.{ETCD_PATCHES[minor]}"
+                else:
                     raise Refused(
-                        f"cannot upgrade to {version}: {etcd_blocker(etcd, target)}",
-                        f"add a bundle with etcd {least[0]}.{least[1]}; see `kfctl bundle create --etcd`",
+                        f"cannot upgrade to {version}: {blocker}",
+                        f"add a bundle with etcd {major}.{minor}; see `kfctl bundle create --etcd`",
                     )
-                if not bundle:
-                    missing.add(bundle := _free_name(current, known))
-                    known[bundle] = f"3.{least[1]}.{ETCD_PATCHES[least[1]]}"
-            new = known[bundle]
-            reversible = minor_of(etcd) == minor_of(new)
-            has_run = (_minor(etcd), _minor(new)) == HAS_RUN
-            never_run = not has_run and (bundle != version or not reversible)
-            yield EtcdStep(etcd, new, bundle, version, reversible, never_run, bundle in missing)
-            etcd = new
+            new_etcd = etcd_by_bundle[bundle]
+            yield _etcd_step(etcd, new_etcd, bundle=bundle, upgrade=version, missing=bundle not in bundles)
+            etcd = new_etcd
+
+
+def _etcd_step(old: str, new: str, *, bundle: str, upgrade: str, missing: bool) -> EtcdStep:
+    """Return the step from etcd `old` to `new`, which `bundle` provides for the upgrade to Kubernetes `upgrade`."""
+    is_patch = minor_of(old) == minor_of(new)
+    is_patch_with_kubernetes = is_patch and bundle == upgrade
+    is_tested = is_patch_with_kubernetes or (_minor(old), _minor(new)) == TESTED_MINOR_STEP
+    return EtcdStep(old, new, bundle, upgrade, reversible=is_patch, never_run=not is_tested, missing=missing)
+
+
+def _newest_bundle_with(release: tuple[int, ...], etcd_by_bundle: Mapping[str, str]) -> str | None:
+    """Return the bundle with the newest etcd that is `release` or a later patch of it, or None if there is none."""
+    suitable = [name for name, etcd in etcd_by_bundle.items() if release <= etcd_sort_key(etcd) < _next_minor(release)]
+    return max(suitable, key=lambda name: etcd_sort_key(etcd_by_bundle[name]), default=None)
 
 
 def _minor(etcd: str) -> tuple[int, ...]:
+    """Return the major and minor numbers of an etcd version, such as (3, 5)."""
     return etcd_sort_key(etcd)[:2]
 
 
@@ -54,20 +68,33 @@ def _next_minor(release: tuple[int, ...]) -> tuple[int, ...]:
     return release[0], release[1] + 1
 
 
-def _next_stop(etcd: str) -> tuple[int, ...]:
-    """Return the oldest release that can follow `etcd`, and from which the minor version after it can be reached."""
-    own = etcd_sort_key(LAST_STOPS.get(_minor(etcd), ""))
-    following = _next_minor(_minor(etcd))
-    return own if etcd_sort_key(etcd) < own else etcd_sort_key(LAST_STOPS.get(following, "")) or following
+def _next_required_release(etcd: str) -> tuple[int, ...]:
+    """Return the oldest release that `etcd` must pass through next, such as (3, 5, 26), or (3, 7) for any patch.
+
+    LAST_STOPS has, for some minor versions, the patch that all members need before they can leave that minor version.
+    """
+    required_patch = LAST_STOPS.get(_minor(etcd))
+    if required_patch is not None and etcd_sort_key(etcd) < etcd_sort_key(required_patch):
+        return etcd_sort_key(required_patch)
+    next_minor = _next_minor(_minor(etcd))
+    if next_minor in LAST_STOPS:
+        return etcd_sort_key(LAST_STOPS[next_minor])
+    return next_minor
 
 
-def _free_name(current: str, taken: Mapping[str, str]) -> str:
-    """Return a release to name a new bundle after.
+def _unused_bundle_name(current: str, taken: Mapping[str, str]) -> str:
+    """Return the newest Kubernetes release, up to the minor version of `current`, after which no bundle is named.
 
     A bundle that is in use cannot be replaced, and one of a later minor version would become part of the upgrade.
+    If every name is taken, return a placeholder for the operator to fill in.
     """
-    own = parse(current)
-    newest = {**PATCHES, own.minor: max(PATCHES.get(own.minor, 0), own.patch)}
-    minors = range(own.minor, OLDEST - 1, -1)
-    names = (f"v1.{minor}.{patch}" for minor in minors for patch in range(newest.get(minor, 0), -1, -1))
-    return next((name for name in names if name not in taken), "VERSION")
+    running = parse(current)
+    for minor in range(running.minor, OLDEST - 1, -1):
+        newest_patch = PATCHES.get(minor, 0)
+        if minor == running.minor:
+            newest_patch = max(newest_patch, running.patch)
+        for patch in range(newest_patch, -1, -1):
+            name = f"v1.{minor}.{patch}"
+            if name not in taken:
+                return name
+    return "VERSION"

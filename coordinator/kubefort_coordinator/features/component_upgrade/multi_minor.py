@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import Refused
@@ -35,15 +36,18 @@ from kubefort_coordinator.core.util import off_loop
 from kubefort_coordinator.features.component_upgrade import etcd_steps, operation
 
 
-def upgrade_path(current: str, target: str, bundles: Collection[str], unfinished: str = "") -> list[str]:
+def upgrade_path(current: str, target: str, bundles: Collection[str], unfinished: str | None = None) -> list[str]:
     """Return the versions to upgrade to, in order: the newest release in `bundles` of each minor, then `target`.
 
-    An `unfinished` upgrade is finished first. Raises Refused if a bundle is missing.
+    `unfinished` is the version of an upgrade that has not completed, which goes first.
+    Raises Refused if a bundle is missing.
     """
     hint = "add it with `kfctl bundle add DIRECTORY`; as root on a control-plane host, kfctl downloads it"
     if target not in bundles:
         raise Refused(f"there is no bundle of {target}", hint)
-    path = [unfinished] if unfinished and sort_key(parse(unfinished)) < sort_key(parse(target)) else []
+    path = []
+    if unfinished and sort_key(parse(unfinished)) < sort_key(parse(target)):
+        path.append(unfinished)
     for minor in range(parse(unfinished or current).minor + 1, parse(target).minor):
         releases = [version for version in map(parse, bundles) if version.minor == minor and not version.suffix]
         if not releases:
@@ -52,24 +56,39 @@ def upgrade_path(current: str, target: str, bundles: Collection[str], unfinished
     return [*path, target]
 
 
-def _path(version: str, coordinator: Coordinator) -> tuple[list[str], str, tuple[EtcdStep, ...]]:
-    """Return the versions of Kubernetes to upgrade to, the bundle that provides etcd now, and the steps of etcd."""
+class _UpgradePath(NamedTuple):
+    """The versions that an upgrade passes through.
+
+    Attributes:
+        versions: The Kubernetes versions to upgrade to, in order.
+        current_etcd_bundle: The bundle that provides etcd now.
+        etcd_steps: The changes of etcd's version, in order.
+    """
+
+    versions: list[str]
+    current_etcd_bundle: str
+    etcd_steps: tuple[EtcdStep, ...]
+
+
+def _find_path(target: str, coordinator: Coordinator) -> _UpgradePath:
+    """Return how Kubernetes and etcd get to the version `target`. Raises Refused if they cannot."""
     record = coordinator.records.require_bootstrapped_cluster()
     bundles = coordinator.bundles
-    unfinished = record.upgrade.new if record.upgrade and not record.upgrade.done else ""
-    old = record.cluster.kubernetes_version
-    stored = bundles.all()
-    path = upgrade_path(old, version, [each.kubernetes_version for each in stored], unfinished)
-    etcd = source(bundles, old, record.overrides, "etcd")
-    architecture = bundles.get(version).architecture
+    unfinished = record.upgrade.new if record.upgrade and not record.upgrade.done else None
+    current = record.cluster.kubernetes_version
+    manifests = bundles.all()
+    versions = upgrade_path(current, target, [manifest.kubernetes_version for manifest in manifests], unfinished)
+    etcd_bundle = source(bundles, current, record.overrides, "etcd")
+    architecture = bundles.get(target).architecture
     if record.cluster.external_etcd:
-        return path, etcd, ()
-    usable = {
-        each.kubernetes_version: each.etcd_version
-        for each in stored
-        if each.architecture == architecture or each.kubernetes_version in path
+        return _UpgradePath(versions, etcd_bundle, etcd_steps=())
+    etcd_by_usable_bundle = {
+        manifest.kubernetes_version: manifest.etcd_version
+        for manifest in manifests
+        if manifest.architecture == architecture or manifest.kubernetes_version in versions
     }
-    return path, etcd, tuple(etcd_steps.plan(old, bundles.get(etcd).etcd_version, path, usable))
+    steps = etcd_steps.plan(current, bundles.get(etcd_bundle).etcd_version, versions, etcd_by_usable_bundle)
+    return _UpgradePath(versions, etcd_bundle, tuple(steps))
 
 
 def plan(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluster | None = None) -> Steps:
@@ -77,68 +96,90 @@ def plan(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluste
 
     Raises Refused if one of them is known to fail. `settings` are those that the cluster will have by then.
     """
-    path, etcd, of_etcd = _path(arguments.version, coordinator)
+    path = _find_path(arguments.version, coordinator)
     current = coordinator.records.require_cluster().cluster
-    old = current.kubernetes_version
     cluster = settings or current
-    _require_bundles(coordinator, of_etcd)
-    if of_etcd or len(path) > 1:  # otherwise the hosts verify the only bundle before anything changes
-        _require_intact(coordinator, tuple(dict.fromkeys((*path, *(each.bundle for each in of_etcd)))))
-    steps: list[tuple[str, Document]] = []
+    _require_bundles(coordinator, path.etcd_steps)
+    # In a single upgrade without an etcd step, the hosts verify the only bundle before anything changes.
+    if path.etcd_steps or len(path.versions) > 1:
+        needed_bundles = path.versions + [step.bundle for step in path.etcd_steps]
+        _require_intact(coordinator, tuple(dict.fromkeys(needed_bundles)))
+
+    operations: list[tuple[str, Document]] = []
     warnings: list[str] = []
-    for version in path:
+    previous_version = current.kubernetes_version
+    etcd_bundle = path.current_etcd_bundle
+    for version in path.versions:
         upgrade = msgspec.structs.replace(arguments, version=version)
-        for via in (each.bundle for each in of_etcd if each.upgrade == version and each.is_separate):
-            operation.check_etcd_bundle(coordinator, via, cluster)
-            step = ComponentUpgradeArguments(**msgspec.structs.asdict(upgrade) | {"version": via}, component="etcd")
-            steps.append((operation.OPERATION_TYPE.name, _pinned(step, coordinator)))
-            etcd = via
+        for etcd_step in path.etcd_steps:
+            if etcd_step.upgrade == version and etcd_step.is_separate:
+                etcd_bundle = etcd_step.bundle
+                operation.check_etcd_bundle(coordinator, etcd_bundle, cluster)
+                operations.append((operation.OPERATION_TYPE.name, _etcd_upgrade(upgrade, etcd_bundle, coordinator)))
+
         resolved = OPERATION_TYPE.admission.resolve(upgrade, coordinator)
-        if version == path[0]:
-            check(resolved, coordinator, settings, etcd)
+        if version == path.versions[0]:
+            check(resolved, coordinator, settings, etcd_bundle)
         else:
-            coordinator.bundles.restore_tool(etcd)  # each upgrade starts with a verified etcd snapshot
-            check_bundle(upgrade, coordinator, old, settings, etcd)
+            # Raises Refused if there is no tool to verify the etcd snapshot with which each upgrade starts.
+            coordinator.bundles.restore_tool(etcd_bundle)
+            check_bundle(upgrade, coordinator, previous_version, settings, etcd_bundle)
             runtimes.require_for_upgrade(coordinator, resolved, settings)
-        if steps:
-            warnings += filter(
-                None, (untested_version_warning(parse(version)), *omissions(coordinator, version, cluster))
-            )
-        steps.append((OPERATION_TYPE.name, _pinned(upgrade, coordinator)))
-        old = version
-        etcd = source(coordinator.bundles, version, {"etcd": etcd}, "etcd")
-    return Steps(tuple(steps), tuple(map(str, of_etcd)), tuple(warnings), etcd_steps=of_etcd)
+        if operations:  # the first operation's own preview has its warnings
+            warnings += _upgrade_warnings(coordinator, version, cluster)
+        operations.append((OPERATION_TYPE.name, _with_planned_etcd(upgrade, coordinator)))
+
+        previous_version = version
+        etcd_bundle = source(coordinator.bundles, version, {"etcd": etcd_bundle}, "etcd")
+    differences = tuple(str(step) for step in path.etcd_steps)
+    return Steps(tuple(operations), differences, tuple(warnings), etcd_steps=path.etcd_steps)
 
 
-def _pinned(step: UpgradeArguments, coordinator: Coordinator) -> UpgradeArguments:
+def _etcd_upgrade(upgrade: UpgradeArguments, bundle: str, coordinator: Coordinator) -> UpgradeArguments:
+    """Return the arguments that upgrade only etcd, to that of `bundle`, with the options of `upgrade`."""
+    options = msgspec.structs.asdict(upgrade) | {"version": bundle}
+    return _with_planned_etcd(ComponentUpgradeArguments(**options, component="etcd"), coordinator)
+
+
+def _upgrade_warnings(coordinator: Coordinator, version: str, cluster: Cluster) -> list[str]:
+    warnings = [untested_version_warning(parse(version)), *omissions(coordinator, version, cluster)]
+    return [warning for warning in warnings if warning]
+
+
+def _with_planned_etcd(step: UpgradeArguments, coordinator: Coordinator) -> UpgradeArguments:
     """Return a step with the etcd that the plan shows. A queued step is resolved only when it starts."""
     return msgspec.structs.replace(step, planned_etcd=planned_etcd(step, coordinator))
 
 
 def _require_bundles(coordinator: Coordinator, steps: Sequence[EtcdStep]) -> None:
     """Raise Refused, with the commands that add them all, if the bundle of a step is missing."""
-    if not (missing := [step for step in steps if step.missing]):
+    missing = [step for step in steps if step.missing]
+    if not missing:
         return
     target = coordinator.bundles.get(missing[-1].upgrade)
-    is_signed = bool(coordinator.records.require_cluster().cluster.trusted_keys)
-    commands = (
-        f"run `kfctl bundle create {each.bundle} --etcd {each.new} --architecture {target.architecture}`"
-        + f", sign bundle-{each.bundle}/manifest.json" * is_signed
-        + f" and `kfctl bundle add bundle-{each.bundle}`"
-        for each in missing
-    )
-    needs = ", and then ".join(f"from {each.old} to a release such as {each.new}" for each in missing)
+    needs_signature = bool(coordinator.records.require_cluster().cluster.trusted_keys)
+    hints = []
+    for step in missing:
+        hint = f"run `kfctl bundle create {step.bundle} --etcd {step.new} --architecture {target.architecture}`"
+        if needs_signature:
+            hint += f", sign bundle-{step.bundle}/manifest.json"
+        hint += f" and `kfctl bundle add bundle-{step.bundle}`"
+        hints.append(hint)
+    hints.append("then re-run the command; only etcd is used from such a bundle")
+    route = ", and then ".join(f"from {step.old} to a release such as {step.new}" for step in missing)
     raise Refused(
-        f"cannot upgrade to {target.kubernetes_version}: before {target.etcd_version}, etcd must go {needs}, "
+        f"cannot upgrade to {target.kubernetes_version}: before {target.etcd_version}, etcd must go {route}, "
         "which no bundle has",
-        "\n".join((*commands, "then re-run the command; only etcd is used from such a bundle")),
+        "\n".join(hints),
     )
 
 
 def _require_intact(coordinator: Coordinator, versions: tuple[str, ...]) -> None:
     """Raise Refused if a stored file is damaged. Otherwise, that could show after a step that cannot be undone."""
-    found = off_loop.result(("damage", versions), lambda: [coordinator.bundles.damage(each) for each in versions])
-    for version, damage in zip(versions, found, strict=True):
+    damages = off_loop.result(
+        ("damage", versions), lambda: [coordinator.bundles.damage(version) for version in versions]
+    )
+    for version, damage in zip(versions, damages, strict=True):
         if damage:
             raise Refused(
                 f"the coordinator's copy of bundle {version} is damaged: {damage}",
@@ -146,26 +187,25 @@ def _require_intact(coordinator: Coordinator, versions: tuple[str, ...]) -> None
             )
 
 
-def _upgrade(request: UpgradePlanArguments) -> UpgradeArguments:
+def _upgrade_arguments(request: UpgradePlanArguments) -> UpgradeArguments:
     """Return the request without its confirmation, which is not journalled, and does not make it another request."""
     return UpgradeArguments(**{name: getattr(request, name) for name in UpgradeArguments.__struct_fields__})
 
 
 def _plan_request(request: UpgradePlanArguments, coordinator: Coordinator) -> Steps:
     if request.etcd_only:
-        return Steps(
-            (), unconfirmed=("a request that only lists the steps",), etcd_steps=_path(request.version, coordinator)[2]
-        )
-    steps = plan(_upgrade(request), coordinator)
+        # The question is never confirmed, so that such a plan can only be previewed.
+        path = _find_path(request.version, coordinator)
+        return Steps((), unconfirmed=("a request that only lists the steps",), etcd_steps=path.etcd_steps)
+    steps = plan(_upgrade_arguments(request), coordinator)
     questions = () if request.yes else etcd_questions(steps.etcd_steps)
-    return dataclasses.replace(
-        steps, unconfirmed=tuple(question for question in questions if question not in request.confirmed)
-    )
+    unconfirmed = tuple(question for question in questions if question not in request.confirmed)
+    return dataclasses.replace(steps, unconfirmed=unconfirmed)
 
 
 PLANNER = Planner(
     "multi-minor-upgrade",
     UpgradePlanArguments,
     _plan_request,
-    lambda request: encode(without_confirmation(_upgrade(request))),
+    identity=lambda request: encode(without_confirmation(_upgrade_arguments(request))),
 )

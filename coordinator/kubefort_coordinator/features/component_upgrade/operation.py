@@ -52,52 +52,69 @@ def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tu
     component = arguments.component
     version = arguments.version
     requested_at = coordinator.records.require_cluster().restarts.get(component, "")
-    ahead = _ahead(arguments, coordinator)
-    settings = arguments.drain.for_repair(is_repair=bool(ahead))
+    rollback_hosts = _hosts_to_roll_back(arguments, coordinator)
+    drain_settings = arguments.drain.for_repair(is_repair=bool(rollback_hosts))
+    drains = component != "etcd"
 
     def step(batch: rollout.Batch) -> list[Phase]:
         if component == "etcd" and not coordinator.publisher.spec(batch[0]).is_control_plane:
             return []
-        return [UpgradeComponent("", component, version, requested_at, settings, hosts=batch)]
+        return [
+            UpgradeComponent(
+                hosts=batch, component=component, version=version, requested_at=requested_at, settings=drain_settings
+            )
+        ]
 
-    if ahead:  # a repair, so the cluster need not be healthy
-        order = [(host,) for host in ahead]
-        drains = component != "etcd"
+    if rollback_hosts:
+        # A rollback is a repair, so the cluster need not be healthy.
+        order = [(host,) for host in rollback_hosts]
         return rollout.phases(
             arguments, coordinator, step, order=order, restarts=[component], drains=drains, is_rollback=True
         )
-    bundled = is_override(component, version)
-    before: list[Phase] = [TryArtifacts("", version, component, arguments.ignored_checks)] if bundled else []
+
+    before: list[Phase] = []
+    after: list[Phase] = []
+    if drains:
+        hosts_to_drain = partial(_hosts_to_drain, arguments, coordinator)
+        before.append(writes.TryWrites(drained=hosts_to_drain, settings=drain_settings))
+    if comes_from_bundle(component, version):
+        before.append(TryArtifacts(version=version, component=component, ignored=arguments.ignored_checks))
+        after.append(RecordComponent(component=component, version=version))
     if component == "etcd":
-        before += (SaveSnapshot(series=BEFORE_UPGRADE), *replication_phases(coordinator))
-        before += before_etcd(*_etcd(arguments, coordinator))
-    else:
-        before.insert(0, writes.TryWrites(drained=partial(_drained, arguments, coordinator), settings=settings))
-    after = [RecordComponent(component=component, version=version)] if bundled else []
+        before.append(SaveSnapshot(series=BEFORE_UPGRADE))
+        before += replication_phases(coordinator)
+        old_etcd, new_etcd = _old_and_new_etcd(arguments, coordinator)
+        before += before_etcd(old_etcd, new_etcd)
     return rollout.phases(
         arguments,
         coordinator,
         step,
         restarts=[component],
-        drains=component != "etcd",
+        drains=drains,
         require_healthy=True,
         before=before,
         after=after,
     )
 
 
-def _ahead(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> list[str]:
-    """Return the hosts to roll back after a stopped upgrade, if the requested version is the cluster's current one."""
+def _hosts_to_roll_back(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> list[str]:
+    """Return the hosts that a stopped upgrade has changed, unhealthy ones first, or none if this is not a rollback.
+
+    A request is a rollback if it names the bundle from which the cluster as a whole still takes the component.
+    """
     record = coordinator.records.require_cluster()
     component = arguments.component
-    own = record.cluster.kubernetes_version
-    if arguments.version != record.overrides.get(component, own):
+    default_bundle = record.cluster.kubernetes_version
+    if arguments.version != record.overrides.get(component, default_bundle):
         return []
-    ahead = [
-        host.name for host in coordinator.hosts.members() if host.overrides.get(component, own) != arguments.version
-    ]
-    ahead = [name for name in ahead if component != "etcd" or coordinator.publisher.spec(name).is_control_plane]
-    return sorted(ahead, key=lambda name: not health_blocker(coordinator, name))
+    names = []
+    for host in coordinator.hosts.members():
+        if host.overrides.get(component, default_bundle) == arguments.version:
+            continue
+        if component != "etcd" or coordinator.publisher.spec(host.name).is_control_plane:
+            names.append(host.name)
+    unhealthy = [name for name in names if health_blocker(coordinator, name)]
+    return unhealthy + [name for name in names if name not in unhealthy]
 
 
 def resolve(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> ComponentUpgradeArguments:
@@ -109,20 +126,21 @@ def require_planned_etcd(arguments: UpgradeArguments, coordinator: Coordinator) 
     """Raise Refused if the bundle now has a later minor version of etcd than the operator has agreed to."""
     if not arguments.planned_etcd or coordinator.records.require_cluster().cluster.external_etcd:
         return
-    found = coordinator.bundles.get(arguments.version).etcd_version
-    if version_overrides.etcd_sort_key(found)[:2] > version_overrides.etcd_sort_key(arguments.planned_etcd):
-        only = " --component etcd" if isinstance(arguments, ComponentUpgradeArguments) else ""
+    bundled_etcd = coordinator.bundles.get(arguments.version).etcd_version
+    bundled_minor = version_overrides.etcd_sort_key(bundled_etcd)[:2]
+    planned_minor = version_overrides.etcd_sort_key(arguments.planned_etcd)
+    if bundled_minor > planned_minor:
+        component_flag = " --component etcd" if isinstance(arguments, ComponentUpgradeArguments) else ""
         raise Refused(
             f"cannot continue the upgrade: it was planned with etcd {arguments.planned_etcd}, but bundle "
-            f"{arguments.version} now has etcd {found}",
-            f"run `kfctl upgrade apply {arguments.version}{only}` to see and confirm the steps of etcd",
+            f"{arguments.version} now has etcd {bundled_etcd}",
+            f"run `kfctl upgrade apply {arguments.version}{component_flag}` to see and confirm the steps of etcd",
         )
 
 
 def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the component cannot be upgraded to the version, and InvalidInput for invalid arguments."""
     record = coordinator.records.require_bootstrapped_cluster()
-    version = arguments.version
     check_rollout(arguments, coordinator)
     if arguments.skipped and arguments.component != "etcd":  # only workers can be skipped
         raise Refused(
@@ -133,85 +151,111 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
         raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")
     if arguments.component == "containerd":
         _check_containerd(arguments, coordinator)
-    if not is_override(arguments.component, version):
-        return
-    own = record.cluster.kubernetes_version
+    if comes_from_bundle(arguments.component, arguments.version):
+        _check_bundle(arguments, coordinator, record.cluster)
+    if arguments.component == "etcd":
+        _check_etcd(arguments, coordinator, record.cluster)
+
+
+def _check_bundle(arguments: ComponentUpgradeArguments, coordinator: Coordinator, cluster: Cluster) -> None:
+    """Raise Refused if the bundle is not trusted, or if the cluster would not use the component from it."""
     component = arguments.component
-    coordinator.bundles.require_signed(str(parse(version)), () if version == own else record.cluster.trusted_keys)
-    if version_overrides.source(coordinator.bundles, own, {component: version}, component) != version:
-        rule = (
-            f"a newer {component}"
-            if component != "kubelet"
-            else "a newer patch release of the API servers' minor version"
-        )
+    version = arguments.version
+    current = cluster.kubernetes_version
+    coordinator.bundles.require_signed(str(parse(version)), _required_signers(cluster, version))
+    # Hosts take the component from the requested bundle only if it is newer than that of the cluster's own bundle.
+    effective_bundle = version_overrides.source(coordinator.bundles, current, {component: version}, component)
+    if effective_bundle != version:
+        expected = f"a newer {component}"
+        if component == "kubelet":
+            expected = "a newer patch release of the API servers' minor version"
         raise Refused(
-            f"cannot use {component} from bundle {version} in a {own} cluster (expected {rule})",
+            f"cannot use {component} from bundle {version} in a {current} cluster (expected {expected})",
             "run `kfctl bundle list` to list the bundles",
         )
-    if component == "etcd":
-        coordinator.records.require_stacked_etcd()
-        require_planned_etcd(arguments, coordinator)
-        old, new = _etcd(arguments, coordinator)
-        is_return = bool(_ahead(arguments, coordinator)) and etcd_members.can_return_to(coordinator, new)
-        if not is_return and (blocker := version_overrides.etcd_blocker(old, new)):
+
+
+def _required_signers(cluster: Cluster, bundle: str) -> tuple[str, ...]:
+    """Return the keys of which one must have signed a bundle. The bundle that the cluster already runs needs none."""
+    return () if bundle == cluster.kubernetes_version else cluster.trusted_keys
+
+
+def _check_etcd(arguments: ComponentUpgradeArguments, coordinator: Coordinator, cluster: Cluster) -> None:
+    """Raise Refused if the members cannot go from their etcd version to that of the bundle."""
+    coordinator.records.require_stacked_etcd()
+    require_planned_etcd(arguments, coordinator)
+    old, new = _old_and_new_etcd(arguments, coordinator)
+    is_rollback = bool(_hosts_to_roll_back(arguments, coordinator))
+    is_safe_rollback = is_rollback and etcd_members.can_return_to(coordinator, new)
+    if not is_safe_rollback:
+        blocker = version_overrides.etcd_blocker(old, new)
+        if blocker:
             raise Refused(blocker, "run `kfctl bundle list` to see the etcd version of each bundle")
-        check_etcd_bundle(coordinator, version, record.cluster)
+    check_etcd_bundle(coordinator, arguments.version, cluster)
 
 
 def check_etcd_bundle(coordinator: Coordinator, version: str, cluster: Cluster) -> None:
     """Raise Refused if the members cannot run the etcd of bundle `version` with these settings."""
     bundles = coordinator.bundles
-    own = cluster.kubernetes_version
-    bundles.require_signed(version, () if version == own else cluster.trusted_keys)
+    bundles.require_signed(version, _required_signers(cluster, version))
     version_overrides.require_etcd_flags(cluster, bundles.get(version).etcd_version)
-    try_flags(
-        Cluster(own, components={"etcd": cluster.component("etcd")}), bundles, version, coordinator.pki.stored_file
-    )
-    bundles.restore_tool(version)
-    if not any((artifact.kind, artifact.name) == ("image", "etcd") for artifact in bundles.artifacts(version)):
+    only_etcd_settings = Cluster(cluster.kubernetes_version, components={"etcd": cluster.component("etcd")})
+    try_flags(only_etcd_settings, bundles, version, coordinator.pki.stored_file)
+    bundles.restore_tool(version)  # raises Refused if the bundle has no tool that restores a snapshot
+    if not any(artifact.kind == "image" and artifact.name == "etcd" for artifact in bundles.artifacts(version)):
         raise Refused(f"bundle {version} has no image of etcd", "recreate it with `kfctl bundle create`, and add it")
     if any(run_modes(cluster, host)["etcd"] == "systemd" for host in coordinator.hosts.control_planes()):
         bundles.require_binaries(version, ["etcd"])
 
 
 def _check_containerd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
+    """Raise InvalidInput or Refused unless the version, of a bundle or of a package, suits the hosts and Kubernetes."""
     version = arguments.version
-    bundled = runtimes.is_bundle_version(arguments.version)
-    if not bundled and not PACKAGE_VERSION.fullmatch(version):
+    is_bundle = runtimes.is_bundle_version(version)
+    if not is_bundle and not PACKAGE_VERSION.fullmatch(version):
         raise InvalidInput(f"invalid package version {version!r}", "use a version such as 1.7.27-1")
     if not any(runtimes.is_affected(coordinator, name, version) for name in arguments.hosts):
-        raise Refused(
-            f"no host uses containerd from a {'bundle' if bundled else 'package'}",
-            "specify a package version, such as 1.7.27-1" if bundled else "specify a version from `kfctl bundle list`",
-        )
+        if is_bundle:
+            raise Refused("no host uses containerd from a bundle", "specify a package version, such as 1.7.27-1")
+        raise Refused("no host uses containerd from a package", "specify a version from `kfctl bundle list`")
     kubernetes = parse(coordinator.records.require_cluster().cluster.kubernetes_version)
-    target = version_of("containerd", coordinator.bundles.artifacts(version)) if bundled else version.split(":")[-1]
+    if is_bundle:
+        target = version_of("containerd", coordinator.bundles.artifacts(version))
+    else:
+        target = version.split(":")[-1]  # without the package's epoch, such as "1:"
     if required := unmet_requirement(kubernetes, target):
         raise Refused(f"cannot use containerd {target} with Kubernetes {kubernetes}", f"use containerd {required}")
 
 
-def _etcd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, str]:
+def _old_and_new_etcd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, str]:
     """Return the current and target etcd versions. The oldest member determines the storage format."""
     bundles = coordinator.bundles
-    own = coordinator.records.require_cluster().cluster.kubernetes_version
-    members = (
-        version_overrides.etcd_version(bundles, own, host.overrides) for host in coordinator.hosts.control_planes()
+    kubernetes_version = coordinator.records.require_cluster().cluster.kubernetes_version
+    member_versions = (
+        version_overrides.etcd_version(bundles, kubernetes_version, host.overrides)
+        for host in coordinator.hosts.control_planes()
     )
-    return min(members, key=version_overrides.etcd_sort_key), bundles.get(arguments.version).etcd_version
+    return min(member_versions, key=version_overrides.etcd_sort_key), bundles.get(arguments.version).etcd_version
 
 
 def warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    lines = []
     if arguments.component == "containerd":
-        others = [name for name in arguments.hosts if not runtimes.is_affected(coordinator, name, arguments.version)]
-        source = "a package" if runtimes.is_bundle_version(arguments.version) else "a bundle"
-        return (f"{format_names(others)}: containerd is from {source}, and is not upgraded",) if others else ()
-    if arguments.component != "etcd":
-        return ()
-    found = [version_overrides.etcd_warning(*_etcd(arguments, coordinator))]
-    return (*filter(None, found), *downtime_warning(coordinator))
+        unaffected = [
+            name for name in arguments.hosts if not runtimes.is_affected(coordinator, name, arguments.version)
+        ]
+        their_source = "a package" if runtimes.is_bundle_version(arguments.version) else "a bundle"
+        if unaffected:
+            lines.append(f"{format_names(unaffected)}: containerd is from {their_source}, and is not upgraded")
+    elif arguments.component == "etcd":
+        old, new = _old_and_new_etcd(arguments, coordinator)
+        if warning := version_overrides.etcd_warning(old, new):
+            lines.append(warning)
+        lines += downtime_warning(coordinator)
+    return tuple(lines)
 
 
-def _drained(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> list[str]:
+def _hosts_to_drain(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> list[str]:
     """Return the hosts that an upgrade of the kubelet or of containerd has yet to drain, in order."""
     names = []
     for name in arguments.hosts:
@@ -223,17 +267,25 @@ def _drained(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> 
 
 
 async def live_warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
-    component = arguments.component
-    version = arguments.version
-    ahead = _ahead(arguments, coordinator)
+    """Return what will stop or delay the drains of this upgrade, and what they lose."""
+    rollback_hosts = _hosts_to_roll_back(arguments, coordinator)
+    is_rollback = bool(rollback_hosts)
     resolved = rollout.resolve(arguments, coordinator)
-    planned = [name for batch in rollout.batches(resolved, coordinator) for name in batch]
-    hosts = [] if component == "etcd" else ahead or planned
-    drained = (name for name in hosts if component != "containerd" or runtimes.is_affected(coordinator, name, version))
-    settings = arguments.drain.for_repair(is_repair=bool(ahead))
-    kind = None if ahead else OPERATION_TYPE.name  # nothing that the upgrade has broken holds its rollback
+    upgrade_hosts: list[str] = []
+    for batch in rollout.batches(resolved, coordinator):
+        upgrade_hosts += batch
+
+    drained = rollback_hosts if is_rollback else upgrade_hosts
+    if arguments.component == "etcd":
+        drained = []
+    elif arguments.component == "containerd":
+        drained = [name for name in drained if runtimes.is_affected(coordinator, name, arguments.version)]
+
+    settings = arguments.drain.for_repair(is_repair=is_rollback)
+    # A rollback has no kind, so that nothing that the upgrade has broken holds it up.
+    kind = None if is_rollback else OPERATION_TYPE.name
     drain = hooks.PlannedDrain(
-        tuple(drained), settings, maintenance=True, kind=kind, options=resolved, is_rollback=bool(ahead)
+        tuple(drained), settings, maintenance=True, kind=kind, options=resolved, is_rollback=is_rollback
     )
     return await feature.blockers(coordinator, drain)
 
@@ -252,9 +304,10 @@ def ended(coordinator: Coordinator) -> None:
 
 
 def title(arguments: ComponentUpgradeArguments) -> str:
-    named = arguments.component != "kubelet" and is_override(arguments.component, arguments.version)
-    source = "the version in bundle " if named else ""
-    return f"Upgrade {arguments.component} to {source}{arguments.version}"
+    # The kubelet has the version of its bundle. etcd and containerd have versions of their own.
+    if arguments.component != "kubelet" and comes_from_bundle(arguments.component, arguments.version):
+        return f"Upgrade {arguments.component} to the version in bundle {arguments.version}"
+    return f"Upgrade {arguments.component} to {arguments.version}"
 
 
 OPERATION_TYPE: OperationType[ComponentUpgradeArguments] = OperationType(
@@ -273,14 +326,19 @@ OPERATION_TYPE: OperationType[ComponentUpgradeArguments] = OperationType(
 )
 
 
-def is_override(component: str, version: str) -> bool:
+def comes_from_bundle(component: str, version: str) -> bool:
     """Return whether the component comes from the bundle `version`, and not from a package of that version."""
     return component != "containerd" or runtimes.is_bundle_version(version)
 
 
 @dataclass(frozen=True)
 class UpgradeComponent(ChangeHosts):
-    """Upgrade the component on all `hosts` at once. Drain first, except for etcd. `requested_at` names the restart."""
+    """Upgrade the component on all `hosts` at once. Drain first, except for etcd.
+
+    Attributes:
+        version: The Kubernetes version of a bundle, or the version of a containerd package.
+        requested_at: The time of the request. Writing it to a host's `restarts` restarts the component.
+    """
 
     component: str = ""
     version: str = ""
@@ -304,17 +362,25 @@ class UpgradeComponent(ChangeHosts):
         return self.component == "etcd"
 
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
-        overrides = {self.component: self.version} if is_override(self.component, self.version) else {}
-        # Two requests can have the same time, so that decides only for a package.
-        is_requested = not overrides and host.restarts.get(self.component) == self.requested_at
-        if is_requested or host.overrides.get(self.component) == self.version:
+        """Return the changes to the host's record that upgrade the component, or none if they have been made."""
+        from_bundle = comes_from_bundle(self.component, self.version)
+        if host.overrides.get(self.component) == self.version:
             return {}
+        # A package leaves no override, so the time of the restart has to tell. Two requests can have the same time.
+        if not from_bundle and host.restarts.get(self.component) == self.requested_at:
+            return {}
+
+        overrides = dict(host.overrides)
+        if from_bundle:
+            overrides[self.component] = self.version
         if self._is_unaffected(coordinator, host.name):
-            return {"overrides": {**host.overrides, **overrides}} if overrides else {}
+            return {"overrides": overrides} if from_bundle else {}
         restarts = {**host.restarts, self.component: self.requested_at}
-        return {"overrides": {**host.overrides, **overrides}, "restarts": restarts, "containerd": ""}
+        # An empty `containerd` ends the package installation that `prepare` has requested.
+        return {"overrides": overrides, "restarts": restarts, "containerd": ""}
 
     def _is_unaffected(self, coordinator: Coordinator, name: str) -> bool:
+        """Return whether the host takes containerd from a package and the upgrade from a bundle, or the reverse."""
         return self.component == "containerd" and not runtimes.is_affected(coordinator, name, self.version)
 
     async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
@@ -324,41 +390,57 @@ class UpgradeComponent(ChangeHosts):
     async def finish(self, coordinator: Coordinator, name: str) -> str | None:
         return await return_to_service(coordinator, name)
 
-    def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str:
-        if not is_override(self.component, self.version):
+    def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str | None:
+        if not comes_from_bundle(self.component, self.version):
             return f"the package manager has replaced {self.component}"
         if self.component != "etcd":
-            return ""
+            return None
         record = coordinator.records.require_cluster()
         bundles = coordinator.bundles
         old = version_overrides.etcd_version(bundles, record.cluster.kubernetes_version, record.overrides)
         new = bundles.get(self.version).etcd_version
-        return version_overrides.etcd_revert_blocker(old, new, etcd_members.failure(coordinator, host.name)) or ""
+        return version_overrides.etcd_revert_blocker(old, new, etcd_members.failure(coordinator, host.name))
 
     def hint(self, coordinator: Coordinator) -> str:
         record = coordinator.records.require_cluster()
         bundle = record.overrides.get(self.component, record.cluster.kubernetes_version)
-        old = bundle if is_override(self.component, self.version) else "VERSION"
+        old = bundle if comes_from_bundle(self.component, self.version) else "VERSION"
         return f"to roll every host back, run `kfctl upgrade apply --component {self.component} {old}`"
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
+        """Get the host ready for the component's restart. Return what to wait for, or None once it is ready."""
         coordinator.hosts.require_unpaused(host.name)
         if self._is_unaffected(coordinator, host.name):
             return None
         if self.component == "etcd":
             return await host_health.stop_blocker(coordinator, host.name, "etcd")
-        if not host.containerd:
-            wait = await vacate(coordinator, host.name, self.settings)
-            # etcd keeps running, so do not transfer its leadership, which could fail a write.
-            if not wait and host.etcd is not None:
-                wait = await health_gates.etcd_blocker(coordinator, HealthBaseline())
-            if wait or is_override(self.component, self.version):
+        is_installing_package = bool(host.containerd)
+        if not is_installing_package:
+            if wait := await self._drain(coordinator, host):
                 return wait
+            if comes_from_bundle(self.component, self.version):
+                return None
+        return self._install_package(coordinator, host)
+
+    async def _drain(self, coordinator: Coordinator, host: HostRecord) -> str | None:
+        """Drain the host, and wait for a healthy etcd if it has a member. Return what to wait for, or None."""
+        if wait := await vacate(coordinator, host.name, self.settings):
+            return wait
+        if host.etcd is None:
+            return None
+        # etcd keeps running, so do not transfer its leadership, which could fail a write.
+        return await health_gates.etcd_blocker(coordinator, HealthBaseline())
+
+    def _install_package(self, coordinator: Coordinator, host: HostRecord) -> str | None:
+        """Make the host install the containerd package. Return what to wait for, or raise KubefortError if it fails."""
         coordinator.publisher.update_host(host.name, containerd=self.version)
         wait = host_health.not_converged(coordinator, host.name)
         status = coordinator.sessions.session(host.name).status
-        failures = status.pending_with(PACKAGE_INSTALL_FAILED) if status else ()
-        if failures and status and status.observed_generation == coordinator.publisher.spec(host.name).generation:
+        if status is None:
+            return wait
+        failures = status.pending_with(PACKAGE_INSTALL_FAILED)
+        # A failure that the host reports for an older spec is not about this request.
+        if failures and status.observed_generation == coordinator.publisher.spec(host.name).generation:
             hint = (
                 f"run `apt-cache madison containerd` or `dnf list --showduplicates 'containerd*'` on {host.name} "
                 "to list the available versions"

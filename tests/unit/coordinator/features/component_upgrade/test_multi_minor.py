@@ -22,11 +22,11 @@ def test_a_missing_bundle_is_refused(bundles: list[str], missing: str) -> None:
 @pytest.mark.parametrize(
     ("current", "unfinished", "path"),
     [
-        ("v1.35.6", "", ["v1.36.3", "v1.37.0"]),
+        ("v1.35.6", None, ["v1.36.3", "v1.37.0"]),
         ("v1.35.6", "v1.36.2", ["v1.36.2", "v1.37.0"]),
         ("v1.36.2", "v1.36.2", ["v1.36.2", "v1.37.0"]),
         ("v1.36.2", "v1.37.0", ["v1.37.0"]),
     ],
 )
-def test_an_unfinished_upgrade_is_finished_first(current: str, unfinished: str, path: list[str]) -> None:
+def test_an_unfinished_upgrade_is_finished_first(current: str, unfinished: str | None, path: list[str]) -> None:
     assert upgrade_path(current, "v1.37.0", ["v1.36.2", "v1.36.3", "v1.37.0"], unfinished) == path
