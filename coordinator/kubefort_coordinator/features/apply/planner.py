@@ -272,7 +272,7 @@ def _check_operations(operations: list[version.Step], coordinator: Coordinator, 
         arguments = admission.resolve(step, coordinator)
         if isinstance(arguments, ConfigureArguments):
             earlier_configure = msgspec.structs.replace(arguments, run_modes=converted_run_modes | arguments.run_modes)
-            check_settings(earlier_configure, coordinator, target or "")
+            check_settings(earlier_configure, coordinator, target)
         elif isinstance(arguments, LoadBalancerArguments):
             load_balancer.check(arguments, coordinator, earlier_configure)
         else:
