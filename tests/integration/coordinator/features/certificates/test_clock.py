@@ -145,9 +145,9 @@ async def test_a_rotation_of_the_fleet_ca_leaves_no_host_behind_on_the_word_of_i
     coordinator = fleet.coordinator
     coordinator.publisher.update_host("w1", certificate_not_after=fleet.now + YEAR)
     fleet.now += 5 * YEAR
-    assert [host.name for host in rotate_fleet_ca._hosts(coordinator)] == [*ALL]
+    assert [host.name for host in rotate_fleet_ca._hosts_with_valid_identity(coordinator)] == [*ALL]
     report(fleet, fleet.now, *HOSTS)
-    assert [host.name for host in rotate_fleet_ca._hosts(coordinator)] == [*HOSTS]
+    assert [host.name for host in rotate_fleet_ca._hosts_with_valid_identity(coordinator)] == [*HOSTS]
 
 
 async def test_a_token_works_only_within_its_lifetime(fleet: Fleet) -> None:
