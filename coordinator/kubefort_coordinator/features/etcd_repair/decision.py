@@ -14,7 +14,7 @@ from kubefort.system.paths import ETCD_DATA
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, remove_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.features.etcd_repair.defragment_phases import STILL_FULL, is_fragmented, statuses
+from kubefort_coordinator.features.etcd_repair.defragment_phases import ClearAlarm, is_fragmented, statuses
 
 CONFIRM_S = 30.0
 """Seconds for which a member's data must be unusable, to rule out a restart or a slow disk."""
@@ -174,9 +174,15 @@ def _retry_due(
     elapsed = coordinator.clock() - last.ended
     if elapsed < 0:  # the clock was set back
         return True
-    # A defragmentation that left etcd full has done all that it can. Repeating it soon would only block the members.
-    status = "succeeded" if last.status == "failed" and STILL_FULL in last.error else last.status
+    status = last.status
+    if _failed_only_to_clear_alarm(last):
+        # All members are defragmented, and etcd is still full. Repeating that soon would only block the members.
+        status = "succeeded"
     return status in intervals and elapsed >= intervals[status]
+
+
+def _failed_only_to_clear_alarm(operation: OperationState) -> bool:
+    return any(phase.name == ClearAlarm.name and phase.status == "failed" for phase in operation.phases)
 
 
 def _last_operation(coordinator: Coordinator, kind: str, host: str | None) -> OperationState | None:

@@ -34,8 +34,7 @@ RESERVE_BYTES = 256 << 20
 """Bytes to keep free next to a copy of the database. etcd exits if it cannot allocate a log file of 64 MB."""
 
 SPACE_FREED = "cleared the NOSPACE alarm: etcd accepts writes again"
-STILL_FULL = "etcd is still full"
-"""Begins the error of a defragmentation that has run to its end, but has not freed enough space."""
+
 
 RESOURCES = ("events", "pods", "secrets", "configmaps", "leases", "replicasets", "jobs", "apiextensions.k8s.io")
 """The prefixes under /registry that most often fill the database."""
@@ -242,7 +241,7 @@ async def _require_below_quota(etcd: EtcdClient, records: Records) -> None:
         quota = quota_bytes(cluster_of(cluster, host) if host else cluster)
         if quota is not None and status.db_size + MAX_REQUEST_BYTES >= quota:
             raise KubefortError(
-                f"{STILL_FULL}: the database on {member.name} uses {status.db_size >> 20} MiB "
+                f"etcd is still full: the database on {member.name} uses {status.db_size >> 20} MiB "
                 f"of its {quota >> 20} MiB quota",
                 "delete the objects that you do not need, then run `kfctl etcd defrag`",
             )

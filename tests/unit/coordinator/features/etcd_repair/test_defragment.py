@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from kubefort.errors import KubefortError
 from kubefort.model.hosts.status import Facts
-from kubefort.model.operations.operation import OperationState
+from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, EtcdClusterMember, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
@@ -118,14 +118,15 @@ async def test_a_higher_quota_counts_while_it_rolls_out(coordinator: Coordinator
 
 
 @pytest.mark.parametrize(
-    ("error", "age_s", "is_due"),
-    [("timed out", 601, True), (defragment_phases.STILL_FULL, 601, False), (defragment_phases.STILL_FULL, 3601, True)],
+    ("failed_phase", "age_s", "is_due"),
+    [("defragment-etcd", 601, True), ("clear-alarm", 601, False), ("clear-alarm", 3601, True)],
 )
 def test_an_etcd_that_stays_full_is_defragmented_only_hourly(
-    coordinator: Coordinator, error: str, age_s: float, *, is_due: bool
+    coordinator: Coordinator, failed_phase: str, age_s: float, *, is_due: bool
 ) -> None:
     ended = coordinator.clock() - age_s
-    state = OperationState("defragment-etcd-1", "defragment-etcd", "", "failed", (), error=error, ended=ended)
+    phases = (PhaseState(failed_phase, "", "failed"),)
+    state = OperationState("defragment-etcd-1", "defragment-etcd", "", "failed", phases, ended=ended)
     coordinator.records.put_operation(OperationRecord(state, {}))
     assert decision._retry_due(coordinator, "defragment-etcd") == is_due
 
