@@ -8,6 +8,7 @@ import datetime
 import hashlib
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from kubefort.errors import KubefortError, Refused, Unavailable, describe
 from kubefort.model import document
@@ -26,139 +27,192 @@ from kubefort_coordinator.core.operations.stored_files import proxy_variables
 from kubefort_coordinator.features.addons import content, helm, inventory, releases
 from kubefort_coordinator.features.addons.helm import Helm, HelmFailed
 from kubefort_coordinator.features.addons.inventory import MANAGED_BY_HELM, POLICY, SHIELDED
-from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, HelmRelease, ObjectRef
-from kubefort_coordinator.features.addons.releases import Revision
+from kubefort_coordinator.features.addons.records import (
+    ADDON_TABLE,
+    AddonRecord,
+    HelmRelease,
+    ObjectIdentity,
+    ObjectRef,
+)
+from kubefort_coordinator.features.addons.releases import ManifestObject, Revision
 
 _DESCRIPTION = "Installed by Kubefort"
 _NO_RELEASE = "never"
 """The `first_deployed` of a release that is gone although its objects may remain. No other release matches it."""
-_DEFAULT_CLASS = ("storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class")
+_DEFAULT_CLASS_ANNOTATIONS = (
+    "storageclass.kubernetes.io/is-default-class",
+    "storageclass.beta.kubernetes.io/is-default-class",
+)
 NAMED_DOWNLOAD_S = 20.0
 """The add-ons by name are small, and a firewall that drops packets must not hold up `kfctl init`."""
+
+
+_CERTIFICATE_MARGIN_S = 900
+"""How much longer helm's client certificate is valid than helm may run."""
+
+
+class _ApiType(NamedTuple):
+    api_version: str
+    kind: str
+
+
+class _LocatedObject(NamedTuple):
+    body: Object
+    ref: ObjectRef
+
+
+class _ManifestRef(NamedTuple):
+    """The reference to an object of a Helm manifest, and the YAML document that contains the object."""
+
+    text: str
+    ref: ObjectRef
 
 
 class NotFetched(KubefortError):
     """An add-on's chart or manifest is not available, or helm is not."""
 
 
-def binary(coordinator: Coordinator, cluster: Cluster) -> Path:
-    """Return helm from the cluster's bundle, or else from another one. Raises Refused if there is none."""
-    if found := _from_bundles(coordinator, cluster, "binary", HELM):
-        found.chmod(0o700)
-        return found
+def require_helm(coordinator: Coordinator, cluster: Cluster) -> Path:
+    """Return the helm binary from the cluster's bundle, or else from another one. Raises Refused if there is none."""
+    if path := _find_in_bundles(coordinator, cluster, "binary", HELM):
+        path.chmod(0o700)
+        return path
     raise Refused(
         f"cannot install or remove charts: the bundle for {cluster.kubernetes_version} has no helm binary",
-        f"to add helm and change no other file, run `kfctl bundle create --base {_stored(cluster)} --output-dir DIR`, "
-        "then `kfctl bundle add DIR`",
+        "to add helm and change no other file, run "
+        f"`kfctl bundle create --base {_bundle_directory(cluster)} --output-dir DIR`, then `kfctl bundle add DIR`",
     )
 
 
 def require_installable(coordinator: Coordinator, cluster: Cluster, addon: Addon) -> None:
     """Raise Refused if a chart lacks helm, or a download is needed although the cluster accepts only signed bundles."""
     if addon.chart:
-        binary(coordinator, cluster)
-    name = addon.artifact_name
-    is_stored = name in ("", content.record_of(coordinator, addon).chart[0])
-    if cluster.trusted_keys and not is_stored and not _from_bundles(coordinator, cluster, "chart", name):
+        require_helm(coordinator, cluster)
+    stored_name, _ = content.record_of(coordinator, addon).chart
+    needs_artifact = bool(addon.artifact_name) and addon.artifact_name != stored_name
+    if not cluster.trusted_keys or not needs_artifact:
+        return
+    if not _find_in_bundles(coordinator, cluster, "chart", addon.artifact_name):
         raise Refused(
             f"cannot download the {addon.source}: trustedKeys is set, and no signed bundle has it",
-            f"run `kfctl bundle create --config cluster.yaml --base DIR` with a copy of {_stored(cluster)}, then "
+            "run `kfctl bundle create --config cluster.yaml --base DIR` with a copy of "
+            f"{_bundle_directory(cluster)}, then "
             "sign it and run `kfctl bundle add`; or download it yourself, and set `chart.path` or `manifests`",
         )
 
 
-def _stored(cluster: Cluster) -> Path:
+def _bundle_directory(cluster: Cluster) -> Path:
     return paths.COORDINATOR / "bundles" / cluster.kubernetes_version
 
 
-def _from_bundles(coordinator: Coordinator, cluster: Cluster, kind: str, name: str) -> Path | None:
+def _find_in_bundles(coordinator: Coordinator, cluster: Cluster, kind: str, name: str) -> Path | None:
+    """Return the path of an artifact, or None if no trusted bundle has it. The cluster's bundle is preferred."""
     bundles = coordinator.bundles
-    for manifest in sorted(bundles.all(), key=lambda each: each.kubernetes_version != cluster.kubernetes_version):
-        for line in (artifact for artifact in manifest.artifacts if (artifact.kind, artifact.name) == (kind, name)):
-            with contextlib.suppress(Refused):
-                bundles.require_signed(manifest.kubernetes_version, cluster.trusted_keys)
-                return bundles.path(manifest.kubernetes_version, line)
+    current_first = sorted(bundles.all(), key=lambda bundle: bundle.kubernetes_version != cluster.kubernetes_version)
+    for bundle in current_first:
+        for artifact in bundle.artifacts:
+            if artifact.kind == kind and artifact.name == name:
+                with contextlib.suppress(Refused):
+                    bundles.require_signed(bundle.kubernetes_version, cluster.trusted_keys)
+                    return bundles.path(bundle.kubernetes_version, artifact)
     return None
 
 
 async def archive(coordinator: Coordinator, addon: Addon) -> bytes:
-    """Return an add-on's chart, or the manifest of one by name: the stored one, a bundle's, or else a download.
+    """Return an add-on's chart archive, or the packed manifest of an add-on that is listed by name. Raises NotFetched.
 
-    Raises NotFetched.
+    It comes from the coordinator's stored files, or else from a bundle, or else from a download.
     """
     cluster = coordinator.records.require_cluster().cluster
-    record = content.record_of(coordinator, addon)
+    stored_name, stored_file = content.record_of(coordinator, addon).chart
     try:
         require_installable(coordinator, cluster, addon)
     except Refused as error:
         raise NotFetched(error.message, error.hint) from error
     if addon.chart and addon.chart.path:
         return content.stored(coordinator, addon.chart.path)
-    if record.chart[0] == addon.artifact_name:
-        return content.stored(coordinator, record.chart[1])
+    if stored_name == addon.artifact_name:
+        return content.stored(coordinator, stored_file)
+
+    artifact = await _read_from_bundle_or_download(coordinator, cluster, addon)
+    if len(artifact) > addons.MAX_BYTES:
+        raise NotFetched(f"the {addon.source} is larger than {addons.MAX_BYTES} bytes", "check its version")
+    if addon.chart:
+        return artifact
+    return _verify_and_pack_manifest(addon, artifact)
+
+
+async def _read_from_bundle_or_download(coordinator: Coordinator, cluster: Cluster, addon: Addon) -> bytes:
     try:
-        if bundled := _from_bundles(coordinator, cluster, "chart", addon.artifact_name):
-            found = _read(bundled)
-        else:
-            seconds = NAMED_DOWNLOAD_S if isinstance(addon, NamedAddon) else None
-            async with asyncio.timeout(seconds):
-                found = await _download(coordinator, cluster, addon)
+        if bundled := _find_in_bundles(coordinator, cluster, "chart", addon.artifact_name):
+            return _read_limited(bundled)
+        timeout_s = NAMED_DOWNLOAD_S if isinstance(addon, NamedAddon) else None
+        async with asyncio.timeout(timeout_s):
+            return await _download(coordinator, cluster, addon)
     except (HelmFailed, Unavailable, OSError) as error:
         raise NotFetched(
             f"no bundle has the {addon.source}, and the download failed: {describe(error)}",
             "check the name, the version and the setting `proxy`; in an air gap, run `kfctl bundle create --config "
             f"FILE --base DIR` with your cluster.yaml or the output of `kfctl config view`, and a copy of "
-            f"{_stored(cluster)}, then `kfctl bundle add`; then apply the file again",
+            f"{_bundle_directory(cluster)}, then `kfctl bundle add`; then apply the file again",
         ) from error
-    if len(found) > addons.MAX_BYTES:
-        raise NotFetched(f"the {addon.source} is larger than {addons.MAX_BYTES} bytes", "check its version")
-    if addon.chart:
-        return found
-    if (sha256 := hashlib.sha256(found).hexdigest()) != addon.sha256:
+
+
+def _verify_and_pack_manifest(addon: Addon, manifest: bytes) -> bytes:
+    """Return a downloaded manifest in the format in which it is stored. Raises NotFetched if its digest is wrong."""
+    sha256 = hashlib.sha256(manifest).hexdigest()
+    if sha256 != addon.sha256:
         hint = "check `version` and `sha256`, and that no proxy changes the download"
         raise NotFetched(f"the {addon.source} has the SHA-256 {sha256}, expected {addon.sha256}", hint)
     from kubefort.config import addon_files, manifests  # the YAML parser takes no memory until it is needed
 
-    return addon_files.pack(manifests.objects(found.decode(errors="replace"), addon.source))
+    return addon_files.pack(manifests.objects(manifest.decode(errors="replace"), addon.source))
 
 
 async def _download(coordinator: Coordinator, cluster: Cluster, addon: Addon) -> bytes:
     """Return a chart or a manifest from upstream. Stop reading after MAX_BYTES."""
     proxy = proxy_variables(coordinator, cluster)
-    found = b""
     if addon.chart:
-        with helm.session(binary(coordinator, cluster), coordinator.directory) as session:
-            return _read(await session.pull(addon.chart, proxy))
+        with helm.session(require_helm(coordinator, cluster), coordinator.directory) as session:
+            return _read_limited(await session.pull(addon.chart, proxy))
+    assert isinstance(addon, NamedAddon)
+    return await _download_manifest(addon.url, proxy_for(addon.url, proxy))
+
+
+async def _download_manifest(url: str, proxy_url: str | None) -> bytes:
     import httpx  # after the Kubernetes client, which imports less of it
 
-    assert isinstance(addon, NamedAddon)
-    through = proxy_for(addon.url, proxy)
-    plain = {"Accept-Encoding": "identity"}
+    headers = {"Accept-Encoding": "identity"}
+    body = b""
     try:
         async with (
-            httpx.AsyncClient(proxy=through, verify=tls.client_context(), trust_env=False) as web,
-            web.stream("GET", addon.url, headers=plain, follow_redirects=True, timeout=NAMED_DOWNLOAD_S) as response,
+            httpx.AsyncClient(proxy=proxy_url, verify=tls.client_context(), trust_env=False) as client,
+            client.stream("GET", url, headers=headers, follow_redirects=True, timeout=NAMED_DOWNLOAD_S) as response,
         ):
             if not response.is_success:
-                raise Unavailable(f"{addon.url}: HTTP {response.status_code}")
+                raise Unavailable(f"{url}: HTTP {response.status_code}")
             async for chunk in response.aiter_raw():
-                if len(found := found + chunk) > addons.MAX_BYTES:
+                body += chunk
+                if len(body) > addons.MAX_BYTES:
                     break
     except httpx.HTTPError as error:
-        raise Unavailable(f"{addon.url}: {describe(error)}") from error
-    return found
+        raise Unavailable(f"{url}: {describe(error)}") from error
+    return body
 
 
-def _read(path: Path) -> bytes:
+def _read_limited(path: Path) -> bytes:
+    """Read a file, up to one byte more than MAX_BYTES, so that the caller notices if it is too large."""
     with path.open("rb") as stream:
         return stream.read(addons.MAX_BYTES + 1)
 
 
 async def fetch(coordinator: Coordinator, addon: Addon) -> None:
     """Store what the add-on downloads, if anything, so that later changes need no network. Raises NotFetched."""
-    if addon.artifact_name:
-        stored = (addon.artifact_name, coordinator.pki.store_file(await archive(coordinator, addon)))
-        ADDON_TABLE.put(coordinator.records, replace(content.record_of(coordinator, addon), chart=stored))
+    if not addon.artifact_name:
+        return
+    stored_file = coordinator.pki.store_file(await archive(coordinator, addon))
+    record = content.record_of(coordinator, addon)
+    ADDON_TABLE.put(coordinator.records, replace(record, chart=(addon.artifact_name, stored_file)))
 
 
 async def install(coordinator: Coordinator, addon: Addon) -> None:
@@ -168,38 +222,50 @@ async def install(coordinator: Coordinator, addon: Addon) -> None:
     """
     assert addon.chart is not None
     api = coordinator.kubernetes()
-    records = coordinator.records
     chart = await archive(coordinator, addon)
     record = content.record_of(coordinator, addon)
-    history = await own_history(api, record)
+    history = await require_own_history(api, record)
     is_unchanged = await is_current(coordinator, api, addon, history)
     if not is_unchanged:
-        await _upgrade(coordinator, api, addon, await _observed(api, record, history), history, chart)
+        record = await _with_release_objects(api, record, history)
+        await _upgrade(coordinator, api, addon, record=record, history=history, chart=chart)
         history = await releases.history(api, record.namespace, record.name)
         record = content.record_of(coordinator, addon)
-    record = await _observed(api, record, history)
-    await _unshield_kept(api, record, history[-1])
-    record = replace(record, release=record.release and replace(record.release, revision=history[-1].uid))
-    ADDON_TABLE.put(records, record)
+
+    record = await _with_release_objects(api, record, history)
+    latest = history[-1]
+    await _unshield_kept(api, record, latest)
+    if record.release is not None:
+        record = replace(record, release=replace(record.release, revision=latest.uid))
+    ADDON_TABLE.put(coordinator.records, record)
     if is_unchanged:
         await recreate(api, record, await inventory.missing(api, record))
 
 
-async def own_history(api: KubernetesClient, record: AddonRecord) -> list[Revision]:
+async def require_own_history(api: KubernetesClient, record: AddonRecord) -> list[Revision]:
     """Return the revisions of an add-on's release. Raises Refused if someone else installed it, or is changing it."""
     history = await releases.history(api, record.namespace, record.name)
-    if history and not await is_own(api, record, history[-1]):
+    if not history:
+        return history
+    latest = history[-1]
+    if not await is_own(api, record, latest):
         raise Refused(
             f"the Helm release {record.key} exists, and Kubefort did not install it",
             "remove the add-on from cluster.yaml, or uninstall the release with helm",
         )
-    if history and history[-1].status.startswith("pending-") and record.release and record.release.revision:
+    # Kubefort clears the recorded revision before it runs helm, and sets it again when helm has succeeded.
+    our_last_run_succeeded = record.release is not None and bool(record.release.revision)
+    if _is_pending(latest) and our_last_run_succeeded:
         raise Refused(
-            f"someone else is changing the Helm release {record.key}: its status is {history[-1].status}",
+            f"someone else is changing the Helm release {record.key}: its status is {latest.status}",
             f"wait until helm has ended; if it was killed, run `kubectl -n {record.namespace} delete secret "
-            f"{history[-1].secret}`; then run `kfctl apply -f cluster.yaml`",
+            f"{latest.secret}`; then run `kfctl apply -f cluster.yaml`",
         )
     return history
+
+
+def _is_pending(revision: Revision) -> bool:
+    return revision.status.startswith("pending-")
 
 
 async def is_current(
@@ -208,17 +274,19 @@ async def is_current(
     """Return whether the latest revision is deployed, and was made from the add-on's chart and values."""
     if not history or history[-1].status != "deployed":
         return False
-    return (await releases.content(api, history[-1])).info.description == _description(coordinator, addon)
+    latest = await releases.content(api, history[-1])
+    return latest.info.description == _release_description(coordinator, addon)
 
 
-def _description(coordinator: Coordinator, addon: Addon) -> str:
+def _release_description(coordinator: Coordinator, addon: Addon) -> str:
+    """Return the description that Helm stores with a revision. It has a digest of the chart's settings and values."""
     inputs = document.encode((content.digest(addon), content.used_variables(coordinator, addon)))
     return f"{_DESCRIPTION} ({hashlib.sha256(inputs).hexdigest()[:16]})"
 
 
 def is_upgrade(history: Sequence[Revision]) -> bool:
     """Return whether a release with these revisions is upgraded. Otherwise it is installed from the start."""
-    was_deployed = any(each.status in ("deployed", "superseded") for each in history)
+    was_deployed = any(revision.status in ("deployed", "superseded") for revision in history)
     return was_deployed and history[-1].status not in ("uninstalling", "uninstalled")
 
 
@@ -226,48 +294,88 @@ async def _upgrade(
     coordinator: Coordinator,
     api: KubernetesClient,
     addon: Addon,
+    *,
     record: AddonRecord,
     history: list[Revision],
     chart: bytes,
 ) -> None:
-    rendered: list[tuple[str, Object]] = []
-    with contextlib.suppress(HelmFailed):  # the upgrade reports the error, unless the chart only needs the cluster
+    """Remove whatever would make helm fail or delete too much, and then run `helm upgrade --install`."""
+    rendered: list[ManifestObject] = []
+    # If rendering fails, the upgrade reports the same error, unless the chart only needs access to the cluster.
+    with contextlib.suppress(HelmFailed):
         rendered = await render(coordinator, api, addon, chart, await api.api_versions(), upgrade=is_upgrade(history))
-    objects = [each for _, each in rendered if not content.hook_events(each)]
-    if content.may_wait(coordinator, addon):
+    objects_and_hooks = [item.body for item in rendered]
+    objects = [object_ for object_ in objects_and_hooks if not content.hook_events(object_)]
+    if content.download_is_optional(coordinator, addon):
         await _require_no_other_default_class(api, objects)
-    replaced = await replacements(coordinator, api, record, objects)
-    # A pending revision makes helm refuse.
-    unwanted = [each for each in history if each.status.startswith("pending-")] if is_upgrade(history) else history
-    known = record.release.first_deployed if record.release and unwanted != history else ""
-    record = replace(record, release=HelmRelease(known))
+    uids_to_replace = await replacements(coordinator, api, record, objects)
+
+    kept_revisions = _revisions_to_keep(history)
+    record = _with_upgrade_started(record, continues_release=bool(kept_revisions))
     ADDON_TABLE.put(coordinator.records, record)
-    for revision in unwanted:  # the objects stay, and helm adopts them because they name this release
-        await api.delete("Secret", revision.secret, revision.namespace)
-    await _prepare(coordinator, api, record, [ref for _, ref in await _located(api, record, objects)])
-    for ref, uid in replaced.items():
+    # The objects of a deleted revision stay, and helm adopts them because they name this release.
+    for revision in history:
+        if revision not in kept_revisions:
+            await api.delete("Secret", revision.secret, revision.namespace)
+
+    refs = [located.ref for located in await _locate(api, record, objects)]
+    await _prepare_objects(coordinator, api, record, refs)
+    for ref, uid in uids_to_replace.items():
         await api.delete_exactly(ref.kind, ref.name, ref.namespace, ref.api_version, uid)
-    unserved = await _unserved(api, [each for _, each in rendered])
-    remaining = [each for each in history if each not in unwanted]
-    for revision in (each for each in remaining if each.status == "deployed" or each is remaining[-1]):
-        await _forget_removed_apis(api, revision, objects, unserved)
+
+    unserved = await _unserved_types(api, objects_and_hooks)
+    for revision in kept_revisions:
+        if revision.status == "deployed" or revision is kept_revisions[-1]:
+            await _forget_removed_apis(api, revision, objects, unserved)
+    await _run_helm_upgrade(coordinator, api, addon, record=record, chart=chart, unserved=unserved)
+
+
+def _revisions_to_keep(history: Sequence[Revision]) -> list[Revision]:
+    """Return the revisions from which helm upgrades: none if it must install the release from the start."""
+    if not is_upgrade(history):
+        return []
+    # helm refuses to upgrade a release that has a pending revision.
+    return [revision for revision in history if not _is_pending(revision)]
+
+
+def _with_upgrade_started(record: AddonRecord, *, continues_release: bool) -> AddonRecord:
+    """Return the record without its successful revision, and without `first_deployed` if a new release begins."""
+    if record.release is not None and continues_release:
+        return replace(record, release=HelmRelease(first_deployed=record.release.first_deployed))
+    return replace(record, release=HelmRelease())
+
+
+async def _run_helm_upgrade(
+    coordinator: Coordinator,
+    api: KubernetesClient,
+    addon: Addon,
+    *,
+    record: AddonRecord,
+    chart: bytes,
+    unserved: Collection[_ApiType],
+) -> None:
+    """Run helm. If it fails, record the objects that it may have created, and raise an error that names the cause.
+
+    `unserved` has the types that the chart uses and the API server does not know.
+    """
     server = api.server
     try:
-        with _session(coordinator, api, addon.timeout_seconds) as session:
+        with _admin_session(coordinator, api, addon.timeout_seconds) as session:
             session.load(chart, content.values(coordinator, addon))
             await coordinator.records.store.durable()
-            await session.upgrade(
-                record.name, record.namespace, addon.timeout_seconds, _description(coordinator, addon)
-            )
+            description = _release_description(coordinator, addon)
+            await session.upgrade(record.name, record.namespace, addon.timeout_seconds, description)
     except HelmFailed as error:
         history = await releases.history(api, record.namespace, record.name)
-        ADDON_TABLE.put(coordinator.records, await _observed(api, record, history))
-        if api.server != server:
+        ADDON_TABLE.put(coordinator.records, await _with_release_objects(api, record, history))
+        has_failed_over = api.server != server
+        if has_failed_over:
             raise Unavailable(f"the API server at {server} stopped responding while helm ran") from error
-        if unserved and not history:  # Helm 4 does not wait for the CRDs that it has just created (helm#32671)
+        if unserved and not history:
+            # Helm 4 does not wait for the CRDs that it has just created (helm#32671). NotServed is retried.
             raise NotServed(error.message) from error
         if unserved:
-            kinds = ", ".join(f"{kind} of {version}" for version, kind in sorted(unserved))
+            kinds = ", ".join(f"{kind} of {api_version}" for api_version, kind in sorted(unserved))
             raise HelmFailed(
                 error.message,
                 f"the cluster does not serve {kinds}: choose a chart version or values that use another API version, "
@@ -278,216 +386,313 @@ async def _upgrade(
 
 async def _require_no_other_default_class(api: KubernetesClient, objects: Sequence[Object]) -> None:
     """Raise Refused if these objects would take new claims from the default StorageClass: the newest default wins."""
-
-    def defaults(classes: Sequence[Object]) -> set[str]:
-        marks = {class_["metadata"]["name"]: inventory.annotations_of(class_["metadata"]) for class_ in classes}
-        return {name for name, found in marks.items() if any(found.get(key) == "true" for key in _DEFAULT_CLASS)}
-
-    new = defaults([each for each in objects if each["kind"] == "StorageClass"])
-    if new and (others := defaults(await api.list("StorageClass", "", "storage.k8s.io/v1")) - new):
+    new_defaults = _default_class_names([object_ for object_ in objects if object_["kind"] == "StorageClass"])
+    if not new_defaults:
+        return
+    existing_classes = await api.list("StorageClass", "", "storage.k8s.io/v1")
+    other_defaults = _default_class_names(existing_classes) - new_defaults
+    if other_defaults:
+        old_default = min(other_defaults)
+        new_default = min(new_defaults)
         raise Refused(
-            f"the StorageClass {min(others)} is already the default, and new claims would use {min(new)} instead",
+            f"the StorageClass {old_default} is already the default, and new claims would use {new_default} instead",
             "give the add-on `values: {storageClass: {defaultClass: false}}`, or remove the annotation "
-            f"{_DEFAULT_CLASS[0]} from {min(others)}; then run `kfctl apply -f cluster.yaml`",
+            f"{_DEFAULT_CLASS_ANNOTATIONS[0]} from {old_default}; then run `kfctl apply -f cluster.yaml`",
         )
 
 
-def _type(found: Object) -> tuple[str, str]:
-    return found["apiVersion"], found["kind"]
+def _default_class_names(storage_classes: Sequence[Object]) -> set[str]:
+    names: set[str] = set()
+    for storage_class in storage_classes:
+        annotations = inventory.annotations_of(storage_class["metadata"])
+        if any(annotations.get(key) == "true" for key in _DEFAULT_CLASS_ANNOTATIONS):
+            names.add(storage_class["metadata"]["name"])
+    return names
 
 
-async def _unserved(api: KubernetesClient, objects: Sequence[Object]) -> set[tuple[str, str]]:
+def _api_type(object_: Object) -> _ApiType:
+    return _ApiType(object_["apiVersion"], object_["kind"])
+
+
+def _kind_and_name(object_: Object) -> tuple[str, str]:
+    return object_["kind"], object_["metadata"]["name"]
+
+
+async def _unserved_types(api: KubernetesClient, objects: Sequence[Object]) -> set[_ApiType]:
     """Return the API versions and kinds of these objects that the API server does not have."""
-    found = set()
-    for each in set(map(_type, objects)):
+    unserved: set[_ApiType] = set()
+    for api_type in {_api_type(object_) for object_ in objects}:
         try:
-            await api.is_namespaced(*each)
+            # Only the lookup of the kind matters, not the answer.
+            await api.is_namespaced(api_type.api_version, api_type.kind)
         except NotServed:
-            found.add(each)
-    return found
+            unserved.add(api_type)
+    return unserved
 
 
 async def _forget_removed_apis(
-    api: KubernetesClient, revision: Revision, wanted: Sequence[Object], needed: Collection[tuple[str, str]]
+    api: KubernetesClient, revision: Revision, wanted: Sequence[Object], still_needed: Collection[_ApiType]
 ) -> None:
     """Take the APIs that are no longer served out of a revision, from which helm could not upgrade otherwise.
 
-    An object gets the API version that it has in `wanted`. One that is not wanted is left to pruning. The APIs in
-    `needed` stay, because the upgrade fails without them anyway.
+    `wanted` has the objects of the new chart. The APIs in `still_needed` stay, because the new chart uses them too,
+    so that the upgrade fails anyway.
     """
     manifest = (await releases.content(api, revision)).manifest
-    documents = await _parse(manifest)
-    removed = await _unserved(api, [each for _, each in documents]) - set(needed)
-    versions = {(each["kind"], each["metadata"]["name"]): each["apiVersion"] for each in wanted}
-    for text in {text for text, each in documents if _type(each) in removed}:
-        kept = []
-        for each in releases.objects(text):
-            version = versions.get((each["kind"], each["metadata"]["name"]))
-            if version := version if _type(each) in removed else each["apiVersion"]:
-                kept.append(document.encode(each | {"apiVersion": version}).decode())
-        manifest = manifest.replace(text, "---".join(f"\n# Changed by Kubefort\n{each}\n" for each in kept) or "\n")
-    if removed:
-        await releases.set_manifest(api, revision, manifest)
+    items = await _parse(manifest)
+    unserved = await _unserved_types(api, [item.body for item in items])
+    removed_types = unserved - set(still_needed)
+    if not removed_types:
+        return
+    outdated_texts = {item.text for item in items if _api_type(item.body) in removed_types}
+    for text in outdated_texts:
+        manifest = manifest.replace(text, _rewrite_removed_apis(text, removed_types, wanted))
+    await releases.set_manifest(api, revision, manifest)
+
+
+def _rewrite_removed_apis(text: str, removed_types: Collection[_ApiType], wanted: Sequence[Object]) -> str:
+    """Return a YAML document in which each object of a removed type has the API version that it has in `wanted`.
+
+    If it is not in `wanted`, it is left out, and pruning deals with it.
+    """
+    wanted_versions = {_kind_and_name(object_): object_["apiVersion"] for object_ in wanted}
+    new_documents: list[str] = []
+    for object_ in releases.objects(text):
+        api_version = object_["apiVersion"]
+        if _api_type(object_) in removed_types:
+            api_version = wanted_versions.get(_kind_and_name(object_))
+        if api_version:
+            encoded = document.encode(object_ | {"apiVersion": api_version}).decode()
+            new_documents.append(f"\n# Changed by Kubefort\n{encoded}\n")
+    if not new_documents:
+        return "\n"
+    return "---".join(new_documents)
 
 
 async def render(
     coordinator: Coordinator, api: KubernetesClient, addon: Addon, chart: bytes, apis: Sequence[str], *, upgrade: bool
-) -> list[tuple[str, Object]]:
+) -> list[ManifestObject]:
     """Return the chart's objects and hooks as `releases.documents` does. Changes nothing. Raises HelmFailed."""
-    with helm.session(binary(coordinator, coordinator.records.require_cluster().cluster), coordinator.directory) as run:
-        run.load(chart, content.values(coordinator, addon))
-        return await _parse(await run.template(addon.name, addon.namespace, await api.version(), apis, upgrade=upgrade))
+    cluster = coordinator.records.require_cluster().cluster
+    with helm.session(require_helm(coordinator, cluster), coordinator.directory) as session:
+        session.load(chart, content.values(coordinator, addon))
+        kubernetes_version = await api.version()
+        manifest = await session.template(addon.name, addon.namespace, kubernetes_version, apis, upgrade=upgrade)
+        return await _parse(manifest)
 
 
 async def replacements(
     coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, objects: Sequence[Object]
 ) -> dict[ObjectRef, str]:
-    """Return the Jobs and Pods that must be deleted and created again, with their UIDs. See `inventory.must_replace`.
+    """Return the Jobs and Pods that must be deleted and created again, with their UIDs. See `inventory.uid_to_replace`.
 
     Other kinds are left to helm: it patches them in a way that a dry run of an apply does not predict.
     """
-    found = {}
-    for each, ref in await _located(api, record, [each for each in objects if each["kind"] in inventory.TRANSIENT]):
-        if await inventory.metadata(api, ref):
-            wanted = inventory.with_annotations(each, ref, {})
-            manager = inventory.field_manager(record.name)
-            if uid := await inventory.must_replace(coordinator.records, api, ref, wanted, manager):
-                found[ref] = uid
-    return found
+    jobs_and_pods = [object_ for object_ in objects if object_["kind"] in inventory.TRANSIENT]
+    manager = inventory.field_manager(record.name)
+    uids: dict[ObjectRef, str] = {}
+    for object_, ref in await _locate(api, record, jobs_and_pods):
+        if not await inventory.metadata(api, ref):
+            continue
+        wanted = inventory.with_annotations(object_, ref, {})
+        if uid := await inventory.uid_to_replace(coordinator.records, api, ref, wanted, manager):
+            uids[ref] = uid
+    return uids
 
 
 async def recreate(api: KubernetesClient, record: AddonRecord, missing: Collection[ObjectRef]) -> None:
     """Create these objects as the stored release has them, unless they exist by now. helm does not run."""
-    history = await releases.history(api, record.namespace, record.name) if missing else []
-    if not history or record.release is None or history[-1].uid != record.release.revision:
+    if not missing:
         return
-    for text, ref in await _refs(api, record, (await releases.content(api, history[-1])).manifest):
-        for each in releases.objects(text) if ref in missing else ():
-            if (each["kind"], each["metadata"]["name"]) == (ref.kind, ref.name):
-                wanted = inventory.with_annotations(each, ref, inventory.release_marks(record))
-                wanted["metadata"]["labels"] = (wanted["metadata"].get("labels") or {}) | MANAGED_BY_HELM
+    history = await releases.history(api, record.namespace, record.name)
+    if not history or record.release is None:
+        return
+    if history[-1].uid != record.release.revision:
+        return  # the release was changed outside Kubefort
+    latest = await releases.content(api, history[-1])
+    for text, ref in await _manifest_refs(api, record, latest.manifest):
+        if ref not in missing:
+            continue
+        for object_ in releases.objects(text):
+            if _kind_and_name(object_) == (ref.kind, ref.name):
+                wanted = inventory.with_annotations(object_, ref, inventory.release_annotations(record))
+                labels = wanted["metadata"].get("labels") or {}
+                wanted["metadata"]["labels"] = labels | MANAGED_BY_HELM
                 await api.create_if_missing(wanted)
 
 
 async def _unshield_kept(api: KubernetesClient, record: AddonRecord, latest: Revision) -> None:
-    """Remove SHIELDED from the objects that the chart itself keeps."""
+    """Remove the annotation SHIELDED from the objects that the chart itself keeps, so that pruning keeps them too."""
     manifest = (await releases.content(api, latest)).manifest
-    objects = [each for _, each in await _parse(manifest)] if POLICY in manifest else []
-    kept = [each for each in objects if inventory.annotations_of(each["metadata"]).get(POLICY) == "keep"]
-    for _, ref in await _located(api, record, kept):
-        if SHIELDED in inventory.annotations_of(await inventory.metadata(api, ref)):
+    if POLICY not in manifest:
+        return
+    objects = [item.body for item in await _parse(manifest)]
+    kept = [object_ for object_ in objects if inventory.annotations_of(object_["metadata"]).get(POLICY) == "keep"]
+    for _, ref in await _locate(api, record, kept):
+        live = await inventory.metadata(api, ref)
+        if SHIELDED in inventory.annotations_of(live):
             await inventory.annotate(api, ref, {SHIELDED: None})
 
 
 async def is_own(api: KubernetesClient, record: AddonRecord, latest: Revision) -> bool:
     """Return whether the release that ends with this revision is the add-on's."""
     info = (await releases.content(api, latest)).info
-    # "" means that helm was interrupted. Had it succeeded, the revision would have the description.
-    known = (info.first_deployed,) if latest.status == "deployed" else ("", info.first_deployed)
-    is_recorded = record.release is not None and record.release.first_deployed in known
-    return is_recorded or info.description.startswith(_DESCRIPTION)
+    if info.description.startswith(_DESCRIPTION):
+        return True
+    if record.release is None:
+        return False
+    if record.release.first_deployed == info.first_deployed:
+        return True
+    # The record lacks `first_deployed` if our installation was interrupted. A deployed revision is not from that
+    # installation: had helm succeeded, the revision would have our description.
+    was_interrupted = not record.release.first_deployed
+    return was_interrupted and latest.status != "deployed"
 
 
-async def _observed(api: KubernetesClient, record: AddonRecord, history: Sequence[Revision]) -> AddonRecord:
+async def _with_release_objects(api: KubernetesClient, record: AddonRecord, history: Sequence[Revision]) -> AddonRecord:
     """Return the record with the objects of the latest revision, whether or not it succeeded."""
     if not history:
-        return replace(record, release=HelmRelease(_NO_RELEASE) if record.objects or record.stale else None)
+        if record.objects or record.stale:
+            return replace(record, release=HelmRelease(first_deployed=_NO_RELEASE))
+        return replace(record, release=None)
     latest = await releases.content(api, history[-1])
-    objects = [ref for _, ref in await _refs(api, record, latest.manifest)]
+    refs = [item.ref for item in await _manifest_refs(api, record, latest.manifest)]
     release = replace(record.release or HelmRelease(), first_deployed=latest.info.first_deployed)
-    return replace(inventory.with_objects(record, objects), release=release)
+    return replace(inventory.with_objects(record, refs), release=release)
 
 
-async def _parse(manifest: str) -> list[tuple[str, Object]]:
-    found = []
-    for each in releases.documents(manifest):
-        await asyncio.sleep(0)  # a large chart takes seconds to parse
-        found.append(each)
-    return found
+async def _parse(manifest: str) -> list[ManifestObject]:
+    """Return the objects of a manifest. Other tasks run meanwhile, because a large chart takes seconds to parse."""
+    items: list[ManifestObject] = []
+    for item in releases.documents(manifest):
+        await asyncio.sleep(0)
+        items.append(item)
+    return items
 
 
-async def _located(
-    api: KubernetesClient, record: AddonRecord, objects: Sequence[Object]
-) -> list[tuple[Object, ObjectRef]]:
+async def _locate(api: KubernetesClient, record: AddonRecord, objects: Sequence[Object]) -> list[_LocatedObject]:
     """Return each object whose kind exists, with its reference."""
-    found = []
-    for each in objects:
+    located: list[_LocatedObject] = []
+    for object_ in objects:
         with contextlib.suppress(NotServed):
-            namespace = await inventory.locate(api, each, record.namespace)
-            found.append((each, inventory.ref_of(each, namespace)))
-    return found
+            namespace = await inventory.namespace_of(api, object_, record.namespace)
+            located.append(_LocatedObject(object_, inventory.ref_of(object_, namespace)))
+    return located
 
 
-async def _refs(api: KubernetesClient, record: AddonRecord, manifest: str) -> list[tuple[str, ObjectRef]]:
+async def _manifest_refs(api: KubernetesClient, record: AddonRecord, manifest: str) -> list[_ManifestRef]:
     """Return the text and the reference of each object of a manifest whose kind exists."""
-    return [(text, ref) for text, each in await _parse(manifest) for _, ref in await _located(api, record, [each])]
+    refs: list[_ManifestRef] = []
+    for item in await _parse(manifest):
+        for located in await _locate(api, record, [item.body]):
+            refs.append(_ManifestRef(item.text, located.ref))
+    return refs
 
 
-async def _prepare(
+async def _prepare_objects(
     coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, refs: Sequence[ObjectRef]
 ) -> None:
-    """Create the namespace, take over objects that move here, and keep helm from deleting any. Pruning does that."""
-    rendered = {ref.identity: ref for ref in refs}
-    namespace: Object = {"name": record.namespace}
-    if ("", "Namespace", "", record.namespace) in rendered:
-        namespace |= {"annotations": inventory.release_marks(record), "labels": MANAGED_BY_HELM}
-    await api.create_if_missing({"apiVersion": "v1", "kind": "Namespace", "metadata": namespace})
-    others = (each for each in ADDON_TABLE.all(coordinator.records) if each.key != record.key)
-    moving = {ref.identity for each in others for ref in (*each.objects, *each.stale)}
-    for ref in (ref for identity, ref in rendered.items() if identity in moving):
-        if (live := await inventory.metadata(api, ref)) and inventory.is_ours(coordinator.records, live):
-            await inventory.mark_release(api, ref, record)
+    """Prepare the cluster for an upgrade to a chart that has the objects `refs`."""
+    new_objects = {ref.identity: ref for ref in refs}
+    await _create_namespace(api, record, new_objects)
+    await _take_over_from_other_addons(coordinator, api, record, new_objects.values())
+    await _shield_from_helm(api, record, new_objects)
+
+
+async def _create_namespace(
+    api: KubernetesClient, record: AddonRecord, new_objects: Collection[ObjectIdentity]
+) -> None:
+    """Create the release's namespace. If the chart contains it too, mark it so that helm adopts it."""
+    metadata: Object = {"name": record.namespace}
+    if ObjectRef("v1", "Namespace", record.namespace).identity in new_objects:
+        metadata["annotations"] = inventory.release_annotations(record)
+        metadata["labels"] = MANAGED_BY_HELM
+    await api.create_if_missing({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
+
+
+async def _take_over_from_other_addons(
+    coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, refs: Collection[ObjectRef]
+) -> None:
+    """Make those of `refs` that another add-on created part of this release, so that helm adopts them."""
+    in_other_addons: set[ObjectIdentity] = set()
+    for other_record in ADDON_TABLE.all(coordinator.records):
+        if other_record.key != record.key:
+            in_other_addons.update(ref.identity for ref in (*other_record.objects, *other_record.stale))
+    for ref in refs:
+        if ref.identity in in_other_addons:
+            live = await inventory.metadata(api, ref)
+            if live and inventory.is_ours(coordinator.records, live):
+                await inventory.mark_release(api, ref, record)
+
+
+async def _shield_from_helm(
+    api: KubernetesClient, record: AddonRecord, new_objects: Collection[ObjectIdentity]
+) -> None:
+    """Keep helm from deleting data, the pod network, and objects that the new chart lacks. Pruning decides on those."""
     for ref in (*record.objects, *record.stale):
-        if inventory.holds_data(ref) or ref.network or ref.identity not in rendered:
+        if inventory.holds_data(ref) or ref.network or ref.identity not in new_objects:
             live = await inventory.metadata(api, ref)
             if live and inventory.annotations_of(live).get(POLICY) != "keep":
                 await inventory.annotate(api, ref, {POLICY: "keep", SHIELDED: "true"})
 
 
+async def _recorded_history(api: KubernetesClient, record: AddonRecord) -> list[Revision]:
+    """Return the revisions of the add-on's release, or none if its record has no release."""
+    if record.release is None:
+        return []
+    return await releases.history(api, record.namespace, record.name)
+
+
 async def refreshed(api: KubernetesClient, record: AddonRecord) -> AddonRecord:
     """Return a record with the objects that its release has now, or without a release if that is someone else's."""
-    history = await releases.history(api, record.namespace, record.name) if record.release else []
-    if history and not await is_own(api, record, history[-1]):
+    history = await _recorded_history(api, record)
+    if not history:
+        return record
+    if not await is_own(api, record, history[-1]):
         return replace(record, release=None)
-    return await _observed(api, record, history) if history else record
+    return await _with_release_objects(api, record, history)
 
 
 async def delete_hooks(api: KubernetesClient, record: AddonRecord) -> list[str]:
     """Describe the hooks that `helm uninstall` would run, such as "pre-delete hook Job erase"."""
-    history = await releases.history(api, record.namespace, record.name) if record.release else []
-    hooks = (await releases.content(api, history[-1])).hooks or () if history else ()
-    return [
-        f"{event} hook {hook.kind} {hook.name}"
-        for event in ("pre-delete", "post-delete")
-        for hook in hooks
-        if event in (hook.events or ())
-    ]
+    history = await _recorded_history(api, record)
+    if not history:
+        return []
+    latest = await releases.content(api, history[-1])
+    descriptions: list[str] = []
+    for event in ("pre-delete", "post-delete"):
+        for hook in latest.hooks or ():
+            if hook.events and event in hook.events:
+                descriptions.append(f"{event} hook {hook.kind} {hook.name}")
+    return descriptions
 
 
 async def uninstall(
-    coordinator: Coordinator, record: AddonRecord, doomed: Collection[ObjectRef], *, hooks: bool
+    coordinator: Coordinator, record: AddonRecord, to_delete: Collection[ObjectRef], *, hooks: bool
 ) -> None:
-    """Uninstall the release, which deletes only `doomed`. Raises HelmFailed."""
+    """Uninstall the release, and let helm delete only the objects in `to_delete`. Raises HelmFailed."""
     api = coordinator.kubernetes()
-    history = await releases.history(api, record.namespace, record.name) if record.release else []
+    history = await _recorded_history(api, record)
     if not history:
         return
-    listed = await _refs(api, record, (await releases.content(api, history[-1])).manifest)
-    kept = {text for text, ref in listed if ref not in doomed}
-    manifest = "".join(dict.fromkeys(f"---\n{text}\n" for text, _ in listed if text not in kept))
+    latest = await releases.content(api, history[-1])
+    items = await _manifest_refs(api, record, latest.manifest)
+    # One document can contain several objects. helm gets it only if all of them are to be deleted.
+    kept_texts = {item.text for item in items if item.ref not in to_delete}
+    unique_texts = dict.fromkeys(item.text for item in items)
+    manifest = "".join(f"---\n{text}\n" for text in unique_texts if text not in kept_texts)
     async with releases.uninstalling(api, history[-1], manifest):
-        with _session(coordinator, api, 2 * record.timeout_seconds) as session:
+        with _admin_session(coordinator, api, 2 * record.timeout_seconds) as session:
             await coordinator.records.store.durable()
             await session.uninstall(record.name, record.namespace, record.timeout_seconds, hooks=hooks)
 
 
 @contextlib.contextmanager
-def _session(coordinator: Coordinator, api: KubernetesClient, seconds: float) -> Iterator[Helm]:
+def _admin_session(coordinator: Coordinator, api: KubernetesClient, seconds: float) -> Iterator[Helm]:
     """Yield helm with a certificate that expires soon after `seconds`, for the server that `api` last reached."""
-    lifetime = datetime.timedelta(seconds=seconds + 900)
-    credentials = coordinator.credentials.temporary_admin(lifetime)
-    with helm.session(
-        binary(coordinator, coordinator.records.require_cluster().cluster), coordinator.directory
-    ) as found:
-        found.connect(api.server, *credentials)
-        yield found
+    lifetime = datetime.timedelta(seconds=seconds + _CERTIFICATE_MARGIN_S)
+    ca, certificate, key = coordinator.credentials.temporary_admin(lifetime)
+    cluster = coordinator.records.require_cluster().cluster
+    with helm.session(require_helm(coordinator, cluster), coordinator.directory) as session:
+        session.connect(api.server, ca, certificate, key)
+        yield session

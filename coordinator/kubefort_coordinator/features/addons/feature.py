@@ -27,10 +27,11 @@ class Addons(Feature):
     schedule = {REPAIR.name: drift.repair_due}
 
     def check(self, coordinator: Coordinator, request: hooks.Request) -> None:
-        if isinstance(request, BootstrapArguments):
-            for addon in request.cluster.all_addons:
-                if not content.may_wait(coordinator, addon):
-                    charts.require_installable(coordinator, request.cluster, addon)
+        if not isinstance(request, BootstrapArguments):
+            return
+        for addon in request.cluster.all_addons:
+            if not content.download_is_optional(coordinator, addon):
+                charts.require_installable(coordinator, request.cluster, addon)
 
     def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
         return install_phases(point.cluster.all_addons) if isinstance(point, hooks.Install) else ()

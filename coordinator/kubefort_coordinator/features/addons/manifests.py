@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
 
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.document import Object
@@ -13,119 +15,183 @@ from kubefort_coordinator.core.clients.kubernetes.client import ApiError, Kubern
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.addons import content, inventory
 from kubefort_coordinator.features.addons.inventory import CREATED, POLICY, RELEASE_NAME, RELEASE_NAMESPACE, SHIELDED
-from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef, api_group
 
-_FIRST = ("Namespace", "CustomResourceDefinition")
-_CRD = "apiextensions.k8s.io/"
+_PREREQUISITE_KINDS = ("Namespace", "CustomResourceDefinition")
+"""Objects of these kinds are applied first, because the others can depend on them."""
+_CRD_API_PREFIX = "apiextensions.k8s.io/"
+
+
+class _GroupKind(NamedTuple):
+    group: str
+    kind: str
 
 
 async def install(coordinator: Coordinator, addon: Addon) -> None:
     """Check all objects with a dry run, and then apply them. Safe to repeat. Raises the client's errors."""
     api = coordinator.kubernetes()
-    refs = await _refs(coordinator, api, addon)
-    for ref in refs if content.may_wait(coordinator, addon) else ():  # only a name is no consent to overwrite
-        if (live := await inventory.metadata(api, ref)) and not inventory.is_ours(coordinator.records, live):
-            hint = "remove the add-on from cluster.yaml, or uninstall the existing one; then apply the file again"
-            raise Refused(f"{ref} exists, and Kubefort did not create it", hint)
-    replaced = await replacements(coordinator, api, addon)
-    ordered = sorted(refs, key=lambda ref: ref.kind not in _FIRST)
-    ADDON_TABLE.put(coordinator.records, inventory.with_objects(content.record_of(coordinator, addon), ordered))
-    await _apply_all(coordinator, api, addon, refs, replaced)
+    refs = await _object_refs(coordinator, api, addon)
+    if content.download_is_optional(coordinator, addon):
+        # This is a new add-on that is listed only by name, which is no consent to overwrite existing objects.
+        await _require_no_foreign_objects(coordinator, api, refs)
+    uids_to_replace = await replacements(coordinator, api, addon)
+
+    prerequisite_refs = [ref for ref in refs if ref.kind in _PREREQUISITE_KINDS]
+    other_refs = [ref for ref in refs if ref.kind not in _PREREQUISITE_KINDS]
+    record = inventory.with_objects(content.record_of(coordinator, addon), prerequisite_refs + other_refs)
+    ADDON_TABLE.put(coordinator.records, record)
+
+    applier = _ManifestApplier(coordinator, api, addon, refs)
+    for ref, wanted in applier.objects(prerequisites=True):
+        await applier.create_or_update(ref, wanted, uids_to_replace.get(ref))
+    await _create_namespace_if_used(api, addon, refs)
+    for ref, wanted in applier.objects(prerequisites=False):
+        await applier.create_or_update(ref, wanted, uids_to_replace.get(ref))
 
 
 async def recreate(coordinator: Coordinator, addon: Addon, missing: Collection[ObjectRef]) -> None:
     """Create these objects, unless they exist by now. Change no other object. Raises the client's errors."""
     api = coordinator.kubernetes()
-    refs = [ref if ref in missing else None for ref in await _refs(coordinator, api, addon)]
-    await _apply_all(coordinator, api, addon, refs, None)
+    refs = await _object_refs(coordinator, api, addon)
+    applier = _ManifestApplier(coordinator, api, addon, refs)
+    for ref, wanted in applier.objects(prerequisites=True):
+        if ref in missing:
+            await applier.create_if_missing(ref, wanted)
+    await _create_namespace_if_used(api, addon, [ref for ref in refs if ref in missing])
+    for ref, wanted in applier.objects(prerequisites=False):
+        if ref in missing:
+            await applier.create_if_missing(ref, wanted)
 
 
 async def replacements(coordinator: Coordinator, api: KubernetesClient, addon: Addon) -> dict[ObjectRef, str]:
-    """Return the objects that must be deleted and created again, with their UIDs. See `inventory.must_replace`."""
-    defined = dict(_defined_kinds(coordinator, addon))
-    found = {}
-    for each in content.objects(coordinator, addon):
-        if (each["apiVersion"].rpartition("/")[0], each["kind"]) in defined:
-            continue  # its schema is about to change
+    """Return the objects that must be deleted and created again, with their UIDs. See `inventory.uid_to_replace`."""
+    custom_kinds = _custom_kinds(coordinator, addon)
+    manager = inventory.field_manager(addon.name)
+    uids: dict[ObjectRef, str] = {}
+    for object_ in content.objects(coordinator, addon):
+        if _group_kind(object_) in custom_kinds:
+            continue  # a dry run would use a schema that is about to change
         with contextlib.suppress(NotServed):
-            ref = inventory.ref_of(each, await inventory.locate(api, each, addon.namespace))
-            wanted, manager = inventory.with_annotations(each, ref, {}), inventory.field_manager(addon.name)
-            with _naming(ref):
-                if uid := await inventory.must_replace(coordinator.records, api, ref, wanted, manager):
-                    found[ref] = uid
-    return found
+            namespace = await inventory.namespace_of(api, object_, addon.namespace)
+            ref = inventory.ref_of(object_, namespace)
+            wanted = inventory.with_annotations(object_, ref, {})
+            with _name_in_errors(ref):
+                uid = await inventory.uid_to_replace(coordinator.records, api, ref, wanted, manager)
+            if uid:
+                uids[ref] = uid
+    return uids
 
 
-async def _refs(coordinator: Coordinator, api: KubernetesClient, addon: Addon) -> list[ObjectRef]:
-    defined = dict(_defined_kinds(coordinator, addon))
-    refs = []
-    for each in content.objects(coordinator, addon):
-        namespaced = defined.get((each["apiVersion"].rpartition("/")[0], each["kind"]))
-        if namespaced is None:
-            namespace = await inventory.locate(api, each, addon.namespace)
+async def _require_no_foreign_objects(
+    coordinator: Coordinator, api: KubernetesClient, refs: Sequence[ObjectRef]
+) -> None:
+    """Raise Refused if one of these objects exists, and no add-on created it."""
+    for ref in refs:
+        live = await inventory.metadata(api, ref)
+        if live and not inventory.is_ours(coordinator.records, live):
+            hint = "remove the add-on from cluster.yaml, or uninstall the existing one; then apply the file again"
+            raise Refused(f"{ref} exists, and Kubefort did not create it", hint)
+
+
+async def _object_refs(coordinator: Coordinator, api: KubernetesClient, addon: Addon) -> list[ObjectRef]:
+    """Return a reference for each object of the manifests, in their order."""
+    # The API server may not know these kinds yet, so their scope comes from their CRDs.
+    is_namespaced = _custom_kinds(coordinator, addon)
+    refs: list[ObjectRef] = []
+    for object_ in content.objects(coordinator, addon):
+        group_kind = _group_kind(object_)
+        if group_kind not in is_namespaced:
+            namespace = await inventory.namespace_of(api, object_, addon.namespace)
+        elif is_namespaced[group_kind]:
+            namespace = str(object_["metadata"].get("namespace") or addon.namespace)
         else:
-            namespace = str(each["metadata"].get("namespace") or addon.namespace) if namespaced else ""
-        refs.append(inventory.ref_of(each, namespace))
+            namespace = ""
+        refs.append(inventory.ref_of(object_, namespace))
     return refs
 
 
-async def _apply_all(
-    coordinator: Coordinator,
-    api: KubernetesClient,
-    addon: Addon,
-    refs: Sequence[ObjectRef | None],
-    replaced: Mapping[ObjectRef, str] | None,
-) -> None:
-    """Apply the Namespaces and CRDs, then the other objects in order. If `replaced` is None, only create objects.
-
-    `refs` has an item for each object of the manifests, which is None to skip it.
-    """
-    for is_first in (True, False):
-        if not is_first and any(ref and ref.namespace == addon.namespace for ref in refs):
-            await api.create_if_missing(
-                {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": addon.namespace}}
-            )
-        for ref, each in zip(refs, content.objects(coordinator, addon), strict=True):
-            if ref is None or (ref.kind in _FIRST) != is_first:
-                continue
-            if replaced and ref in replaced:
-                await api.delete_exactly(ref.kind, ref.name, ref.namespace, ref.api_version, replaced[ref])
-            live = await inventory.metadata(api, ref)
-            if live and replaced and live["uid"] == replaced.get(ref):
-                raise Unavailable(f"{ref} is being deleted")
-            if live is None or replaced is not None:
-                with _naming(ref):
-                    await _apply(coordinator, api, addon, ref, each, live)
+def _group_kind(object_: Object) -> _GroupKind:
+    return _GroupKind(api_group(object_["apiVersion"]), object_["kind"])
 
 
-def _defined_kinds(coordinator: Coordinator, addon: Addon) -> Iterator[tuple[tuple[str, str], bool]]:
-    """Yield the group and kind of each CRD in the manifests, and whether it is namespaced."""
-    for each in content.objects(coordinator, addon):
-        spec = each.get("spec")
-        if each["apiVersion"].startswith(_CRD) and isinstance(spec, dict) and isinstance(spec.get("names"), dict):
-            yield (str(spec.get("group")), str(spec["names"].get("kind"))), spec.get("scope") != "Cluster"
+def _custom_kinds(coordinator: Coordinator, addon: Addon) -> dict[_GroupKind, bool]:
+    """Return each kind that a CRD in the manifests defines, and whether it is namespaced."""
+    is_namespaced: dict[_GroupKind, bool] = {}
+    for object_ in content.objects(coordinator, addon):
+        if not object_["apiVersion"].startswith(_CRD_API_PREFIX):
+            continue
+        spec = object_.get("spec")
+        if isinstance(spec, dict) and isinstance(spec.get("names"), dict):
+            group_kind = _GroupKind(str(spec.get("group")), str(spec["names"].get("kind")))
+            is_namespaced[group_kind] = spec.get("scope") != "Cluster"
+    return is_namespaced
 
 
-async def _apply(
-    coordinator: Coordinator, api: KubernetesClient, addon: Addon, ref: ObjectRef, wanted: Object, live: Object | None
-) -> None:
-    is_ours = live is None or inventory.is_ours(coordinator.records, live)
-    marks = {inventory.digest_annotation(addon.name): content.digest(addon)} | ({CREATED: "true"} if is_ours else {})
-    wanted = inventory.with_annotations(wanted, ref, marks)
-    manager = inventory.field_manager(addon.name)
-    try:
-        await api.apply(wanted, manager)
-    except Unexplained as error:
-        await api.objection(wanted, manager)  # fails in the same way if the object is the cause, and not etcd
-        raise Unavailable(error.message) from error
-    obsolete = [RELEASE_NAME, RELEASE_NAMESPACE] if is_ours else []  # if it has moved here from a chart
-    obsolete += [SHIELDED] if POLICY in wanted["metadata"]["annotations"] else []
-    if found := set(obsolete) & set(inventory.annotations_of(live)):
-        await inventory.annotate(api, ref, dict.fromkeys(found))
+async def _create_namespace_if_used(api: KubernetesClient, addon: Addon, refs: Sequence[ObjectRef]) -> None:
+    if any(ref.namespace == addon.namespace for ref in refs):
+        await api.create_if_missing({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": addon.namespace}})
+
+
+@dataclass(frozen=True)
+class _ManifestApplier:
+    """Writes an add-on's objects to the cluster. `refs` has an item for each object of the manifests, in order."""
+
+    coordinator: Coordinator
+    api: KubernetesClient
+    addon: Addon
+    refs: Sequence[ObjectRef]
+
+    def objects(self, *, prerequisites: bool) -> Iterator[tuple[ObjectRef, Object]]:
+        """Yield either the Namespaces and CRDs, or all other objects, each with its reference."""
+        for ref, wanted in zip(self.refs, content.objects(self.coordinator, self.addon), strict=True):
+            is_prerequisite = ref.kind in _PREREQUISITE_KINDS
+            if is_prerequisite == prerequisites:
+                yield ref, wanted
+
+    async def create_or_update(self, ref: ObjectRef, wanted: Object, uid_to_replace: str | None) -> None:
+        """Apply an object. With `uid_to_replace`, first delete the existing object that has this UID."""
+        if uid_to_replace is not None:
+            await self.api.delete_exactly(ref.kind, ref.name, ref.namespace, ref.api_version, uid_to_replace)
+        live = await inventory.metadata(self.api, ref)
+        if uid_to_replace is not None and live and live["uid"] == uid_to_replace:
+            raise Unavailable(f"{ref} is being deleted")
+        with _name_in_errors(ref):
+            await self._apply(ref, wanted, live)
+
+    async def create_if_missing(self, ref: ObjectRef, wanted: Object) -> None:
+        if await inventory.metadata(self.api, ref) is None:
+            with _name_in_errors(ref):
+                await self._apply(ref, wanted, live=None)
+
+    async def _apply(self, ref: ObjectRef, wanted: Object, live: Object | None) -> None:
+        """Apply an object with the add-on's annotations. `live` is its current metadata, or None if it is new."""
+        is_ours = live is None or inventory.is_ours(self.coordinator.records, live)
+        annotations = {inventory.digest_annotation(self.addon.name): content.digest(self.addon)}
+        if is_ours:
+            annotations[CREATED] = "true"
+        wanted = inventory.with_annotations(wanted, ref, annotations)
+
+        manager = inventory.field_manager(self.addon.name)
+        try:
+            await self.api.apply(wanted, manager)
+        except Unexplained as error:
+            # The cause is the object or etcd. If it is the object, this dry run raises Unexplained as well.
+            await self.api.objection(wanted, manager)
+            raise Unavailable(error.message) from error
+
+        # An object that has moved here from a chart still has the annotations from that time.
+        obsolete: set[str] = set()
+        if is_ours:
+            obsolete.update((RELEASE_NAME, RELEASE_NAMESPACE))
+        if POLICY in wanted["metadata"]["annotations"]:
+            obsolete.add(SHIELDED)
+        removals = {key: None for key in inventory.annotations_of(live) if key in obsolete}
+        if removals:
+            await inventory.annotate(self.api, ref, removals)
 
 
 @contextlib.contextmanager
-def _naming(ref: ObjectRef) -> Iterator[None]:
+def _name_in_errors(ref: ObjectRef) -> Iterator[None]:
     """Add the object's name to the client's errors."""
     try:
         yield

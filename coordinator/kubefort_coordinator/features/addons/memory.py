@@ -11,7 +11,14 @@ from kubefort_coordinator.features.addons.records import ObjectRef
 
 @dataclass
 class CoreObjects:
-    """`corefile` is the data of CoreDNS's ConfigMap. `edits` counts the checks that found one of `versions` changed."""
+    """What the checks have seen of the objects of kube-proxy and CoreDNS, and of kubeadm's RBAC rules.
+
+    Attributes:
+        missing: The objects that the cluster once had, and that no longer exist.
+        versions: The generation of each object, or else its resourceVersion.
+        corefile: The data of CoreDNS's ConfigMap, with which it is put back if it is deleted.
+        edits: The number of checks that found one of `versions` changed.
+    """
 
     missing: tuple[ObjectRef, ...] = ()
     versions: dict[ObjectRef, object] = field(default_factory=dict)
@@ -21,6 +28,6 @@ class CoreObjects:
 
 @dataclass
 class LastCheck:
-    """The drift of each add-on that has any."""
+    """The finding about each add-on that differed from its record in the last check, by the add-on's name."""
 
     by_addon: dict[str, Finding] = field(default_factory=dict)

@@ -35,95 +35,115 @@ from kubefort_coordinator.features.addons.phases import PruneAddons, PutBackObje
 from kubefort_coordinator.features.addons.prune import require_network_kept
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
 
-_FIELDS = {"manifests": "manifests", "chart": "chart", "namespace": "namespace", "values_files": "values"}
+_CONTENT_FIELDS = {"manifests": "manifests", "chart": "chart", "namespace": "namespace", "values_files": "values"}
+"""The fields of an Addon that decide its objects, each with the word that a plan uses for it."""
 
 
 def changes(
     coordinator: Coordinator, new: Cluster, missing: Sequence[ObjectRef] = ()
 ) -> tuple[list[str], AddonArguments]:
-    """Return the differences between the installed add-ons and those of `new`, and the arguments that remove them.
+    """Return the lines of a plan that changes the add-ons to those of `new`, and the arguments of its operation.
 
     `missing` are those of Kubefort's own objects that are to be put back.
     """
-    before = coordinator.records.require_cluster().cluster.all_addons
-    old = {each.name: each for each in before}
-    lines = []
-    install = []
+    old_addons = {addon.name: addon for addon in coordinator.records.require_cluster().cluster.all_addons}
+    new_names = [addon.name for addon in new.all_addons]
+    lines: list[str] = []
+
+    to_install: list[str] = []
     for addon in new.all_addons:
-        change = _change(old.get(addon.name), addon) or drift.pending(coordinator, addon)
+        change = _describe_change(old_addons.get(addon.name), addon) or drift.pending(coordinator, addon)
         if change:
-            install.append(addon.name)
-        elif old[addon.name] != addon:
-            change = "change wait, timeoutSeconds or images"
-        lines += [f"addons.{addon.name}: {change}"] if change else []
-    names = [each.name for each in new.all_addons]
-    gone = content.removed(coordinator, new.all_addons)
-    remove = tuple(
-        name for name in dict.fromkeys((*(each.name for each in gone), *list(old)[::-1])) if name not in names
-    )
-    lines += [f"addons.{name}: remove" for name in remove]
-    lines += [f"addons.{each.name}: remove its earlier installation" for each in gone if each.name in names]
-    if [name for name in old if name in names] != [name for name in names if name in old]:
-        lines.append(f"addons: change the order to {', '.join(names)}")
+            to_install.append(addon.name)
+            lines.append(f"addons.{addon.name}: {change}")
+        elif old_addons[addon.name] != addon:
+            lines.append(f"addons.{addon.name}: change wait, timeoutSeconds or images")
+
+    # An add-on that stays listed has an obsolete record if it changes its release's namespace, or its type.
+    obsolete_names = [record.name for record in content.removed(coordinator, new.all_addons)]
+    removal_order = dict.fromkeys([*obsolete_names, *reversed(old_addons)])
+    to_remove = tuple(name for name in removal_order if name not in new_names)
+    lines += [f"addons.{name}: remove" for name in to_remove]
+    lines += [f"addons.{name}: remove its earlier installation" for name in obsolete_names if name in new_names]
+
+    old_order = [name for name in old_addons if name in new_names]
+    new_order = [name for name in new_names if name in old_addons]
+    if old_order != new_order:
+        lines.append(f"addons: change the order to {', '.join(new_names)}")
+
     lines += [f"{ref}: put back" for ref in missing]
-    refused = coordinator.records.require_cluster().refused_writes
-    lines += first_lines([f"{target}: finish an update that the API server refused" for target in refused])
-    core = bool(missing or refused)
-    return lines, AddonArguments(new.addons, tuple(install), remove, core=core)
+    refused_writes = coordinator.records.require_cluster().refused_writes
+    lines += first_lines([f"{target}: finish an update that the API server refused" for target in refused_writes])
+    return lines, AddonArguments(new.addons, tuple(to_install), to_remove, core=bool(missing or refused_writes))
 
 
-def _change(old: Addon | None, new: Addon) -> str:
-    """Describe a change without any of the values."""
+def _describe_change(old: Addon | None, new: Addon) -> str | None:
+    """Describe how an add-on's content changes, without any of its values. Return None if it does not change."""
     if old is None:
         return f"install {new.source}"
-    parts = [word for name, word in _FIELDS.items() if getattr(old, name) != getattr(new, name)]
-    if not parts and content.digest(old) != content.digest(new):  # an add-on by name
-        parts = ["values" if new.chart else "manifests"]
-    return (f"change {', '.join(parts)}" if parts else "") + (
-        f" ({old.source} -> {new.source})" if old.source != new.source else ""
-    )
+    changed = [word for name, word in _CONTENT_FIELDS.items() if getattr(old, name) != getattr(new, name)]
+    if not changed and content.digest(old) != content.digest(new):
+        # The digest of an add-on that is listed by name also covers its version and its arguments.
+        changed = ["values" if new.chart else "manifests"]
+    description = ""
+    if changed:
+        description += f"change {', '.join(changed)}"
+    if old.source != new.source:
+        description += f" ({old.source} -> {new.source})"
+    return description or None
 
 
-def _cluster(arguments: AddonArguments, coordinator: Coordinator) -> Cluster:
+def _new_cluster(arguments: AddonArguments, coordinator: Coordinator) -> Cluster:
+    """Return the cluster's settings with the add-ons that the operation changes to."""
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     return replace(cluster, addons=arguments.addons)
 
 
 async def _consequences(arguments: AddonArguments, coordinator: Coordinator) -> list[str | Loss]:
-    return await preview.consequences(coordinator, _cluster(arguments, coordinator), arguments)
+    return await preview.consequences(coordinator, _new_cluster(arguments, coordinator), arguments)
 
 
 def _check(arguments: AddonArguments, coordinator: Coordinator) -> None:
-    cluster = _cluster(arguments, coordinator)
-    if found := list(problems(cluster)):
-        raise InvalidInput("; ".join(map(str, found)), "fix cluster.yaml and check it with `kfctl config validate`")
-    for addon in (each for each in cluster.all_addons if each.name in arguments.install):
-        if not content.may_wait(coordinator, addon):
+    """Raise InvalidInput or Refused if the add-ons cannot be changed as requested."""
+    cluster = _new_cluster(arguments, coordinator)
+    if errors := [str(problem) for problem in problems(cluster)]:
+        raise InvalidInput("; ".join(errors), "fix cluster.yaml and check it with `kfctl config validate`")
+    for addon in cluster.all_addons:
+        if addon.name in arguments.install and not content.download_is_optional(coordinator, addon):
             charts.require_installable(coordinator, cluster, addon)
-    if releases := [each.name for each in content.removed(coordinator, cluster.all_addons) if each.release]:
-        charts.binary(coordinator, cluster)
-        for name in (hook for hook in arguments.skip_delete_hooks if hook not in releases):
-            raise InvalidInput(
-                f"cannot skip the delete hooks of {name}: the file removes no chart with that name",
-                f"pass --skip-delete-hooks with one of: {', '.join(releases)}",
-            )
-    if not arguments.remove_pod_network and not arguments.install:  # otherwise the pod network may only be moving
+
+    removed_charts = [record.name for record in content.removed(coordinator, cluster.all_addons) if record.release]
+    if removed_charts:
+        charts.require_helm(coordinator, cluster)
+        for name in arguments.skip_delete_hooks:
+            if name not in removed_charts:
+                raise InvalidInput(
+                    f"cannot skip the delete hooks of {name}: the file removes no chart with that name",
+                    f"pass --skip-delete-hooks with one of: {', '.join(removed_charts)}",
+                )
+    # If an add-on is installed, the pod network may only be moving to it. PruneAddons checks that afterwards.
+    if not arguments.remove_pod_network and not arguments.install:
         require_network_kept(coordinator, cluster.all_addons)
 
 
 def _begin(arguments: AddonArguments, coordinator: Coordinator) -> None:
-    stored_files.require(coordinator, _cluster(arguments, coordinator))
-    if not _modules(arguments):
-        _record(arguments, coordinator)
+    stored_files.require(coordinator, _new_cluster(arguments, coordinator))
+    # If kernel modules are needed, CheckModules records the add-ons after it has checked the hosts.
+    if not _needed_modules(arguments):
+        _record_addons(arguments, coordinator)
 
 
-def _modules(arguments: AddonArguments) -> tuple[str, ...]:
+def _needed_modules(arguments: AddonArguments) -> tuple[str, ...]:
+    """Return the kernel modules of the add-ons that the operation installs."""
     return named_addons.modules(addon for addon in arguments.addons if addon.name in arguments.install)
 
 
 @dataclass(frozen=True)
 class CheckModules(Phase):
-    """Record the add-ons only if the hosts have their kernel modules. An agent that cannot load one goes no further."""
+    """Record the add-ons, but only if the hosts have the kernel modules that they need.
+
+    The check comes first because an agent that cannot load a module of its spec stops converging.
+    """
 
     arguments: AddonArguments = field(kw_only=True)
     name: ClassVar[str] = "check-modules"
@@ -131,55 +151,74 @@ class CheckModules(Phase):
     deadline: ClassVar[float] = 300.0
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        loaded = named_addons.modules(coordinator.records.require_cluster().cluster.addons)
-        new = tuple(name for name in _modules(self.arguments) if name not in loaded)
-        asked = {host.name: new for host in coordinator.hosts.members() if new}
-        found = await preflight.of_settings(coordinator, "Module", asked)
-        if any(check.name != "Module" for _, check in found):  # also on a host that ignores preflight errors
+        loaded_modules = named_addons.modules(coordinator.records.require_cluster().cluster.addons)
+        new_modules = tuple(name for name in _needed_modules(self.arguments) if name not in loaded_modules)
+        modules_by_host = {host.name: new_modules for host in coordinator.hosts.members() if new_modules}
+        results = await preflight.of_settings(coordinator, "Module", modules_by_host)
+        # A result named just "Module" is the warning that a host did not answer. Any other one is about a module, and
+        # counts whatever its severity, also on a host that ignores preflight errors.
+        if any(check.name != "Module" for _, check in results):
             hint = "the add-ons were not changed; install the modules or remove the add-on, then re-run the command"
-            raise Withdrawn(f"cannot install the add-ons: {preflight.report(found)}", hint)
-        _record(self.arguments, coordinator)
-        return Done(preflight.report(found))
+            raise Withdrawn(f"cannot install the add-ons: {preflight.report(results)}", hint)
+        _record_addons(self.arguments, coordinator)
+        return Done(preflight.report(results))
 
 
-def _record(arguments: AddonArguments, coordinator: Coordinator) -> None:
-    cluster = _cluster(arguments, coordinator)
+def _record_addons(arguments: AddonArguments, coordinator: Coordinator) -> None:
+    """Store the new list of add-ons in the cluster's settings, and each one's position and timeout in its record."""
+    cluster = _new_cluster(arguments, coordinator)
     for position, addon in enumerate(cluster.all_addons):
-        record = replace(content.record_of(coordinator, addon), timeout_seconds=addon.timeout_seconds)
-        ADDON_TABLE.put(coordinator.records, replace(record, position=position, ready=record.ready or not addon.wait))
+        record = content.record_of(coordinator, addon)
+        is_ready = record.ready or not addon.wait
+        record = replace(record, timeout_seconds=addon.timeout_seconds, position=position, ready=is_ready)
+        ADDON_TABLE.put(coordinator.records, record)
     coordinator.publisher.update_cluster(cluster=cluster)
 
 
 def _phases(arguments: AddonArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    installed = (addon for addon in _cluster(arguments, coordinator).all_addons if addon.name in arguments.install)
-    prune = PruneAddons(
-        removed=arguments.remove,
-        remove_pod_network=arguments.remove_pod_network,
-        skip_delete_hooks=arguments.skip_delete_hooks,
+    addons = _new_cluster(arguments, coordinator).all_addons
+    phases: list[Phase] = []
+    if _needed_modules(arguments):
+        phases.append(CheckModules(arguments=arguments))
+    if arguments.core:
+        phases.append(PutBackObjects(permissions=True))
+    phases += install_phases(addon for addon in addons if addon.name in arguments.install)
+    phases.append(
+        PruneAddons(
+            removed=arguments.remove,
+            remove_pod_network=arguments.remove_pod_network,
+            skip_delete_hooks=arguments.skip_delete_hooks,
+        )
     )
-    last: list[Phase] = [prune]
     if arguments.core and coordinator.records.require_cluster().refused_writes:
-        last.append(objects.FinishRefusedWrites())  # the add-ons may include the repair of a webhook
-    return (
-        *([CheckModules(arguments=arguments)] if _modules(arguments) else []),
-        *([PutBackObjects(permissions=True)] if arguments.core else []),
-        *install_phases(installed),
-        *last,
-    )
+        # This comes last, because the add-ons may repair the webhook that refused the writes.
+        phases.append(objects.FinishRefusedWrites())
+    return tuple(phases)
+
+
+def _repair_phases(arguments: AddonArguments, _: Coordinator) -> tuple[Phase, ...]:
+    phases: list[Phase] = []
+    if arguments.core:
+        phases.append(PutBackObjects())
+    phases += [RepairAddon(addon=name) for name in arguments.install]
+    return tuple(phases)
 
 
 async def _live_warnings(arguments: AddonArguments, coordinator: Coordinator) -> list[str]:
     return await writes.plan_warnings(coordinator, objects.refused_writes(coordinator))
 
 
-def _names(arguments: AddonArguments) -> str:
-    return ", ".join((*(["built-in objects"] if arguments.core else []), *arguments.install, *arguments.remove))
+def _describe_subjects(arguments: AddonArguments) -> str:
+    names = [*arguments.install, *arguments.remove]
+    if arguments.core:
+        names.insert(0, "built-in objects")
+    return ", ".join(names)
 
 
 OPERATION_TYPE: OperationType[AddonArguments] = OperationType(
     name="addons",
     arguments=AddonArguments,
-    title=lambda arguments: f"Change add-ons: {_names(arguments) or 'settings'}",
+    title=lambda arguments: f"Change add-ons: {_describe_subjects(arguments) or 'settings'}",
     phases=_phases,
     needs=concurrency.ROLLING,
     admission=Admission(check=_check),
@@ -191,11 +230,8 @@ OPERATION_TYPE: OperationType[AddonArguments] = OperationType(
 REPAIR: OperationType[AddonArguments] = OperationType(
     name=drift.REPAIR,
     arguments=AddonArguments,
-    title=lambda arguments: f"Repair add-ons: {_names(arguments)}",
-    phases=lambda arguments, _: (
-        *([PutBackObjects()] if arguments.core else []),
-        *(RepairAddon(addon=name) for name in arguments.install),
-    ),
+    title=lambda arguments: f"Repair add-ons: {_describe_subjects(arguments)}",
+    phases=_repair_phases,
     needs=concurrency.ROLLING,
     # What a stopped operation has repaired may be broken again.
     resumption=Resumption(by_same_request=lambda stopped, coordinator: False),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import contextlib
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -30,166 +29,235 @@ from kubefort_coordinator.features.addons import (
     prune,
     releases,
 )
-from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectRef
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectIdentity, ObjectRef
 
 TIMEOUT_S = 60.0
 _CRD = "CustomResourceDefinition"
 _MAX_CHART_BYTES = 32 << 20
+_GZIP_WBITS = 31
 
 
 async def consequences(coordinator: Coordinator, cluster: Cluster, arguments: AddonArguments) -> list[str | Loss]:
-    """Return what changing to the add-ons of `cluster` does, in order, and its losses. Say if something is unknown."""
-    preview = _Preview(coordinator, coordinator.kubernetes(), arguments)
+    """Return the steps and the losses of changing to the add-ons of `cluster`, in order.
+
+    If the preview fails or times out, the list ends with a line and a loss that say that it is incomplete.
+    """
+    preview = _AddonPreview(coordinator, coordinator.kubernetes(), arguments)
     try:
         await within(TIMEOUT_S, preview.run(cluster))
     except (KubefortError, TimeoutError) as error:
-        why = error.message if isinstance(error, KubefortError) else f"timed out after {TIMEOUT_S:.0f} s"
-        unknown = "addons: further hooks and deletions are unknown"
-        preview.found += [f"{unknown}: {why}", Loss("unchecked", unknown)]
-    return preview.found
+        reason = error.message if isinstance(error, KubefortError) else f"timed out after {TIMEOUT_S:.0f} s"
+        message = "addons: further hooks and deletions are unknown"
+        preview.consequences.append(f"{message}: {reason}")
+        preview.consequences.append(Loss("unchecked", message))
+    return preview.consequences
 
 
-def _name(found: Object) -> str:
-    return f"{found['kind']} {found['metadata']['name']}"
+def _kind_and_name(object_: Object) -> str:
+    return f"{object_['kind']} {object_['metadata']['name']}"
 
 
 @dataclass
-class _Preview:
-    """`objects` has each listed add-on's objects by its key, and `apis` the API versions that their CRDs define.
+class _AddonPreview:
+    """A walk through the installation and the pruning of the add-ons that only notes what they would do.
 
-    `installed` has the kind and the name of each object that any add-on has now.
+    Attributes:
+        consequences: The result so far.
+        future_objects: The objects that each listed add-on will have, by the key of its record.
+        new_apis: The API versions that the CRDs of the add-ons previewed so far will add.
+        installed: The kind and the name of each object that any add-on has now.
     """
 
     coordinator: Coordinator
     api: KubernetesClient
     arguments: AddonArguments
-    found: list[str | Loss] = field(default_factory=list)
-    objects: dict[str, set[tuple[str, ...]]] = field(default_factory=lambda: defaultdict(set))
-    apis: list[str] = field(default_factory=list)
+    consequences: list[str | Loss] = field(default_factory=list)
+    future_objects: dict[str, set[ObjectIdentity]] = field(default_factory=lambda: defaultdict(set))
+    new_apis: list[str] = field(default_factory=list)
     installed: set[tuple[str, str]] = field(default_factory=set)
 
     async def run(self, cluster: Cluster) -> None:
-        records = ADDON_TABLE.all(self.coordinator.records)
-        self.installed = {(ref.kind, ref.name) for each in records for ref in (*each.objects, *each.stale)}
-        listed = [content.record_of(self.coordinator, each) for each in cluster.all_addons]
+        """Note the consequences of installing the listed add-ons, removing the others, and pruning old objects."""
+        for record in ADDON_TABLE.all(self.coordinator.records):
+            self.installed.update((ref.kind, ref.name) for ref in (*record.objects, *record.stale))
+
+        listed = [content.record_of(self.coordinator, addon) for addon in cluster.all_addons]
         for addon, record in zip(cluster.all_addons, listed, strict=True):
             try:
-                if not await self._install(addon, record):
-                    self.objects[record.key] = {ref.identity for ref in record.objects}
+                await self._preview_addon(addon, record)
             except KubefortError as error:
-                why = content.without_secrets(self.coordinator, addon, error.message)
-                raise KubefortError(f"add-on {addon.name}: {why}") from None
-        claims = {identity: record for record in listed for identity in self.objects[record.key]}
+                reason = content.without_secrets(self.coordinator, addon, error.message)
+                raise KubefortError(f"add-on {addon.name}: {reason}") from None
+
+        claims: dict[ObjectIdentity, AddonRecord] = {}
+        for record in listed:
+            for identity in self.future_objects[record.key]:
+                claims[identity] = record
         for record in content.removed(self.coordinator, cluster.all_addons):
-            await self._prune(await charts.refreshed(self.api, record), claims, is_removed=True)
+            await self._preview_pruning(await charts.refreshed(self.api, record), claims, is_removed=True)
         for record in reversed(listed):
-            await self._prune(record, claims, is_removed=False)
+            await self._preview_pruning(record, claims, is_removed=False)
 
-    async def _install(self, addon: Addon, record: AddonRecord) -> bool:
-        """Note what an installation does. Return False if the add-on keeps its objects."""
-        coordinator = self.coordinator
-        api = self.api
-        if addon.name not in self.arguments.install or await drift.only_missing(coordinator, api, addon) is not None:
-            return False
-        if content.may_wait(coordinator, addon):  # it replaces nothing, so a plan does not wait for its download
-            return False
-        if addon.chart is None:
-            if addon.artifact_name:
-                stored = coordinator.pki.store_file(await charts.archive(coordinator, addon), dry_run=True)
-                addon = replace(addon, manifests=(stored,))
-            for each in content.objects(coordinator, addon):
-                self._claim(addon, record, each)
-                await self._note_secret(addon, record, each)
-            skipped = content.objects(coordinator, addon, skipped=True)
-            self._note(record, "skip the Helm hook", map(_name, skipped))
-            self._note(record, "delete and recreate", await manifests.replacements(coordinator, api, addon))
-            return True
-        history = await charts.own_history(api, record)
-        if await charts.is_current(coordinator, api, addon, history):
-            return False
-        chart = await charts.archive(coordinator, addon)
-        upgrade = charts.is_upgrade(history)
-        apis = [*await api.api_versions(), *self.apis]
-        rendered = await charts.render(coordinator, api, addon, chart, apis, upgrade=upgrade)
-        for event in ("pre-upgrade", "post-upgrade") if upgrade else ("pre-install", "post-install"):
-            hooks = (each for _, each in rendered if event in content.hook_events(each))
-            self._note(record, f"run the {event} hook", map(_name, hooks))
-        objects = [(text, each) for text, each in rendered if not content.hook_events(each)]
-        for text, each in objects:
-            await asyncio.sleep(0)
-            self._claim(addon, record, releases.objects(text)[0] if each["kind"] == _CRD else each)
-        replaced = await charts.replacements(coordinator, api, record, [each for _, each in objects])
-        self._note(record, "delete and recreate", replaced)
-        caveat = ", unless the chart reads the current ones from the cluster" * _may_look_up(chart)
-        for _, each in objects:
-            await self._note_secret(addon, record, each, caveat)
-        others = [each for _, each in objects if not _is_secret(each) and self._is_installed(each)]
-        if others:
-            again = await charts.render(coordinator, api, addon, chart, apis, upgrade=upgrade)
-            changing = _unstable(others, [each for _, each in again])
-            self._note(
-                record, "replace the generated values in", (_name(each) + caveat for each in changing), "credentials"
-            )
-        return True
-
-    async def _note_secret(self, addon: Addon, record: AddonRecord, found: Object, caveat: str = "") -> None:
-        if _is_secret(found) and (keys := await _replaced_keys(self.api, found, addon.namespace)):
-            self._note(record, "replace the values of", [f"{', '.join(keys)} in {_name(found)}{caveat}"], "credentials")
-
-    def _is_installed(self, found: Object) -> bool:
-        return (found["kind"], found["metadata"]["name"]) in self.installed
-
-    def _claim(self, addon: Addon, record: AddonRecord, found: Object) -> None:
-        self.apis += api_versions_of(found)
-        for namespace in ("", str(found["metadata"].get("namespace") or addon.namespace)):  # its kind may not exist yet
-            ref = ObjectRef(found["apiVersion"], found["kind"], found["metadata"]["name"], namespace)
-            self.objects[record.key].add(ref.identity)
-
-    async def _prune(self, record: AddonRecord, claims: prune.Claims, *, is_removed: bool) -> None:
-        refs = [ref for ref in (*record.stale, *record.objects) if ref.identity not in self.objects[record.key]]
-        verdict = await prune.judge(self.coordinator, self.api, record, refs, claims)
-        skipped = prune.why_no_hooks(verdict, record.name in self.arguments.skip_delete_hooks)
-        for hook in await charts.delete_hooks(self.api, record) if is_removed else ():
-            if skipped:
-                self._note(record, "skip the", [f"{hook}, because {skipped}"])
+    async def _preview_addon(self, addon: Addon, record: AddonRecord) -> None:
+        """Note what installing a listed add-on does, and which objects it has afterwards."""
+        if not await self._needs_preview(addon):
+            self._keep_current_objects(record)
+        elif addon.chart is None:
+            await self._preview_manifests(addon, record)
+        else:
+            history = await charts.require_own_history(self.api, record)
+            if await charts.is_current(self.coordinator, self.api, addon, history):
+                self._keep_current_objects(record)
             else:
-                self._note(record, "run the", [hook], "data")
-        for ref in (each for each in verdict.moved if each.identity in claims):
-            self._note(record, "hand over", [f"{ref} to {claims[ref.identity].name}"])
-        self._note(record, "keep", verdict.kept)
-        self._note(record, "delete", reversed(verdict.doomed), "data")
+                await self._preview_chart(addon, record, upgrade=charts.is_upgrade(history))
+
+    async def _needs_preview(self, addon: Addon) -> bool:
+        if addon.name not in self.arguments.install:
+            return False
+        if await drift.only_missing(self.coordinator, self.api, addon) is not None:
+            return False  # at most, deleted objects are created again
+        # An add-on whose download is optional replaces nothing, so a plan does not wait for the download.
+        return not content.download_is_optional(self.coordinator, addon)
+
+    def _keep_current_objects(self, record: AddonRecord) -> None:
+        self.future_objects[record.key] = {ref.identity for ref in record.objects}
+
+    async def _preview_manifests(self, addon: Addon, record: AddonRecord) -> None:
+        coordinator = self.coordinator
+        if addon.artifact_name:
+            stored_file = coordinator.pki.store_file(await charts.archive(coordinator, addon), dry_run=True)
+            addon = replace(addon, manifests=(stored_file,))
+        for object_ in content.objects(coordinator, addon):
+            self._add_future_object(addon, record, object_)
+            await self._note_replaced_secret(addon, record, object_)
+        skipped_hooks = [_kind_and_name(hook) for hook in content.skipped_hooks(coordinator, addon)]
+        self._note(record, "skip the Helm hook", skipped_hooks)
+        self._note(record, "delete and recreate", await manifests.replacements(coordinator, self.api, addon))
+
+    async def _preview_chart(self, addon: Addon, record: AddonRecord, *, upgrade: bool) -> None:
+        coordinator = self.coordinator
+        chart = await charts.archive(coordinator, addon)
+        apis = [*await self.api.api_versions(), *self.new_apis]
+        rendered = await charts.render(coordinator, self.api, addon, chart, apis, upgrade=upgrade)
+        self._note_install_hooks(record, rendered, upgrade=upgrade)
+
+        without_hooks = [item for item in rendered if not content.hook_events(item.body)]
+        for item in without_hooks:
+            await asyncio.sleep(0)
+            # `render` parses only the header of a CRD, but its API versions are in its spec.
+            complete_object = releases.objects(item.text)[0] if item.body["kind"] == _CRD else item.body
+            self._add_future_object(addon, record, complete_object)
+        objects = [item.body for item in without_hooks]
+        self._note(record, "delete and recreate", await charts.replacements(coordinator, self.api, record, objects))
+
+        caveat = ", unless the chart reads the current ones from the cluster" if _may_look_up(chart) else ""
+        for object_ in objects:
+            await self._note_replaced_secret(addon, record, object_, caveat)
+
+        # Other kinds can have generated values too. Such an object differs if the chart is rendered a second time.
+        existing = [object_ for object_ in objects if not _is_secret(object_) and self._is_installed(object_)]
+        if existing:
+            rendered_again = await charts.render(coordinator, self.api, addon, chart, apis, upgrade=upgrade)
+            objects_again = [item.body for item in rendered_again]
+            names = [_kind_and_name(object_) + caveat for object_ in existing if object_ not in objects_again]
+            self._note(record, "replace the generated values in", names, loss="credentials")
+
+    def _note_install_hooks(
+        self, record: AddonRecord, rendered: Sequence[releases.ManifestObject], *, upgrade: bool
+    ) -> None:
+        events = ("pre-upgrade", "post-upgrade") if upgrade else ("pre-install", "post-install")
+        for event in events:
+            hooks = [_kind_and_name(item.body) for item in rendered if event in content.hook_events(item.body)]
+            self._note(record, f"run the {event} hook", hooks)
+
+    async def _note_replaced_secret(self, addon: Addon, record: AddonRecord, object_: Object, caveat: str = "") -> None:
+        """Note the values that an object replaces, if it is a Secret. `caveat` is appended to the line."""
+        if not _is_secret(object_):
+            return
+        if keys := await _replaced_keys(self.api, object_, addon.namespace):
+            subject = f"{', '.join(keys)} in {_kind_and_name(object_)}{caveat}"
+            self._note(record, "replace the values of", [subject], loss="credentials")
+
+    def _is_installed(self, object_: Object) -> bool:
+        return (object_["kind"], object_["metadata"]["name"]) in self.installed
+
+    def _add_future_object(self, addon: Addon, record: AddonRecord, object_: Object) -> None:
+        self.new_apis += api_versions_of(object_)
+        metadata = object_["metadata"]
+        # Its kind may not exist yet, so the scope is unknown. Add it both as cluster-scoped and as namespaced.
+        for namespace in ("", str(metadata.get("namespace") or addon.namespace)):
+            ref = ObjectRef(object_["apiVersion"], object_["kind"], metadata["name"], namespace)
+            self.future_objects[record.key].add(ref.identity)
+
+    async def _preview_pruning(self, record: AddonRecord, claims: prune.Claims, *, is_removed: bool) -> None:
+        future_objects = self.future_objects[record.key]
+        given_up = [ref for ref in (*record.stale, *record.objects) if ref.identity not in future_objects]
+        decision = await prune.decide(self.coordinator, self.api, record, given_up, claims)
+        if is_removed:
+            await self._note_delete_hooks(record, decision)
+        for ref in decision.moved:
+            if ref.identity in claims:
+                self._note(record, "hand over", [f"{ref} to {claims[ref.identity].name}"])
+        self._note(record, "keep", decision.kept)
+        self._note(record, "delete", reversed(decision.to_delete), loss="data")
+
+    async def _note_delete_hooks(self, record: AddonRecord, decision: prune.PruneDecision) -> None:
+        skip_requested = record.name in self.arguments.skip_delete_hooks
+        skip_reason = prune.reason_to_skip_hooks(decision, skip_requested=skip_requested)
+        for hook in await charts.delete_hooks(self.api, record):
+            if skip_reason:
+                self._note(record, "skip the", [f"{hook}, because {skip_reason}"])
+            else:
+                self._note(record, "run the", [hook], loss="data")
 
     def _note(
-        self, record: AddonRecord, verb: str, subjects: Iterable[object], loss: Literal["", "data", "credentials"] = ""
+        self,
+        record: AddonRecord,
+        action: str,
+        subjects: Iterable[object],
+        loss: Literal["data", "credentials"] | None = None,
     ) -> None:
-        what = f"addons.{record.name}: {verb}"
-        names = list(map(str, subjects))
-        self.found += [f"{what} {name}" for name in names]
+        """Add a line for each subject of an action. With `loss`, also add one loss that names all subjects."""
+        prefix = f"addons.{record.name}: {action}"
+        names = [str(subject) for subject in subjects]
+        self.consequences += [f"{prefix} {name}" for name in names]
         if loss and names:
-            self.found.append(Loss(loss, f"{what} {format_names(names)}"))
+            self.consequences.append(Loss(loss, f"{prefix} {format_names(names)}"))
 
 
-def _is_secret(found: Object) -> bool:
-    return (found["apiVersion"], found["kind"]) == ("v1", "Secret")
+def _is_secret(object_: Object) -> bool:
+    return (object_["apiVersion"], object_["kind"]) == ("v1", "Secret")
 
 
-async def _replaced_keys(api: KubernetesClient, wanted: Object, namespace: str) -> list[str]:
+async def _replaced_keys(api: KubernetesClient, wanted: Object, default_namespace: str) -> list[str]:
     """Return the keys of an existing Secret to which `wanted` gives another value."""
-    live = await api.get("Secret", wanted["metadata"]["name"], wanted["metadata"].get("namespace") or namespace)
-    data, texts = (each if isinstance(each := wanted.get(key), dict) else {} for key in ("data", "stringData"))
-    new = {key: "".join(str(value).split()) for key, value in data.items()}
-    new |= {key: base64.b64encode(str(value).encode()).decode() for key, value in texts.items()}
-    return sorted(key for key, value in ((live or {}).get("data") or {}).items() if new.get(key, value) != value)
+    namespace = wanted["metadata"].get("namespace") or default_namespace
+    live = await api.get("Secret", wanted["metadata"]["name"], namespace)
+    if live is None:
+        return []
+    old_data = live.get("data") or {}
+    new_data = _encoded_data(wanted)
+    return sorted(key for key in old_data if key in new_data and new_data[key] != old_data[key])
 
 
-def _unstable(first: Sequence[Object], second: Sequence[Object]) -> list[Object]:
-    """Return the objects of `first` that the same chart and values have rendered differently the second time."""
-    return [each for each in first if each not in second]
+def _encoded_data(secret: Object) -> dict[str, str]:
+    """Return the values of a Secret's manifest as the API server would return them: in base64, without whitespace."""
+    encoded: dict[str, str] = {}
+    if isinstance(secret.get("data"), dict):
+        for key, value in secret["data"].items():
+            encoded[key] = "".join(str(value).split())
+    if isinstance(secret.get("stringData"), dict):
+        for key, value in secret["stringData"].items():
+            encoded[key] = base64.b64encode(str(value).encode()).decode()
+    return encoded
 
 
 def _may_look_up(chart: bytes) -> bool:
     """Return whether a chart archive may read values from the cluster, which `helm template` cannot do."""
-    with contextlib.suppress(zlib.error):
-        content = zlib.decompressobj(wbits=31).decompress(chart, _MAX_CHART_BYTES)
-        return b"lookup" in content or b".tgz\0" in content  # a packed subchart is not searched
-    return True
+    try:
+        tar = zlib.decompressobj(wbits=_GZIP_WBITS).decompress(chart, _MAX_CHART_BYTES)
+    except zlib.error:
+        return True
+    # A packed subchart cannot be searched, so it may use Helm's `lookup` function too.
+    has_packed_subchart = b".tgz\0" in tar
+    return b"lookup" in tar or has_packed_subchart

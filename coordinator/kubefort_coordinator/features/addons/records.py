@@ -2,10 +2,27 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from kubefort.model.document import Document
 from kubefort.model.settings.addons import TIMEOUT_S
 
 from kubefort_coordinator.core.state.records.table import Table
+
+
+class ObjectIdentity(NamedTuple):
+    """What identifies an object in every version of its API. As in Kubernetes, the core group is ""."""
+
+    group: str
+    kind: str
+    namespace: str
+    name: str
+
+
+def api_group(api_version: str) -> str:
+    """Return the group of an API version: "apps" for "apps/v1", and "" for "v1"."""
+    group, _, _version = api_version.rpartition("/")
+    return group
 
 
 class ObjectRef(Document, frozen=True):
@@ -18,9 +35,9 @@ class ObjectRef(Document, frozen=True):
     network: bool = False
 
     @property
-    def identity(self) -> tuple[str, str, str, str]:
+    def identity(self) -> ObjectIdentity:
         """Return what identifies the object in every version of its API."""
-        return self.api_version.rpartition("/")[0], self.kind, self.namespace, self.name
+        return ObjectIdentity(api_group(self.api_version), self.kind, self.namespace, self.name)
 
     def __str__(self) -> str:
         return f"{self.kind} {self.namespace}/{self.name}" if self.namespace else f"{self.kind} {self.name}"
@@ -71,8 +88,8 @@ class AddonRecord(Document, frozen=True):
 
     @property
     def key(self) -> str:
-        """Return the record's name. A release in another namespace is another add-on, and so are manifests."""
+        """Return the key in ADDON_TABLE: "NAMESPACE/NAME" for a Helm release, and "/NAME" for manifests."""
         return f"{self.namespace}/{self.name}"
 
 
-ADDON_TABLE = Table("addon", AddonRecord, key=lambda each: each.key)
+ADDON_TABLE = Table("addon", AddonRecord, key=lambda record: record.key)

@@ -10,6 +10,7 @@ import re
 import zlib
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError
@@ -21,7 +22,16 @@ from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 _MAX_BYTES = 64 << 20
 _PUT_BACK_S = 3.0
 """How long an abort or a shutdown waits for a revision to be put back."""
-_HEADER = re.compile(r"""^["']?(?:apiVersion|kind|metadata)["']?\s*:.*(?:\n(?:[ \t#].*)?$)*""", re.MULTILINE)
+_HEADER_FIELDS = re.compile(r"""^["']?(?:apiVersion|kind|metadata)["']?\s*:.*(?:\n(?:[ \t#].*)?$)*""", re.MULTILINE)
+"""Matches a top-level apiVersion, kind or metadata of a YAML document, with the indented lines that follow it."""
+_GZIP_WBITS = 31
+
+
+class ManifestObject(NamedTuple):
+    """An object of a Helm manifest. `text` is the YAML document that contains it, and maybe other objects too."""
+
+    text: str
+    body: Object
 
 
 @dataclass(frozen=True)
@@ -57,9 +67,12 @@ class RevisionContent(msgspec.Struct):
 
 async def history(api: KubernetesClient, namespace: str, name: str) -> list[Revision]:
     """Return the revisions of a release, oldest first."""
-    found = await api.list_metadata("Secret", namespace, f"owner=helm,name={name}")
-    found.sort(key=lambda each: (len(each["name"]), each["name"]))  # the names end with the revision's number
-    return [Revision(namespace, each["name"], each["uid"], each["labels"].get("status", "")) for each in found]
+    secrets = await api.list_metadata("Secret", namespace, f"owner=helm,name={name}")
+    # The names end with the revision's number. Comparing lengths first puts "v10" after "v9".
+    secrets.sort(key=lambda secret: (len(secret["name"]), secret["name"]))
+    return [
+        Revision(namespace, secret["name"], secret["uid"], secret["labels"].get("status", "")) for secret in secrets
+    ]
 
 
 async def content(api: KubernetesClient, revision: Revision) -> RevisionContent:
@@ -73,10 +86,10 @@ async def content(api: KubernetesClient, revision: Revision) -> RevisionContent:
 
 @contextlib.asynccontextmanager
 async def uninstalling(api: KubernetesClient, revision: Revision, manifest: str) -> AsyncIterator[None]:
-    """Replace a revision's manifest, which lists what `helm uninstall` deletes.
+    """Replace a revision's manifest, which lists what `helm uninstall` deletes, before the block runs that command.
 
-    If the block fails or is cancelled, put the revision back as it was. Helm leaves it "uninstalling", which cannot be
-    upgraded, only installed again.
+    If the block fails or is cancelled, put the revision back as it was. Helm would leave it with the status
+    "uninstalling", and such a release cannot be upgraded, only installed again.
     """
 
     async def put_back() -> None:
@@ -109,9 +122,11 @@ async def _write(api: KubernetesClient, revision: Revision, release: bytes) -> N
 
 
 async def _read(api: KubernetesClient, revision: Revision) -> bytes:
+    """Return the JSON of a revision. Raises KeyError if its Secret is gone."""
     secret = await api.get("Secret", revision.secret, revision.namespace) or {}
+    # Helm encodes the release in base64, and Kubernetes encodes the data of a Secret once more.
     packed = base64.b64decode(base64.b64decode(secret["data"]["release"]))
-    return await asyncio.to_thread(zlib.decompressobj(wbits=31).decompress, packed, _MAX_BYTES)
+    return await asyncio.to_thread(zlib.decompressobj(wbits=_GZIP_WBITS).decompress, packed, _MAX_BYTES)
 
 
 def objects(text: str) -> list[Object]:
@@ -121,12 +136,14 @@ def objects(text: str) -> list[Object]:
     return manifests.objects(text, "the manifest")
 
 
-def documents(manifest: str) -> Iterator[tuple[str, Object]]:
-    """Yield each object of a manifest, with the text of its document. Of a CRD, only the header is parsed."""
+def documents(manifest: str) -> Iterator[ManifestObject]:
+    """Yield each object of a manifest. CRDs can be large, so only their apiVersion, kind and metadata are parsed."""
     for text in re.split(r"^---[ \t]*$", manifest, flags=re.MULTILINE):
-        is_large = re.search(r"^kind: CustomResourceDefinition$", text, re.MULTILINE)
+        is_crd = re.search(r"^kind: CustomResourceDefinition$", text, re.MULTILINE)
+        text_to_parse = "\n".join(_HEADER_FIELDS.findall(text)) if is_crd else text
         try:
-            found = objects("\n".join(_HEADER.findall(text)) if is_large else text)
-        except KubefortError:  # it has only comments, or no name
-            continue
-        yield from ((text, each) for each in found)
+            bodies = objects(text_to_parse)
+        except KubefortError:
+            continue  # the document has only comments, or no name
+        for body in bodies:
+            yield ManifestObject(text, body)

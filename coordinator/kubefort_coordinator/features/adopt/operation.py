@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from kubefort.config.node_settings import change_errors, host_errors
 from kubefort.errors import InvalidInput, Refused
@@ -45,6 +45,7 @@ from kubefort_coordinator.features.adopt import addons
 from kubefort_coordinator.features.backups.phases import SaveSnapshot
 
 POLL_INTERVAL_S = 0.5
+RETRY_INTERVAL_S = 2.0
 
 INDEFINITE_PAUSE_S = 3650 * 86400.0
 """Hosts stay paused until the operator confirms the plan, however long that takes."""
@@ -52,9 +53,13 @@ INDEFINITE_PAUSE_S = 3650 * 86400.0
 
 @dataclass(frozen=True)
 class KeepKubeletSettings(Phase):
-    """Record how each host's running kubelet differs from the cluster's KubeletConfiguration `common`, and its flags.
+    """Record each host's kubelet flags, and how its running kubelet differs from the cluster's KubeletConfiguration.
 
     A host that was taken over earlier no longer has kubeadm's files, and keeps what was recorded then.
+
+    Attributes:
+        common: The cluster's KubeletConfiguration.
+        mirrored: Host → control-plane component → the UID of the static pod that its mirror pod showed.
     """
 
     hosts: tuple[str, ...] = ()
@@ -64,7 +69,7 @@ class KeepKubeletSettings(Phase):
     title: ClassVar[str] = "Read the kubelet settings of each host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        found = {}
+        kubelet_by_host: dict[str, HostKubelet] = {}
         for name in self.hosts:
             host = coordinator.records.require_host(name)
             status = coordinator.sessions.session(name).status
@@ -74,42 +79,52 @@ class KeepKubeletSettings(Phase):
                 return Wait(f"{name} to report its kubelet settings")
             if status.kubelet is not None:
                 self._require_mirrored(name, status.kubelet)
-                found[name] = self._own(coordinator, host, status.kubelet)
+                kubelet_by_host[name] = self._host_settings(coordinator, host, status.kubelet)
         with coordinator.publisher.transaction():
-            for name, own in found.items():
-                coordinator.publisher.update_host(name, kubelet=own)
-        kept = {name: {**own.fields, **{f"--{k}": v for k, v in own.flags.items()}} for name, own in found.items()}
-        return Done(
-            "\n".join(f"{name} keeps its own kubelet settings: {json.dumps(own)}" for name, own in kept.items() if own)
-        )
+            for name, kubelet in kubelet_by_host.items():
+                coordinator.publisher.update_host(name, kubelet=kubelet)
+
+        lines: list[str] = []
+        for name, kubelet in kubelet_by_host.items():
+            flags = {f"--{flag}": value for flag, value in kubelet.flags.items()}
+            if settings := {**kubelet.fields, **flags}:
+                lines.append(f"{name} keeps its own kubelet settings: {json.dumps(settings)}")
+        return Done("\n".join(lines))
 
     def _require_mirrored(self, host: str, files: KubeletFiles) -> None:
         """Raise Refused if the settings were read from a mirror pod that does not show the running pod."""
         for name, uid in self.mirrored.get(host, {}).items():
-            if uid not in (files.pods.get(name) or (uid,)):
+            running_uids = files.pods.get(name)
+            if running_uids and uid not in running_uids:
                 raise Refused(
                     f"cannot adopt {host}: the running {name} is not the one in the mirror pod {name}-{host}",
                     "re-run `kfctl adopt` in a minute; if that does not help, see `journalctl -u kubelet` on the host",
                 )
 
-    def _own(self, coordinator: Coordinator, host: HostRecord, files: KubeletFiles) -> HostKubelet:
-        """Return the host's settings, overridden by its entry. Raises Refused if they cannot be kept."""
+    def _host_settings(self, coordinator: Coordinator, host: HostRecord, files: KubeletFiles) -> HostKubelet:
+        """Return the kubelet settings that are specific to a host. Raises Refused if they cannot be kept.
+
+        They are those of its running kubelet, overridden by the host's entry in cluster.yaml.
+        """
         record = coordinator.records.require_cluster()
         hint = "change the host's kubelet, then re-run `kfctl adopt`"
-        common = adopted.kubelet_fields(self.common)
+        common_fields = adopted.kubelet_fields(self.common)
         try:
-            own = adopted.host_kubelet(common, files, host.address)
+            settings = adopted.host_kubelet(common_fields, files, host.address)
         except InvalidInput as error:
             raise Refused(f"cannot adopt {host.name}: {error.message}", hint) from error
-        running = for_host(replace(record.cluster, kubelet=common), own)
+        running_config = for_host(replace(record.cluster, kubelet=common_fields), settings)
+
         if entry := record.entry(host.name):
-            own = HostKubelet(combined(own.fields, entry.kubelet), {**own.flags, **entry.kubelet_extra_args})
-        errors = host_errors(record.cluster, host.role, own) or list(
-            change_errors(running, for_host(record.cluster, own), host.address)
-        )
+            fields = combined(settings.fields, entry.kubelet)
+            settings = HostKubelet(fields, {**settings.flags, **entry.kubelet_extra_args})
+        errors = host_errors(record.cluster, host.role, settings)
+        if not errors:
+            planned_config = for_host(record.cluster, settings)
+            errors = list(change_errors(running_config, planned_config, host.address))
         if errors:
             raise Refused(f"cannot adopt {host.name}: {'; '.join(errors)}", hint)
-        return own
+        return settings
 
 
 @dataclass(frozen=True)
@@ -136,24 +151,29 @@ class CompareHosts(Phase):
     title: ClassVar[str] = "Compare the hosts with the desired state"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        self._publish_paused_specs(coordinator)
+        expected_restarts: list[str] = []
+        for name in self.hosts:
+            status = coordinator.sessions.session(name).status
+            is_outdated = status is None or status.observed_generation < coordinator.publisher.spec(name).generation
+            if status is None or is_outdated or status.pending_with(reasons.COMPARING):
+                return Wait(f"{name} to report its differences")
+            for condition in status.pending_with(reasons.POD_WILL_RESTART):
+                expected_restarts.append(f"{name}: {condition.message}")
+        return Done("\n".join(expected_restarts))
+
+    def _publish_paused_specs(self, coordinator: Coordinator) -> None:
+        """Make each host that is only enrolled a paused node, with the existing etcd members in its spec."""
         hosts = [coordinator.records.require_host(name) for name in self.hosts]
-        external = coordinator.records.require_cluster().cluster.external_etcd
-        members = [host for host in hosts if host.role == CONTROL_PLANE and not external]
-        membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in members), "existing")
+        has_external_etcd = coordinator.records.require_cluster().cluster.external_etcd
+        etcd_hosts = [host for host in hosts if host.role == CONTROL_PLANE and not has_external_etcd]
+        membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in etcd_hosts), "existing")
         with coordinator.publisher.transaction():
             for host in hosts:
                 if host.stage == "enrolled":
-                    etcd = membership if host in members else None
-                    until = coordinator.clock() + INDEFINITE_PAUSE_S
-                    coordinator.publisher.update_host(host.name, stage="node", etcd=etcd, paused_until=until)
-        restarted = []
-        for name in self.hosts:
-            status = coordinator.sessions.session(name).status
-            old = status is None or status.observed_generation < coordinator.publisher.spec(name).generation
-            if status is None or old or status.pending_with(reasons.COMPARING):
-                return Wait(f"{name} to report its differences")
-            restarted += [f"{name}: {each.message}" for each in status.pending_with(reasons.POD_WILL_RESTART)]
-        return Done("\n".join(restarted))
+                    etcd = membership if host in etcd_hosts else None
+                    paused_until = coordinator.clock() + INDEFINITE_PAUSE_S
+                    coordinator.publisher.update_host(host.name, stage="node", etcd=etcd, paused_until=paused_until)
 
 
 @dataclass(frozen=True)
@@ -165,24 +185,29 @@ class CheckForLosses(Phase):
     title: ClassVar[str] = "Check that the hosts would lose no setting"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        async def ask(name: str) -> tuple[Check, ...]:
+        async def run_checks(name: str) -> tuple[Check, ...]:
+            # The agent runs the checks as it would for an upgrade, here to the version that it already has.
             spec = coordinator.publisher.spec(name)
-            same = Upgrade(spec.cluster.kubernetes_version, spec.artifacts, "artifacts")
-            return await coordinator.questions.preflight.ask(name, same, preflight.RESPONSE_TIMEOUT_S)
+            same_version = Upgrade(spec.cluster.kubernetes_version, spec.artifacts, "artifacts")
+            return await coordinator.questions.preflight.ask(name, same_version, preflight.RESPONSE_TIMEOUT_S)
 
-        waiting = [name for name in self.hosts if coordinator.hosts.is_paused(name)]
-        answers = await fan_out(waiting, ask, timeout=None, at_once=preflight.AT_ONCE)
+        not_taken_over = [name for name in self.hosts if coordinator.hosts.is_paused(name)]
+        answers = await fan_out(not_taken_over, run_checks, timeout=None, at_once=preflight.AT_ONCE)
         if answers.failures:
-            return Wait(f"{format_names(sorted(answers.failures))} to run the checks", 2.0)
-        if errors := [
-            preflight.HostCheck(name, check)
-            for name, checks in answers.results.items()
-            for check in checks
-            if check.severity == "error" and check.name.partition("-")[0] in adopted.HOST_CHECKS
-        ]:
+            return Wait(f"{format_names(sorted(answers.failures))} to run the checks", RETRY_INTERVAL_S)
+        errors: list[preflight.HostCheck] = []
+        for name, checks in answers.results.items():
+            errors += [preflight.HostCheck(name, check) for check in checks if _is_adoption_error(check)]
+        if errors:
             hint = "fix the errors or skip them with --ignore-preflight-errors=NAME,..., then re-run `kfctl adopt`"
             raise Refused(f"preflight found {preflight.report(errors)}", hint)
         return DONE
+
+
+def _is_adoption_error(check: Check) -> bool:
+    """Return whether a check is an error from one of adoption's checks, whose names may have a "-SUBJECT" suffix."""
+    base_name, _, _subject = check.name.partition("-")
+    return check.severity == "error" and base_name in adopted.HOST_CHECKS
 
 
 @dataclass(frozen=True)
@@ -198,44 +223,44 @@ class TakeOver(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.hosts.is_paused(self.host):
-            if wait := await health_gates.etcd_blocker(coordinator, HealthBaseline()):
-                return Wait(wait, 2.0)
+            if blocker := await health_gates.etcd_blocker(coordinator, HealthBaseline()):
+                return Wait(blocker, RETRY_INTERVAL_S)
             coordinator.publisher.update_host(self.host, paused_until=0.0)
-        if wait := await stability_blocker(
-            coordinator, self.host, coordinator.records.require_cluster().cluster.kubernetes_version
-        ):
-            return Wait(wait, POLL_INTERVAL_S)
+        version = coordinator.records.require_cluster().cluster.kubernetes_version
+        if blocker := await stability_blocker(coordinator, self.host, version):
+            return Wait(blocker, POLL_INTERVAL_S)
         coordinator.publisher.update_host(self.host, joined=True)
         return DONE
 
 
 def phases(arguments: AdoptArguments, _: Coordinator) -> tuple[Phase, ...]:
+    """Return the phases that compare the hosts and, if the operator has confirmed the plan, take them over."""
     hosts = tuple(entry.name for entry in bootstrap.entries(arguments))
-    return (
+    steps: list[Phase] = [
         WaitForHosts(hosts=hosts),
         MarkAdopted(hosts=hosts),
         KeepKubeletSettings(hosts=hosts, common=arguments.kubelet, mirrored=arguments.mirrored),
         Preflight(hosts=hosts),
         CompareHosts(hosts=hosts),
         CheckForLosses(hosts=hosts),
-        *(
-            (SaveSnapshot(snapshot="before-adoption"), *map(TakeOver, hosts), CompleteBootstrap())
-            if arguments.proceed
-            else ()
-        ),
-    )
+    ]
+    if arguments.proceed:
+        steps.append(SaveSnapshot(snapshot="before-adoption"))
+        steps += [TakeOver(host) for host in hosts]
+        steps.append(CompleteBootstrap())
+    return tuple(steps)
 
 
 def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused if the settings are invalid or differ from those of hosts already adopted."""
     record = coordinator.records.cluster()
     hosts = coordinator.records.hosts()
-    taken = [host for host in hosts if reaches(host, "prepared") and not coordinator.hosts.is_paused(host.name)]
-    if record is not None and (record.bootstrapped or not all(host.adopted for host in taken)):
+    managed_hosts = [host for host in hosts if reaches(host, "prepared") and not coordinator.hosts.is_paused(host.name)]
+    if record is not None and (record.bootstrapped or not all(host.adopted for host in managed_hosts)):
         raise Refused("this coordinator already manages a cluster", "run `kfctl status` to see it")
-    if record is not None and taken and record.cluster != arguments.cluster:
+    if record is not None and managed_hosts and record.cluster != arguments.cluster:
         raise Refused(
-            f"{', '.join(host.name for host in taken)}: already adopted with different settings",
+            f"{', '.join(host.name for host in managed_hosts)}: already adopted with different settings",
             "run `kfctl operation resume` to finish the adoption, then change the settings with `kfctl apply`",
         )
     bootstrap.check_settings(arguments, coordinator, new=False)
@@ -245,29 +270,52 @@ def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
     addons.require_kept(arguments, artifacts)
 
 
+class _TagMismatch(NamedTuple):
+    component: str
+    running: str
+    bundled: str
+
+
 def require_same_images(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> None:
     """Raise Refused if the bundle would change the version of a component."""
-    bundled = {
-        artifact.name: artifact.ref.partition("@")[0].rpartition(":")[2]
-        for artifact in artifacts
-        if artifact.kind == "image"
-    }
-    different = [(name, tag, bundled[name]) for name, tag in arguments.images if bundled.get(name, tag) != tag]
-    for name, tag, other in different:
-        if name == "etcd" and tag.lstrip("v").split(".")[:2] != other.lstrip("v").split(".")[:2]:
+    bundled_tags = {artifact.name: _image_tag(artifact.ref) for artifact in artifacts if artifact.kind == "image"}
+    mismatches: list[_TagMismatch] = []
+    for component, running_tag in arguments.images:
+        if component in bundled_tags and bundled_tags[component] != running_tag:
+            mismatches.append(_TagMismatch(component, running_tag, bundled_tags[component]))
+
+    # Another minor version of etcd cannot be accepted with --ignore-preflight-errors.
+    for component, running, bundled in mismatches:
+        if component == "etcd" and _major_and_minor(running) != _major_and_minor(bundled):
             raise Refused(
-                f"the cluster runs etcd {tag}, but the bundle has {other}",
+                f"the cluster runs etcd {running}, but the bundle has {bundled}",
                 f"nothing was changed; use a bundle from `kfctl bundle create {arguments.cluster.kubernetes_version} "
-                f"--etcd {tag}`; a later upgrade plans the steps that etcd needs",
+                f"--etcd {running}`; a later upgrade plans the steps that etcd needs",
             )
-    if different and not {"all", "images"} & {name.lower() for name in arguments.ignored_checks}:
+    is_ignored = any(name.lower() in ("all", "images") for name in arguments.ignored_checks)
+    if mismatches and not is_ignored:
         raise Refused(
-            "; ".join(f"the cluster runs {name} {tag}, but the bundle has {other}" for name, tag, other in different),
+            "; ".join(
+                f"the cluster runs {component} {running}, but the bundle has {bundled}"
+                for component, running, bundled in mismatches
+            ),
             "nothing was changed; to switch to the bundle's images, add --ignore-preflight-errors=Images",
         )
 
 
+def _image_tag(image: str) -> str:
+    """Return the tag of an image reference of the form NAME:TAG or NAME:TAG@DIGEST."""
+    without_digest, _, _digest = image.partition("@")
+    _name, _, tag = without_digest.rpartition(":")
+    return tag
+
+
+def _major_and_minor(tag: str) -> list[str]:
+    return tag.lstrip("v").split(".")[:2]
+
+
 def begin(arguments: AdoptArguments, coordinator: Coordinator) -> None:
+    """Import the cluster's service account key from this host, and record the cluster and its hosts."""
     try:
         coordinator.pki.import_secret("pki/sa.key", (PKI / "sa.key").read_text())
     except OSError as error:

@@ -150,7 +150,7 @@ async def test_an_addon_that_cannot_be_fetched_holds_up_nothing(
             patch.setattr(charts, "NAMED_DOWNLOAD_S", 0.01)
             patch.setattr(charts, "_download", lambda *_: asyncio.Event().wait())
         elif cause == "no helm":
-            patch.setattr(charts, "_from_bundles", lambda *_: None)
+            patch.setattr(charts, "_find_in_bundles", lambda *_: None)
         elif cause == "unsigned":
             patch.setattr(type(site.coordinator.bundles), "require_signed", lambda *_: None)
             key = ec.generate_private_key(ec.SECP256R1()).public_key()

@@ -178,7 +178,7 @@ async def test_a_deleted_node_returns_only_while_its_host_runs(
         coordinator.sessions.session("w-1"),
     )
     if state != "unseen":
-        await controller.step({"w-1": deleted_nodes.seen(NODE)})
+        await controller.step({"w-1": deleted_nodes.save_node(NODE)})
     if state == "agent down":
         await running.world.host_named("w-1").stop()
     if state == "leaving":
