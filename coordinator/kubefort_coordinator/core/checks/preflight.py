@@ -153,10 +153,8 @@ async def of_members(
 ) -> list[HostCheck]:
     """Check the connected nodes that do not run `version` yet, AT_ONCE at a time. Ignored errors become warnings.
 
-    A worker that has not answered in its time, or after `total_s` seconds, gets the warning UNANSWERED. That is
-    an
-    error for a control-plane host, and with `final` for every host. `among` limits the hosts; None means all
-    members.
+    A worker that has not answered in its time, or after `total_s` seconds, gets the warning UNANSWERED. That is an
+    error for a control-plane host, and with `final` for every host. `among` limits the hosts; None means all members.
     """
     hosts = coordinator.hosts.members() if among is None else among
     connected = [host for host in hosts if coordinator.sessions.session(host.name).connections]

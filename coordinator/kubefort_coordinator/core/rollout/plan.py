@@ -317,8 +317,7 @@ def _after_splits(
 ) -> list[Batch]:
     """Return the batches as the rollout's splits have rearranged them.
 
-    A split records that, at one batch, the running rollout took some hosts first or put some last. It affects
-    that
+    A split records that, at one batch, the running rollout took some hosts first or put some last. It affects that
     batch and the later ones. A split that matches no batch has no effect.
     """
     largest = max((len(batch) for batch in order), default=1)

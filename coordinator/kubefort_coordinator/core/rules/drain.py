@@ -185,8 +185,7 @@ def _pods_left_behind(view: View, drain: NodeDrain) -> list[PodView]:
 def _hold_of(view: View, drain: NodeDrain, pod: PodView, head_start: Collection[PodOwner], leaving: int) -> Hold | None:
     """Return what holds a pod, or None if it may go now.
 
-    `head_start` has the workloads whose pods go before all others. `leaving` is the number of ready pods of this
-    pod's
+    `head_start` has the workloads whose pods go before all others. `leaving` is the number of ready pods of this pod's
     workload that go in the same step.
     """
     if pod.is_terminating:

@@ -1,9 +1,7 @@
 """Compare a cluster.yaml with the running cluster, and list the operations that remove the differences. Pure.
 
-`file` is the parsed cluster.yaml, in which omitted settings have their defaults. `written` is its raw data, whose
-keys
-tell which settings it sets. A setting that is not in `written` stays as it is. One that is replaces the current
-value
+`file` is the parsed cluster.yaml, in which omitted settings have their defaults. `written` is its raw data, whose keys
+tell which settings it sets. A setting that is not in `written` stays as it is. One that is replaces the current value
 as a whole. A complete file sets every setting (see `omissions`).
 """
 

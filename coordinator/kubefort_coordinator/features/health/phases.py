@@ -70,8 +70,7 @@ class _ProblemTimer:
 class WaitForAddons(Phase):
     """Wait until the essential add-ons run, and DNS and Services respond on each of `hosts`.
 
-    With `joining`, there is one host, and add-on pods that it does not need are ignored. Otherwise a broken node
-    would
+    With `joining`, there is one host, and add-on pods that it does not need are ignored. Otherwise a broken node would
     keep its replacement from joining.
 
     Each kind of problem has a timer, which decides how long it is waited for. A resumed operation has new timers.

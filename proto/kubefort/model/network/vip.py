@@ -352,8 +352,7 @@ class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 
     With `vip.mode: bgp` there is no VRRP: `vrid` and the counters of advertisements are 0. Every host that offers the
     address to BIRD is an "active" `holder`, and has a `preference` (see kubefort.model.network.bgp). The others are
-    "backup".
-    This does not say whether a BGP session is established.
+    "backup". This does not say whether a BGP session is established.
     """
 
     state: Literal["initialize", "backup", "active"]

@@ -34,8 +34,7 @@ class ConnectivityEvidence:
     def tried(self, step: Step) -> dict[Pair, Failure | None]:
         """Return each connection of a step with its failure, or None if it worked.
 
-        Connections to a node that has not answered are left out, because they show nothing. The Service and DNS
-        belong
+        Connections to a node that has not answered are left out, because they show nothing. The Service and DNS belong
         to no node, so their target is "".
         """
         outcomes: dict[Pair, Failure | None] = {}
