@@ -79,8 +79,8 @@ class BirdConfig(OperatorFile):
     async def apply(self, host: Host) -> None:
         """Write the file, and make BIRD reload it.
 
-        BIRD parses it first: a reload of an invalid file would keep the old configuration, and BIRD would fail at
-        boot.
+        BIRD parses it first. With an invalid file, a reload would keep the old configuration, and the next boot
+        fail.
         """
         if clashes := await routing_daemons.clashes(self.peers, own_processes(host), host.root):
             raise Refused(clashes[0].message, clashes[0].hint)

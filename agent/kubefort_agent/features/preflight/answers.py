@@ -32,8 +32,8 @@ async def answer(scope: Scope, preflight: Preflight, stub: FleetServiceAsyncStub
 
 
 async def _check(scope: Scope, preflight: Preflight, request: fleet_pb2.RunChecks) -> tuple[Check, ...]:
-    # Imported lazily to save memory.
     """Run the checks for the one setting that the request carries. Without any, check its upgrade."""
+    # Imported lazily to save memory.
     from kubefort_agent.features.bgp.checks import can_use
     from kubefort_agent.features.preflight.machine import modules
     from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, unusable_pools

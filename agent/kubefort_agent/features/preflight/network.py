@@ -173,6 +173,7 @@ def _all_host_addresses(host: Host, spec: NodeSpec) -> list[str]:
 
 
 def _describe_address(spec: NodeSpec, address: str) -> str:
+    """Return "name (address)", or only the address if no node in the spec has it."""
     for node in reversed(_other_nodes(spec)):
         if address in _addresses_of(node):
             return f"{node.name} ({address})"

@@ -62,6 +62,7 @@ class AddressFollower:
                 _log.warning("cannot apply the Service addresses", error=str(error))
 
     def _should_apply(self, spec: NodeSpec) -> bool:
+        """Return whether `spec` is new, may change the Service addresses, and is for a node that is not paused."""
         if is_paused(spec) or not spec.reaches("node") or CLUSTER not in self._ledger:
             return False
         is_newer = spec is not self._spec

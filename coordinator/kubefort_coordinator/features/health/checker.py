@@ -121,9 +121,7 @@ class Checker:
         return answers
 
     def _silence_s(self, rows: Sequence[host_rows.Row], answered: Mapping[str, HostHealth]) -> float:
-        """Return how long an agent must be silent to count as failed: less in a small fleet in which no host is
-        busy.
-        """
+        """Return how long an agent must be silent to count as failed: less in a small fleet with no busy host."""
         if not _is_small_fleet(rows):
             return hosts.SILENT_ERROR_S
         for row in rows:

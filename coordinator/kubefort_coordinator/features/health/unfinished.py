@@ -41,6 +41,7 @@ def problems(coordinator: Coordinator) -> Iterator[Finding]:
 
 
 def _check_host(coordinator: Coordinator, host: HostRecord, unfinished: list[OperationRecord]) -> Finding | None:
+    """Return the finding for a host that is half removed, half joined or without its etcd member, or else None."""
     if host.stage == "absent":
         return findings.REMOVAL_UNFINISHED.report(hosts=(host.name,))
     if not host.joined:
