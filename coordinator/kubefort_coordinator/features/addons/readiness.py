@@ -165,7 +165,9 @@ async def check(
         return AddonState(addon, ready)
 
     worst_fault = await _with_last_log_line(api, addon.namespace, faults[0]) if faults else None
-    return AddonState(addon, ready, _problem(addon, ready, wanted, worst_fault, _sample_other_faults(faults)))
+    return AddonState(
+        addon, ready, _unready_pods_finding(addon, ready, wanted, worst_fault, _sample_other_faults(faults))
+    )
 
 
 def _missing_finding(addon: AddonWorkload) -> Finding | None:
@@ -232,7 +234,7 @@ async def _sample_pods(api: KubernetesClient, namespace: str, labels: str) -> li
     return [pod for pod in pods if pod]
 
 
-def _problem(
+def _unready_pods_finding(
     addon: AddonWorkload, ready: int, wanted: int, worst_fault: PodFault | None, other_faults: list[PodFault]
 ) -> Finding:
     """Return the finding for a workload that lacks ready pods. `worst_fault` is None if no pod explains that.

@@ -264,6 +264,7 @@ def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
             "run `kfctl operation resume` to finish the adoption, then change the settings with `kfctl apply`",
         )
     bootstrap.check_settings(arguments, coordinator, new=False)
+    # Raises Refused if the bundle has no tool to verify the etcd snapshot with which the adoption starts.
     coordinator.bundles.restore_tool(arguments.cluster.kubernetes_version)
     artifacts = coordinator.bundles.artifacts(arguments.cluster.kubernetes_version)
     require_same_images(arguments, artifacts)

@@ -28,8 +28,6 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 
 KeyPath = tuple[str, ...]
 _PUBLIC_SETTINGS = {field.encode_name for field in fields(Cluster) if SETTINGS[field.name].public}
-
-
 _REFERENCE_DIGEST_LENGTH = 32
 
 
@@ -107,7 +105,7 @@ def _kubelet_in_version(kubelet: HostKubelet, version: str) -> HostKubelet:
 
 
 def _redacted_file(coordinator: Coordinator) -> _RedactedFile:
-    """Return the cluster.yaml of the running cluster, in which item secret is replaced with a reference."""
+    """Return the cluster.yaml of the running cluster, in which each secret is replaced with a reference."""
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     cluster, members = in_effect(cluster, coordinator.hosts.members())
     data = _as_data(cluster, members)
@@ -136,7 +134,7 @@ def _is_public(keys: KeyPath) -> bool:
 def _as_data(cluster: Cluster, members: list[HostRecord]) -> Object:
     """Return the records as the JSON data of a complete cluster.yaml.
 
-    It includes the settings that are at their defaults, so that applying the file later restores item value.
+    It includes the settings that are at their defaults, so that applying the file later restores each value.
     """
     endpoint = "" if _is_endpoint_derived(cluster, members) else cluster.endpoint
     customized_components = {
@@ -181,7 +179,7 @@ def _all_fields(value: object) -> Any:
 
 
 def _map_strings(data: Any, change: Callable[[KeyPath, str], str], keys: KeyPath = ()) -> Any:
-    """Return JSON data in which `change` has replaced item string. It also gets the keys that lead to the string."""
+    """Return JSON data in which `change` has replaced each string. It also gets the keys that lead to the string."""
     if isinstance(data, dict):
         return {key: _map_strings(item, change, (*keys, key)) for key, item in data.items()}
     if isinstance(data, (list, tuple)):

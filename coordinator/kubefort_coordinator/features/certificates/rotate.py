@@ -156,9 +156,7 @@ def _check_cluster(arguments: RotateArguments, coordinator: Coordinator) -> None
 
 
 def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
-    """Raise Refused if a rotation of other keys is in progress, or if this one has already finished the requested
-    step.
-    """
+    """Raise Refused if other keys are being rotated, or if the rotation has already finished the requested step."""
     if rotation is None:
         return
     if set(rotation.keys) != set(arguments.keys):
@@ -182,9 +180,7 @@ def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
 
 
 def skip_finished_steps(coordinator: Coordinator) -> None:
-    """Make `phases` omit the steps that are finished. They would wait for a CA bundle that a later step has
-    replaced.
-    """
+    """Make `phases` omit the finished steps. They would wait for a CA bundle that a later step has replaced."""
     if rotation := coordinator.records.require_cluster().rotation:
         coordinator.publisher.update_cluster(rotation=msgspec.structs.replace(rotation, begun=rotation.finished))
 

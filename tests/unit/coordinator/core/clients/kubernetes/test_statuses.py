@@ -21,6 +21,6 @@ def test_status_is_printable_and_the_rest_is_unchanged(text: str) -> None:
 def test_container_name_from_a_kubelet_is_not_run() -> None:
     container = {"name": "x; reboot", "state": {"waiting": {"reason": "CrashLoopBackOff"}}}
     fault = addons.pod_fault({"metadata": {"name": "coredns-1"}, "status": {"containerStatuses": [container]}})
-    command = addons._problem(addons.COREDNS, 0, 1, fault, []).command
+    command = addons._unready_pods_finding(addons.COREDNS, 0, 1, fault, []).command
     assert "coredns-1" in command
     assert "reboot" not in command
