@@ -73,15 +73,17 @@ class Announcements:
     def write(self, wanted: Mapping[str, Preference], now: float = 0.0) -> None:
         """Announce exactly these addresses.
 
-        A route that goes from NORMAL to a worse preference first has the metric YIELDING for _YIELDING_S.
+        A route that goes from NORMAL to a worse preference first has the metric YIELDING for _YIELDING_S. In that
+        time, the routers of other racks stop using it. If this host's own router stopped first, they would send
+        its packets back. A lower metric is better: NORMAL < YIELDING < REDUCED < LEAVING.
         """
         previous_yielding_until = self._yielding_until
         self._yielding_until = {}
         current_routes = set(self._list_routes())
         metrics = {format_address(pack_address(address)): int(preference) for address, preference in wanted.items()}
 
-        preferred_addresses = {route.address for route in current_routes if route.metric <= YIELDING}
-        for address in preferred_addresses:
+        normal_or_yielding_addresses = {route.address for route in current_routes if route.metric <= YIELDING}
+        for address in normal_or_yielding_addresses:
             gets_worse = address in metrics and metrics[address] > YIELDING
             if gets_worse:
                 yielding_until = previous_yielding_until.get(address, now + _YIELDING_S)

@@ -264,9 +264,11 @@ class Anycast:
             self._preference = preference
             self._preference_since = now
             self._transitions += 1
+            # A server that is down but still answers is shutting down, and needs the address to finish its requests.
             is_shutting_down = preference is None and self._health.down and not self._health.is_unresponsive(now)
             self._keep_address_until = now + _FINISH_S if is_shutting_down else None
-        if changed or self._reason is None:
+        is_first_decision = self._reason is None
+        if changed or is_first_decision:
             self._events.add_state(State.BACKUP if preference is None else State.MASTER, reason)
         self._reason = reason
 

@@ -135,13 +135,14 @@ def decode(data: bytes, source: bytes, destination: bytes, *, verify: bool = Tru
         auth_data = data[addresses_end:body_end]
         advertisement = Advertisement(version, vrid, priority, interval_s * 1000, addresses, auth_type, auth_data)
     else:
-        interval_cs = interval_field & 0x0FFF
+        interval_cs = interval_field & 0x0FFF  # centiseconds, below 4 reserved bits
         advertisement = Advertisement(version, vrid, priority, interval_cs * 10, addresses)
 
     trailer = data[body_end:]
     if verify:
         pseudo_header = _verify_checksum(version, data[:body_end], trailer, source, destination)
     else:
+        # The kernel verifies only IPv6, whose checksum always includes the pseudo-header.
         pseudo_header = version == 3
     return Decoded(advertisement, trailer, pseudo_header)
 

@@ -98,6 +98,7 @@ class Group:
     def receive(self, packet: Packet, now: float) -> ReceivedAdvertisement | None:
         """Validate one packet. If it is rejected, count it by cause and return None."""
         vrid = codec.peek_vrid(packet.payload)
+        # Skip the advertisements for Service addresses, which are not those of a foreign router.
         if vrid is not None and vrid == self.ignored_vrid and vrid != self.config.vrid:
             return None
         try:
@@ -114,8 +115,10 @@ class Group:
         advertisement = decoded.advertisement
         self.received += 1
         if advertisement.version == 3 and not packet.checksum_verified:
+            # For the status: over IPv4, implementations differ in what the checksum covers.
             self.pseudo_header = decoded.pseudo_header
         router = self._update_router(packet.source, advertisement, clock_offset, now)
+        # A master offers a handover with priority 0 and a marked interval. `router` still has its usual interval.
         is_offer = (
             advertisement.version == 3
             and advertisement.priority == 0

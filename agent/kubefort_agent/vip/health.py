@@ -497,8 +497,9 @@ class Eligibility:
 
     def step(self, now: float, *, ready: bool) -> str | None:
         """Advance the health check. If `down` or `slow` has changed, return a message that describes the change."""
-        if self._checker is None or self._state is None:
+        if self._checker is None or self._state is None:  # no health check is configured
             return None
+
         was_down = self.down
         was_slow = self.slow
 

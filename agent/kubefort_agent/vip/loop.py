@@ -137,7 +137,8 @@ class Loop:
 
     def step(self, now: float, ready: set[int]) -> None:
         """Handle the descriptors that are `ready` and the timers that are due."""
-        # Reap first: an advertisement can start another child process, whose descriptor gets the same number.
+        # Before a planned takeover, a child process (nft) installs the rules that forward the old master's connections.
+        # Reap it first: an advertisement can start another one, whose descriptor gets the same number.
         nft_exited = self._drain.fileno() in ready
         if nft_exited:
             self._drain.reap_nft()
@@ -277,7 +278,11 @@ class Loop:
             self.reload(now)
 
     def _end_useless_drain(self, now: float) -> None:
-        """On a backup, stop forwarding or serving drained connections if that no longer helps their clients."""
+        """On a backup, stop forwarding or serving drained connections if that no longer helps their clients.
+
+        In a drain, the former holder keeps serving its open connections, and the new holder forwards their
+        packets to it. An open-ended drain follows a move away from a slow server, and has no time limit.
+        """
         if self._machine.state is not State.BACKUP or self._machine.preparing:
             return
         if not self._drain.serves(now):

@@ -364,7 +364,15 @@ class StateMachine:
     def _receive_as_backup(
         self, now: float, source: bytes, priority: int, interval: float, *, offer: bool
     ) -> list[Action]:
-        """Continue a pending takeover from the sender. Otherwise, follow the sender or start to preempt it."""
+        """Continue a pending takeover from the sender. Otherwise, follow the sender or start to preempt it.
+
+        A takeover is pending while this router waits for `prepared`, that is, for the rules that forward the
+        master's connections. An ordinary one continues while the master is leaving or has no higher priority. One
+        that relieves a slow master continues while that master is slow.
+
+        `_live_master` is the master to which a later takeover would forward connections, or None if it would
+        forward none.
+        """
         self._record_master_health(now, priority)
 
         if self._pending_takeover is not None and source == self._pending_takeover.master:

@@ -93,7 +93,9 @@ def service_rules(table: str, peers_by_address: Mapping[str, tuple[str, ...]], s
     has_no_connection = "tcp flags & syn == 0 ct state new,invalid"
     copies = "\n    ".join(_copy_rule(addresses, peers) for peers, addresses in addresses_by_peers.items() if peers)
     # With `type` instead of `typeof`, a map from nft 1.1.2 or later crashes kube-proxy's nft 1.0.6 (kubernetes#136786).
-    # The first chain runs before the API's and before conntrack, the second between conntrack and DNAT.
+    # `restore` runs before the chain of `ruleset` (priority raw, -300) and before conntrack (-200). `unknown` runs
+    # between conntrack and DNAT (-100). In `rerouted`, a flow enters `grace` only the first time that it is `seen`.
+    # After that time, its packets are accepted, so that this host resets the connection.
     return f"""table ip {table} {{
   map begun {{ typeof {flow} : ip daddr; {set_options}; timeout {NEW_S}s; }}
   set seen {{ {key_type}; {set_options}; timeout 10s; }}

@@ -131,6 +131,7 @@ def create(contents: BundleContents, directory: Path, sources: Sources, note: Ca
     bundle = _Bundle(directory.absolute(), sources, contents.architecture, note)
     base = _read_base(contents, directory)
 
+    # A base bundle of the same version is copied in full. One of another version gives only its add-ons, below.
     if base and base.manifest.kubernetes_version == str(version):
         etcd_version = base.manifest.etcd_version
         artifacts = [bundle.copy(base.directory, artifact, artifact) for artifact in base.manifest.artifacts]

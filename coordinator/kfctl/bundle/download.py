@@ -215,7 +215,8 @@ def _download_rest(url: str, partial: Path, authorizations: Mapping[str, str] | 
                     advance(written)
                     if file.tell() > limit:
                         return  # the caller's checksum rejects the file
-                if response.length:  # read1() does not raise if the connection closes early
+                # `length` counts the bytes still to come. read1() does not raise if the connection closes early.
+                if response.length:
                     raise http.client.IncompleteRead(b"", response.length)
     except HttpError as error:
         has_all_bytes = offset > 0 and error.code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE

@@ -158,7 +158,8 @@ class RegistryClient:
         if is_index and reference.is_pinned:
             manifests = [named_manifest, image_manifest]
         layer_digests = [layer.digest for layer in image.layers]
-        small_files = archive.metadata(str(reference), manifests[0].descriptor(), image.config.digest, layer_digests)
+        top_manifest = manifests[0]
+        small_files = archive.metadata(str(reference), top_manifest.descriptor(), image.config.digest, layer_digests)
         small_files[archive.blob_name(_digest(config))] = config
         for manifest in manifests:
             small_files[archive.blob_name(_digest(manifest.body))] = manifest.body

@@ -275,7 +275,7 @@ async def _read_log(container: Container, query: LogQuery, *, since: float, foll
         options["since"] = since
     if not follow and query.tail >= 0:  # a negative tail asks for all lines
         options["tail"] = query.tail
-    if not follow and query.previous:
+    if not follow and query.previous:  # one log has all runs of a container, so stop at the start of the last one
         options["until"] = parse_timestamp(container.attrs["State"]["StartedAt"])
     stream = await asyncio.to_thread(partial(container.logs, stream=True, timestamps=True, follow=follow, **options))
     lines = (line for line in _parse_lines(stream) if line.time > since)

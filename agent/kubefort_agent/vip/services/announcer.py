@@ -100,6 +100,7 @@ class ServiceAnnouncer:
                 routes[address] = Preference.LEAVING
                 deadlines.append(withdraw_at)
 
+        # Times in the past, such as the end of an earlier hold, do not count. The repair is always in the future.
         if self._wanted_routes or routes:
             self.deadline = min(deadline for deadline in deadlines if deadline > now)
         else:

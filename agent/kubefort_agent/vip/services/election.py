@@ -177,6 +177,7 @@ class Election:
             entry.preempt_at = now + self.config.preempt_delay_s
         elif entry.rank == UNSURE and not entry.held:
             # A node that was too busy to answer is no better than a holder that answers, and may be busy again.
+            # So it does not take the address from a holder that is sure.
             entry.preempt_at = NEVER
 
         if source not in candidates:
@@ -184,6 +185,7 @@ class Election:
         elif not sure:
             entry.rank = UNSURE
         else:
+            # The third and all later candidates share the last rank that is better than UNSURE.
             entry.rank = min(candidates.index(source), UNSURE - 1)
 
     def decide(self, now: float, forwarded: Mapping[bytes, bytes], *, stalled: bool = False) -> Decision:
@@ -212,6 +214,7 @@ class Election:
             else:
                 self._probe_or_take(now, entry, decision)
 
+            # The steps above may have taken or released the address. A successor is the peer that is next in line.
             if entry.held:
                 successor = _better(holder, standby)
                 if successor is not None:
@@ -254,10 +257,11 @@ class Election:
             return
 
         if holder is not None and entry.former_holder is None:
-            # A split has healed, and both sides have connections.
+            # A network split has healed, and both sides have connections. This node wins, and forwards the peer's.
             entry.former_holder = holder.node
             entry.drain_until = now + self.config.drain_s
-        if entry.contested and not contested:
+        other_holder_has_let_go = entry.contested and not contested
+        if other_holder_has_let_go:
             # Neighbours may have learned the other holder's MAC address last.
             decision.announce.append(entry)
         entry.contested = contested

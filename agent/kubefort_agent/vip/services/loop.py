@@ -167,6 +167,7 @@ class Services:
             self._tick_at = now + interval_s * _TICK_INTERVALS
             if now >= self._poll_at:
                 self._poll(now)
+        # If this process has not run for so long, its peers had reason to take its addresses over.
         stalled = now - self._last_run_at > _STALLED_AFTER_INTERVALS * interval_s
         self._last_run_at = now
 
@@ -303,6 +304,7 @@ class Services:
             if gateway is not None:
                 gateways[address] = gateway
 
+        # The addresses of BGP pools are "guarded": the rules refuse their unused ports. Each maps to its peers.
         # An address that has left the configuration keeps its rules, with the same peers, until it is withdrawn.
         guarded = {address: self._guarded_addresses.get(address, ()) for address in self._announcer.routes}
         for announced in self.config.announced_addresses:

@@ -58,7 +58,17 @@ def _match_destination(family: str, addresses: Iterable[str]) -> str:
 
 
 def _table_script(family: str, layer2: list[SharedAddress], gateways: Mapping[bytes, bytes], bgp: list[str]) -> str:
-    """Build the script that replaces the table of one IP family, or deletes it if the family has no addresses."""
+    """Build the script that replaces the table of one IP family, or deletes it if the family has no addresses.
+
+    The script first declares an empty table, so that `delete` or `flush` cannot fail on a missing one. For a
+    layer 2 address L on eth0 with the former holder H, and a BGP address B, the chains are, in short:
+
+        prerouting:  daddr L, TCP without a local connection: dup to H, drop
+        unused:      reject new TCP and UDP connections, drop the rest
+        forward:     daddr L, iifname eth0: jump unused
+                     daddr B: jump unused
+        input:       daddr B, neither a reply nor from lo: jump unused
+    """
     table = f"table {family} {TABLE}"
     if not layer2 and not bgp:
         return f"{table} {{ }}\ndelete {table}\n"
@@ -69,9 +79,10 @@ def _table_script(family: str, layer2: list[SharedAddress], gateways: Mapping[by
     if layer2:
         to_layer2 = _match_destination(family, (shared.address for shared in layer2))
         interfaces = ", ".join(sorted({f'"{shared.interface}"' for shared in layer2}))
+        # ARP and neighbour discovery attract packets only on these interfaces. BGP attracts them on any.
         forward_rules += f"{to_layer2} iifname {{ {interfaces} }} jump unused"
         if family == "ip6":
-            # The responder answers these. The kernel would try to route them.
+            # This process answers neighbour solicitations itself (responder.py). The kernel would try to route them.
             prerouting_rules.append(f"icmpv6 type nd-neighbor-solicit {to_layer2} fib daddr type != local drop")
     if bgp:
         to_bgp = _match_destination(family, bgp)
@@ -79,8 +90,9 @@ def _table_script(family: str, layer2: list[SharedAddress], gateways: Mapping[by
         input_chain = _input_chain(to_bgp)
     prerouting_lines = "\n    ".join(prerouting_rules)
 
-    # The first chain runs between conntrack and DNAT. The second sees only packets that kube-proxy did not translate
-    # or reject, which would be sent to the network again in search of the address.
+    # `prerouting` runs between conntrack (priority -200) and kube-proxy's DNAT (-100). `forward` runs after the filter
+    # chains (0), so it sees only packets that kube-proxy did not translate or reject. Those would be sent to the
+    # network again in search of the address.
     return f"""{table} {{ }}
 flush {table}
 {table} {{

@@ -126,6 +126,7 @@ class Peer:
             self.send_at = IMMEDIATELY
         self._acknowledged_version = acknowledged_version
 
+        # The peer sends only the header, with a page count of 0, once this node has acknowledged its version.
         has_page = page_number < page_count
         if version == self._received_version or not has_page:
             return False

@@ -252,6 +252,7 @@ async def _invite(client: Client, address: str, hosts: Sequence[HostEntry], repo
 
 def _settings(discovered_text: str, operator_file: Path | None) -> ClusterFile:
     """Return the discovered configuration, or the operator's file if it describes the same cluster."""
+    # `errors` count only if the discovered configuration is used, because the operator's file may correct them.
     discovered, errors, _ = loader.problems(discovered_text, "cluster.yaml")
     if discovered is None:
         raise InvalidInput("\n".join(errors), EDIT)
@@ -263,7 +264,7 @@ def _settings(discovered_text: str, operator_file: Path | None) -> ClusterFile:
         raise InvalidInput("\n".join(errors), EDIT)
     else:
         file = discovered
-    # The file may name only the minor version.
+    # The file may name only the minor version. If the running version matches it, use that full version.
     if file.kubernetes_version and newest_patch(file.kubernetes_version, [discovered.kubernetes_version]):
         file = msgspec.structs.replace(file, kubernetes_version=discovered.kubernetes_version)
     if mismatches := _mismatched_fields(file, discovered):
@@ -305,16 +306,18 @@ def require_decisions(
 
     This covers the settings in `lost`, and those of the components in the `discovered` cluster.yaml.
     """
-    candidates = list(lost)
+    possible_losses = list(lost)
     for name in CONTROL_PLANE_COMPONENTS:
         for field, key in _mentioned_settings(discovered.get("components", {}).get(name, {})):
             setting = f"{field} {key}".rstrip()
-            candidates.append(LostSetting(EDITS_CHECK, f"{name}: {setting} is missing from the file", name, field, key))
+            possible_losses.append(
+                LostSetting(EDITS_CHECK, f"{name}: {setting} is missing from the file", name, field, key)
+            )
 
     ignored_checks = {name.lower() for name in ignored}
     components_in_file = msgspec.to_builtins(file.components)
     undecided = []
-    for loss in candidates:
+    for loss in possible_losses:
         is_ignored = "all" in ignored_checks or loss.check.lower() in ignored_checks
         is_in_file = (loss.field, loss.key) in _mentioned_settings(components_in_file.get(loss.component, {}))
         if not is_ignored and not is_in_file:

@@ -153,6 +153,7 @@ def cluster_file(state: KubeadmState) -> Object:
         "controlPlaneWorkloads": runs_workloads,
         "hosts": hosts,
     }
+    # Leave out what is empty or false, so that the file has only what the cluster uses.
     document = {key: value for key, value in document.items() if value}
     # These two are kubeadm's defaults. If the cluster has changed them, its flags are in extraArgs.
     document["encryptionAtRest"] = False

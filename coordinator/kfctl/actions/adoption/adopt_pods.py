@@ -385,15 +385,15 @@ def _split_volumes(name: str, spec: Object, container: Object) -> _PodVolumes:
     ]
     extra_volumes: Settings = {}
     mounts_for_patch = []
-    expressed_names = set()
+    names_without_patch = set()
     for mount in container.get("volumeMounts") or ():
         volume_name = mount["name"]
         host_path = volumes_by_name[volume_name].get("hostPath")
         is_plain_mount = set(mount) <= {"name", "mountPath", "readOnly"}
-        if host_path is None or volume_name in expressed_names or not is_plain_mount:
+        if host_path is None or volume_name in names_without_patch or not is_plain_mount:
             mounts_for_patch.append(mount)
             continue
-        expressed_names.add(volume_name)
+        names_without_patch.add(volume_name)
         entry = {
             "name": volume_name,
             "hostPath": host_path["path"],
@@ -405,7 +405,7 @@ def _split_volumes(name: str, spec: Object, container: Object) -> _PodVolumes:
         if host_path.get("type"):
             entry["pathType"] = host_path["type"]
         extra_volumes[SettingKey("extraVolumes", volume_name)] = entry
-    volumes_for_patch = [volume for volume in volumes_by_name.values() if volume["name"] not in expressed_names]
+    volumes_for_patch = [volume for volume in volumes_by_name.values() if volume["name"] not in names_without_patch]
     return _PodVolumes(extra_volumes, volumes_for_patch, mounts_for_patch)
 
 
@@ -443,7 +443,11 @@ def _non_default_resources(name: str, resources: Object) -> Object:
 
 
 def _probe_edits(component: _ComponentOnHost, container: Object) -> Object:
-    """Return the patch for each edited probe. The value None removes a probe that kubeadm would have written."""
+    """Return the patch for each edited probe. The value None removes a probe that kubeadm would have written.
+
+    The result is by kind of probe, such as "livenessProbe". In `paths_by_version`, each entry maps these kinds to
+    the HTTP paths that one version of kubeadm writes. A kind has no path if that version writes no such probe.
+    """
     # A path of an older version is no edit: kubeadm's patch versions and its etcd decide when it changes.
     older_rules = [rules(Version(minor, 0)) for minor in range(OLDEST, component.version_rules.minor + 1)]
     current_paths = _probe_paths(component.name, component.version_rules)
@@ -458,9 +462,11 @@ def _probe_edits(component: _ComponentOnHost, container: Object) -> Object:
         probe = container.get(kind)
         has_default = bool(current_paths[kind])
         if not probe:
+            # The operator has removed the probe only if every version that can have written the manifest has one.
             if has_default and all(paths[kind] for paths in matching_versions):
                 edits[kind] = None
         elif "httpGet" not in probe or not has_default:  # the patch must have the whole probe
+            # None removes the default httpGet, unless the probe has its own.
             edits[kind] = {"httpGet": None, **probe}
         else:
             default_paths = [paths[kind] for paths in paths_by_version]
@@ -495,6 +501,7 @@ def _probe_target(name: str, container: Object, request: Object, address: str) -
     default_hosts = [address, listener.host, *ANY_ADDRESS]
     if name != "kube-apiserver":
         default_hosts += LOOPBACKS
+    # Only etcd has several ports. The last is its metrics port, which serves the health checks.
     default_ports = (listener.port, PORTS[name][-1])
 
     ports_by_name = {port.get("name"): port["containerPort"] for port in container.get("ports") or ()}

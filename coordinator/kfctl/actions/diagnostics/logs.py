@@ -102,7 +102,7 @@ async def merged(
     try:
         while buffered or reads:
             # A log that is being read could still have an earlier line than the buffered ones, unless it is idle.
-            if buffered and idle_logs.issuperset(reads.values()):
+            if buffered and all(name in idle_logs for name in reads.values()):
                 earliest = min(buffered, key=lambda name: buffered[name][0].time)
                 yield earliest, buffered[earliest].popleft()
                 if not buffered[earliest]:

@@ -31,7 +31,7 @@ async def reconnect(config: Path, address: str, wait_s: float, output: Output, *
     A host that has lost its own address does not need an answer: after a move, the coordinator may not serve until
     the cluster is relocated. The agent verifies the coordinator on every connection, and keeps the previous address.
     """
-    host, port = enrolment.parse_address(address, "pass the new IP address of the coordinator's host")
+    host, enrolment_port = enrolment.parse_address(address, "pass the new IP address of the coordinator's host")
     is_operator_machine = os.path.exists(config) and not os.path.exists(paths.IDENTITY)
     if is_operator_machine:
         await _reconnect_operator(config, host, output, dry_run=dry_run)
@@ -48,7 +48,7 @@ async def reconnect(config: Path, address: str, wait_s: float, output: Output, *
     text = f"{name} uses the coordinator at {host}."
     try:
         await when_available(
-            lambda: _verify(member, host_port(host, port)), wait_s, lambda note: click.echo(note, err=True)
+            lambda: _verify(member, host_port(host, enrolment_port)), wait_s, lambda note: click.echo(note, err=True)
         )
     except Unavailable as error:
         # Go on without an answer only if the operator did not ask to wait for one, and this host has moved too.
@@ -64,7 +64,8 @@ async def reconnect(config: Path, address: str, wait_s: float, output: Output, *
         status = "dry-run"
         text = f"would connect {name} to the coordinator at {host} and restart kubefort-agent"
     else:
-        enrolment.set_coordinator_address(*dict.fromkeys(addresses))
+        distinct_addresses = dict.fromkeys(addresses)
+        enrolment.set_coordinator_address(*distinct_addresses)
         point_operator_at(config, member)
         await this_host.start_service(enrolment.AGENT, restart=True)
     print_result(output, text, status, host=name, coordinator=host)

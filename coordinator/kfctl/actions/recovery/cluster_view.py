@@ -142,6 +142,7 @@ async def gather(
     view = ClusterView(local.host, answers, is_member=is_member, has_replica=has_replica, etcd=etcd_members)
     if view.newest is None:
         return view
+    # The newest copy of the coordinator state may list hosts that this host does not know. Ask them too.
     newest_copy = view.copies[view.newest]
     unasked_hosts = {name: address for name, address in newest_copy.control_planes.items() if name not in hosts}
     return replace(view, answers=answers | await ask_all(unasked_hosts))

@@ -125,6 +125,7 @@ def diagnose(view: ClusterView, error: KubefortError, status_line: str | None = 
         details.append(f"this host is unknown to the state on {', '.join(view.rejecting)}")
         next_steps += (_doctor_elsewhere_fix(view, view.rejecting),)
     elif view.has_replica and view.newest and isinstance(error, Unavailable):
+        # There are several coordinators with a copy of the state, but none leads. An election needs etcd's quorum.
         if host_findings and not view.has_majority:
             return host_findings
         if quorum_finding := _quorum_loss_finding(view):
@@ -150,8 +151,14 @@ def _doctor_elsewhere_fix(view: ClusterView, hosts: Sequence[str]) -> fixes.Fix:
 
 
 def hosts_down(view: ClusterView) -> Iterator[Finding]:
-    """Yield the finding for the control-plane hosts that do not answer, and one for what cannot be known about them."""
-    if not view.down or view.with_leader or view.rejecting:  # another host can tell more
+    """Yield the finding for the control-plane hosts that do not answer, and one for what cannot be known about them.
+
+    A host that a restore has left out must stay off, so the advice to power one on depends on whether every
+    restore is known. `view.copies` has the hosts that reported their copy of the coordinator state, and
+    `view.silent` the other hosts that did not, whether they are up or down.
+    """
+    # If a host sees a leader or rejects this one, `kfctl doctor` on that host can tell more.
+    if not view.down or view.with_leader or view.rejecting:
         return
     down = tuple(view.down)
     # A restore that no answering host knows of must have run on a silent host, and have left out a second silent one.

@@ -240,7 +240,8 @@ class RestoreCommand:
         phases: list[str] = []
         warnings: list[str] = []
         is_already_running = step.action == "restore-etcd" and unfinished and unfinished.status == "running"
-        if not is_already_running and not self._can_only_read:  # the coordinator refuses a dry run in both cases
+        # The coordinator refuses a dry run both if the restore is already running and if `_can_only_read` is set.
+        if not is_already_running and not self._can_only_read:
             preview = await client.start(kind, arguments, dry_run=True)
             phases = [phase.title for phase in preview.phases]
             warnings = [*preview.warnings, *(loss.message for loss in preview.losses)]
@@ -320,6 +321,11 @@ class RestoreCommand:
 
 
 def _next_steps(facts: FactsFromCoordinator, request: RestoreChoices, *, has_changed: bool) -> Iterator[str]:
+    """Yield what the operator should do after the command. `has_changed` says whether it has taken any step.
+
+    `facts.silent` has the control-plane hosts whose agents are not connected, and `facts.running` those of them
+    that answer on the network.
+    """
     if facts.operators_unconfirmed:
         yield "to give the restored operators and hosts their access again, run `kfctl restore` without a backup"
     if facts.diverged:
@@ -328,7 +334,8 @@ def _next_steps(facts: FactsFromCoordinator, request: RestoreChoices, *, has_cha
     if facts.running:
         yield f"run `kfctl doctor` on {listed(facts.running)}, to see why the agent is not connected"
     down = [name for name in facts.silent if name not in facts.running]
-    if down and request.backup and has_changed:  # it would run a second coordinator, and perhaps a second etcd
+    if down and request.backup and has_changed:
+        # If the old coordinator's host returned, it would run a second coordinator, and perhaps a second etcd.
         yield "keep the old coordinator's host powered off, and run `kfctl node remove HOST --force --no-drain` for it"
         yield f"then power on or remove the rest of these hosts: {listed(down)}"
     elif down:

@@ -266,6 +266,7 @@ async def finish(plan: RestorePlan, options: RestoreOptions, timeout: float, rep
     """
     host = plan.request.facts.hostname
     address = plan.request.facts.address
+    # Delete the bundles that were downloaded for the restore, but not the operator's own directories.
     for directory in map(Path, plan.request.bundles):
         if directory.parent == paths.INCOMING:
             staging.discard(directory)
@@ -273,14 +274,16 @@ async def finish(plan: RestorePlan, options: RestoreOptions, timeout: float, rep
     async with Client(await coordinator_setup.coordinator(address, options.operator_config)) as client:
         # An operation that succeeded long ago is no longer listed.
         operations = (await client.overview(NO_HOSTS)).operations
-        is_open = any(operation.id == plan.operation and operation.status != "succeeded" for operation in operations)
-        if is_open:
+        is_unfinished = any(
+            operation.id == plan.operation and operation.status != "succeeded" for operation in operations
+        )
+        if is_unfinished:
             await client.resume(plan.operation, options.ignored)
             await join_first(client, host, address, options.ignored, report)
             raise_unless_succeeded(await follow(lambda: client.states(plan.operation), report, timeout))
     await kubectl.set_up(report)
     files.write(paths.COORDINATOR / PLAN, document.encode(replace(plan, finished=True)), 0o600)
-    if not is_open:
+    if not is_unfinished:
         report.note(f"an earlier restore on this host has already ended\n{_next_steps(plan)}")
         return False
     text = f"The cluster is restored, with {host} as its only control-plane host.\n\n{_next_steps(plan)}"

@@ -207,6 +207,7 @@ def decide(
 
 
 def _decide_without_coordinator(facts: FactsFromHosts, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
+    """Choose the step from this host's coordinator state (see LocalState). Without any, a backup is needed."""
     if facts.state == "restoring":
         return RestoreStep("cluster", f"Continue the restore of the cluster on {facts.host}")
     if facts.state == "restored":
@@ -330,6 +331,11 @@ def _refuse_if_etcd_may_recover(view: ClusterView, request: RestoreChoices) -> R
 
 
 def _decide_with_backup(facts: FactsFromHosts, request: RestoreChoices) -> RestoreStep | RestoreRefusal:
+    """Restore the coordinator if a control-plane host has survived, or else the whole cluster.
+
+    First refuse if newer coordinator state than the backup's may still exist, or if a host that does not answer
+    has not been named as lost.
+    """
     other_running_hosts = [name for name in facts.view.up if name != facts.host and name not in request.lost]
     if hosts_with_state := list(facts.view.copies):
         message = f"the coordinator state on {listed(hosts_with_state)} is newer than any backup"
@@ -374,6 +380,11 @@ def _restore_coordinator(facts: FactsFromHosts, request: RestoreChoices) -> Rest
 def _decide_with_coordinator(
     facts: FactsFromCoordinator, request: RestoreChoices, done: set[Action]
 ) -> RestoreStep | RestoreRefusal | None:
+    """Return the first step that applies, or None if there is none. `done` has the actions taken so far.
+
+    The order is: confirm state from a backup, revert the host named with --sync, restore etcd, confirm the
+    restored operators, and revert the diverged hosts, which are those that are newer than the coordinator state.
+    """
     if facts.unconfirmed:
         return _confirm_state(facts, request)
     if request.sync:
@@ -493,6 +504,7 @@ def _restore_from_best_survivor(facts: FactsFromCoordinator, member_count: int) 
     repairable = facts.with_data("present", "disk-missing")
     how_to_choose = "choose the data with --from-host HOST or --snapshot NAME"
     if facts.unfinished:
+        # `_decide_for_etcd` would have resumed this restore if that were possible.
         id = facts.unfinished.id
         hint = f"if all its hosts are back, run `kfctl operation resume {id}`; otherwise abort it, and {how_to_choose}"
         return RestoreRefusal("Aborted", f"the restore {id} was aborted, or needs a host that is lost", hint)
@@ -507,6 +519,7 @@ def _restore_from_best_survivor(facts: FactsFromCoordinator, member_count: int) 
         )
     if not survivors:
         return RestoreRefusal("NeedsSnapshot", "no etcd member with intact data has survived", _snapshot_hint(facts))
+    # A member that does not answer has the raft index 0, so its data cannot be compared.
     if len(survivors) > 1 and not all(survivor.raft_index for survivor in survivors):
         names = listed([survivor.name for survivor in survivors])
         return RestoreRefusal("ChooseHost", f"cannot tell which of {names} has the newest data", "add --from-host HOST")

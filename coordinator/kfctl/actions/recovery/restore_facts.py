@@ -82,7 +82,7 @@ def _last_unfinished_restore(overview: Overview) -> OperationState | None:
 
 
 def _has_quorum(members: Sequence[EtcdMember], control_planes: Sequence[HostOverview]) -> bool:
-    has_any_answered = any(member.version for member in members)
+    has_any_answered = any(member.version for member in members)  # a member that answers reports its version
     if has_any_answered:
         # A full etcd is not healthy, but it has a leader.
         return any(member.healthy or member.leader for member in members)
@@ -143,6 +143,7 @@ async def from_hosts(
     has_no_state = local.state == "none"
     if has_no_state and not options.source:
         return FactsFromHosts(await cluster_view.gather(local, is_member=has_joined), problem)
+    # Learn the cluster's hosts from this host's coordinator state or, if it has none, from the backup.
     if local.stored is not None:
         stored = local.stored
     elif has_no_state:
@@ -155,6 +156,7 @@ async def from_hosts(
     if has_no_state and has_joined and local.spec:  # the host knows better than an old backup
         in_spec = {host.name: host.address for host in local.spec.control_planes()}
         control_planes = in_spec if local.spec.is_control_plane else control_planes | in_spec
+        # The epoch is 0 unless every control-plane host runs a coordinator.
         replicated = bool(local.spec.store_epoch)
     is_member = has_joined or (local.host in control_planes and os.path.exists(paths.ETCD_DATA / "member"))
 
@@ -163,7 +165,9 @@ async def from_hosts(
     if coordinator:
         hosts_to_ask[coordinator] = stored.address
     if has_no_state and not is_member and all(name in lost for name in hosts_to_ask):
-        hosts_to_ask = {}  # the restore of a whole cluster itself refuses if they still run
+        # This is a new host, and the operator has named all others as lost. Ask none of them here: the restore of a
+        # whole cluster has its own check that they no longer run.
+        hosts_to_ask = {}
     view = await cluster_view.gather(local, hosts_to_ask, stored.cas, is_member=is_member)
     own_addresses = {canonical(address) for address in await this_host.addresses()}
     return FactsFromHosts(

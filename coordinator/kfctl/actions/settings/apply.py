@@ -130,7 +130,7 @@ def _with_consent(
             _to_stderr(section)
     question = f"Apply {file}, with the {' and '.join(topics)} that are listed above?"
     is_upgrade = changes_version or any(operation.kind.startswith("upgrade") for operation in planned.operations)
-    if is_upgrade:  # only an upgrade drains
+    if is_upgrade:  # only an upgrade drains hosts, so only its answer must also cover what a drain loses
         flags = ask_once(flags, question, lost)
     else:
         confirm(losses.question(question, lost, drains=False))

@@ -400,16 +400,16 @@ async def dry_init(options: InitOptions, output: Output, sources: Sources | None
             stored_versions = [bundle.kubernetes_version for bundle in await client.bundles()]
 
     available_versions = given_versions + stored_versions
-    download = _resolve_download(options, file, available_versions, sources, report)
-    cluster, warnings = requested_cluster(options, file, [download] if download else available_versions)
+    version_to_fetch = _resolve_download(options, file, available_versions, sources, report)
+    cluster, warnings = requested_cluster(options, file, [version_to_fetch] if version_to_fetch else available_versions)
     phases: list[str] = []
     if cluster.kubernetes_version in stored_versions:  # the coordinator rejects a dry run without the bundle
         phases = await _planned_phases(options, _bootstrap_arguments(options, cluster, host, file.hosts))
 
     steps = []
-    if download:
+    if version_to_fetch:
         bundles.require_download_allowed(cluster)
-        steps.append(f"download Kubernetes {download}")
+        steps.append(f"download Kubernetes {version_to_fetch}")
     if not has_coordinator:
         steps.append(f"set up the coordinator on {host}: {host_port(address, paths.FLEET_PORT)}")
     steps += [f"add bundle {directory}" for directory in options.bundles]

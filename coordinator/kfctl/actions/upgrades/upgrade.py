@@ -85,6 +85,7 @@ def _find_newest(overview: Overview) -> OperationState | None:
     started = []
     for upgrade in upgrades:
         # An upgrade that is stopped while it is still in a queue has another status, but has not started either.
+        # `after` is the ID of the operation before it in the queue, if any.
         was_due = not upgrade.after or upgrade.after in succeeded_ids
         if upgrade.phases or was_due:
             started.append(upgrade)
@@ -540,7 +541,7 @@ async def apply_component(
         request = assume_yes(request, lost)
     elif lost:
         request = ask_once(request, f"{plan.operations[0].title}?", lost)
-    if not is_admin:  # again, because a confirmation includes emptyDir data
+    if not is_admin:  # remove it again: the confirmation above also consents to deleting emptyDir data
         request = _without_drain_consent(request)
     ask = confirm if request.component == "etcd" and not yes else None
     await perform(

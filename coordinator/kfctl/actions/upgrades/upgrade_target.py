@@ -59,7 +59,8 @@ async def choose(
         raise Refused("no cluster exists yet", "run `kfctl init` to create one")
     available += [read_manifest(directory).kubernetes_version for directory in given_bundles]
     bundles.use_proxy_of(cluster)
-    stays_offline = given_bundles or cluster.trusted_keys
+    requires_signed_bundles = bool(cluster.trusted_keys)
+    stays_offline = given_bundles or requires_signed_bundles
     patches = Patches(None if stays_offline else sources, note)
 
     # An unfinished upgrade keeps its patch, even if a newer one has been published since.
@@ -78,7 +79,7 @@ async def choose(
     upgrade_path = [patches.resolve(f"v1.{minor}", available) for minor in intermediate_minors]
     upgrade_path.append(version)
     downloads = tuple(step for step in upgrade_path if step not in available)
-    return UpgradeTarget(cluster, version, downloads, can_download=not cluster.trusted_keys)
+    return UpgradeTarget(cluster, version, downloads, can_download=not requires_signed_bundles)
 
 
 async def missing_etcd(client: Client, target: UpgradeTarget) -> list[EtcdStep]:
