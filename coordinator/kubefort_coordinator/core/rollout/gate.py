@@ -63,6 +63,7 @@ class NextBatch(NamedTuple):
         due = [name for name in self.hosts if not self.done(name)]
         candidates = due + [name for name in self.later() if not self.done(name)]
         has_choice = self.drain_title is not None and bool(due) and len(candidates) > 1
+        # Keep the planned batch if nothing is drained, no other host could go, or work on it has begun.
         if not has_choice or _has_begun(coordinator, due):
             return self.hosts
 
@@ -118,6 +119,8 @@ class CheckCluster(Phase):
     )
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        # What each check waits for, or None if it has passed.
+        """Check the hosts, and the cluster's conditions only once those are healthy. Keep a baseline that exists."""
         waits: list[str | None] = []
         if "nodes" not in self.ignored:
             waits = [
@@ -247,7 +250,9 @@ class HealthGate(Phase):
         return "Check cluster health" + (f" before changing {format_names(self.hosts)}" if self.hosts else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        """Wait for the maintenance window, then poll the cluster until the gate opens. Pause if that takes too long."""
         watch = self.watch
+        # `timeout_began` is None until the first poll.
         if watch.timeout_began is None:
             self._note_previous_batch(coordinator)
         if self.hosts and all(self.next_batch.done(name) for name in self.hosts):
@@ -259,8 +264,8 @@ class HealthGate(Phase):
         if watch.timeout_began is None:
             watch.timeout_began = now
         if now >= watch.next_poll:  # not on every state change, because listing all objects is expensive
-            if done := await self._try_to_open(coordinator):
-                return done
+            if opened := await self._try_to_open(coordinator):
+                return opened
             watch.next_poll = self._next_poll(polled_at=now, now=coordinator.monotonic())
 
         if self._is_overdue(now):

@@ -156,6 +156,7 @@ def sections(
     section = control_plane_section
     for position, batch in enumerate(changing):
         is_control_plane = batch[0] in control_planes
+        # The section never switches back: in a rollback, control-plane hosts follow the workers, and stay behind them.
         if not is_control_plane:
             section = worker_section
         if gate := gates.gate_before(position):
@@ -304,6 +305,7 @@ def batches(options: RolloutOptions, coordinator: Coordinator, hosts: Iterable[s
     groups = []
     for group in options.groups:
         groups.append([name for name in group if name in workers])
+    # The workers that are in no group go last.
     groups.append([name for name in workers if name not in grouped])
 
     # Unless the operator has fixed their size, batches grow from one host.
@@ -361,7 +363,11 @@ def _reorder_control_plane(order: list[Batch], split: Split, group_of: Callable[
 
 
 def _regroup(order: list[Batch], split: Split, group_of: Callable[[str], int], size: int, largest: int) -> list[Batch]:
-    """Return the split's own batch, and then the other hosts of `order` in new batches that begin with `size` hosts."""
+    """Return the split's own batch, and then the other hosts of `order` in new batches that begin with `size` hosts.
+
+    `split.first` names the hosts of its own batch, and `split.last` those that it postpones. No new batch has
+    more than `largest` hosts.
+    """
     hosts = [name for batch in order for name in batch]
     chosen = set(split.first)
     split_batch = tuple(name for name in hosts if name in chosen)

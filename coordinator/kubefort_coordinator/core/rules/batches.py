@@ -90,6 +90,7 @@ def _drainable_together(placement: Placement, candidates: Sequence[str], *, is_s
             chosen_pods_down[key] > 0 and chosen_pods_down[key] + downtime.pods_down[key] > limit
             for key, limit in downtime.limits.items()
         )
+        # The first candidate is always accepted, so that the batch is never empty.
         if chosen and (fills_cluster or exceeds_shared_limit):
             _remove_replacements(placement, moves)
             continue
@@ -164,6 +165,7 @@ def _quickest_to_drain(placement: Placement, hosts: Sequence[str], size: int) ->
     for host in hosts:
         if all(placement.spare(budget) > 0 for budget in rounds_by_host[host]):
             candidates.append(host)
+    # If every host has a budget that allows no eviction, choose among all of them.
     if not candidates:
         candidates = list(hosts)
 

@@ -122,7 +122,12 @@ def begin(view: View, node: str) -> DrainStart:
 
 
 def decide(view: View, drain: NodeDrain) -> DrainDecision:
-    """Return the next step of a drain. The view needs the pods on the node, and all pods of their workloads."""
+    """Return the next step of a drain. The view needs the pods on the node, and all pods of their workloads.
+
+    A drain that ignores its timeout waits only for last ready pods from then on. One that the settings forbid
+    returns only refusals. Otherwise each listed pod is either removed or held. Pods that came after the drain
+    began are never removed, but can hold it.
+    """
     pods = listed_pods(view, drain)
     if drain.is_timed_out and drain.settings.on_timeout == "ignore":
         return DrainDecision(holds=_last_pods_among(view, drain, _pods_left_behind(view, drain)))
@@ -195,6 +200,7 @@ def _hold_of(view: View, drain: NodeDrain, pod: PodView, head_start: Collection[
     if head_start and pod.workload not in head_start:
         waiting_for = f"a pod of {min(head_start)} to get another node, before pod {pod.full_name} is evicted"
         return Hold(pod, HoldReason.HEAD_START, waiting_for)
+    # The remaining rules keep a workload that wants several pods from losing its last ready one.
     if not _is_protected(view, drain, pod):
         return None
     is_last_ready_pod = len(view.ready_pods_of(pod.workload)) - leaving <= 1
@@ -202,6 +208,7 @@ def _hold_of(view: View, drain: NodeDrain, pod: PodView, head_start: Collection[
         return None
     if not _has_consent(drain, pod.workload):
         return _hold_for_unread_workload(view, pod) if pod.workload in view.unread else _hold_last_ready_pod(pod)
+    # The operator accepts downtime, but waiting for a replacement may still avoid it.
     if _expects_replacement(view, drain, pod.workload):
         return Hold(pod, HoldReason.REPLACEMENT, f"a replacement for a pod of {pod.workload} to be ready")
     return None

@@ -139,7 +139,13 @@ class _Rollout:
         return self._predictions
 
     def _drain(self, host: str) -> None:
-        """Take the steps of a drain. Time passes only when nothing else can happen: first half of it, then all."""
+        """Simulate the drain of a host, and add a prediction for each thing that would stop it.
+
+        Pods are removed for as long as that changes anything. Each time that it does not, the first of these
+        applies: the clock jumps to half the timeout; the downtime of held last ready pods is predicted and then
+        allowed, which releases them; refusals by budgets are predicted and the clock jumps to the timeout, after
+        which pods are deleted; the drain ends.
+        """
         timeout_s = self._settings.timeout_s
         start = drain.begin(self._placement.view_around([host]), host)
         refused: dict[str, BudgetName | None] = {}  # pod UID -> its budget, or None if the dry run was refused
@@ -373,6 +379,7 @@ def _failing_controllers(view: View, started_before: float) -> set[PodOwner]:
             continue
         started = [pod for pod in pods if pod.node is not None and pod.is_replica]
         newest_ready = max((pod.created for pod in started if pod.is_ready), default=None)
+        # A pod that is newer than the newest ready one is not ready. These UTC timestamps compare correctly as text.
         if newest_ready is not None and any(newest_ready < pod.created < deadline for pod in started):
             failing.add(owner)
     return failing

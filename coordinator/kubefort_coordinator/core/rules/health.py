@@ -245,6 +245,7 @@ def take_stakes(view: View, record: BatchStakes, now: float) -> BatchStakes:
         ready = [pod for pod in pods if pod.is_ready and not is_crash_looping(pod, now)]
         at_stake = sum(_is_at_stake(pod, record, visited, newest) for pod in ready)
         displaced = sum(pod.node in record.batch for pod in ready)
+        # The pods have one controller, so the first stands for all of them.
         keeps_running = pods[0].keeps_running
         # A pod that runs to completion may end by itself, so it matters only if the batch displaces it.
         if displaced > 0 or (at_stake > 0 and keeps_running):
@@ -318,7 +319,8 @@ def short_stakes(view: View, record: BatchStakes, gate: GateSettings) -> list[St
         working_at_stake = sum(_is_at_stake(pod, record, visited, stake.newest) for pod in working)
         if working_at_stake >= stake.at_stake:
             continue  # it has lost pods only where the rollout cannot affect them
-        # Unless the rollout has removed pods, only one that stops working counts. Its owner may delete and add others.
+        # A controller's owner may delete and add pods at any time. So the loss counts only if the batch has displaced
+        # pods, a pod from before the batch has stopped working, or the rollout itself changes the workload.
         old_pods = (pod for pod in view.by_owner.get(stake.owner, ()) if pod.created <= stake.newest)
         has_failed_pod = sum(not pod.is_ready for pod in old_pods) > stake.unready
         is_managed_by_kubefort = stake.owner in OWN

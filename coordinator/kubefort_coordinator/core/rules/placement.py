@@ -136,7 +136,11 @@ class Placement:
     # The scheduler
 
     def find_node(self, pod: PodView) -> str | None:
-        """Return a node for a replacement of `pod`, or None if there is none."""
+        """Return a node for a replacement of `pod`, or None if there is none.
+
+        Of the first CANDIDATES nodes that suit the pod, it takes the least crowded. The search advances
+        `_search_order`, so a second call can return another node.
+        """
         owner = self._view.owners.get(pod.workload)
         if owner is not None and owner.node is not None:  # its template names a node, which bypasses the scheduler
             return owner.node
@@ -240,6 +244,8 @@ class Placement:
         """Return the filter for the pod's own terms, and for those of the other pods in its namespace."""
         forbidden: set[tuple[str, str]] = set()  # node labels, as (key, value)
         for term in pod.constraints.anti_affinity:
+            # A domain is a value of the term's `topologyKey`, such as a zone. A term that cannot be evaluated forbids
+            # none.
             domains = self._count_by_domain(pod, term) or ()
             forbidden.update((term.get("topologyKey", ""), domain) for domain in domains)
         for other_pod in self._with_anti_affinity[pod.namespace].values():

@@ -86,6 +86,7 @@ async def _read_volumes(api: KubernetesClient) -> dict[tuple[str, str], Sequence
 async def with_owners(api: KubernetesClient, view: View, needed: Iterable[PodOwner]) -> View:
     """Add the state of these owners. One that cannot be read goes into `unread`."""
     missing = [owner for owner in dict.fromkeys(needed) if owner not in view.owners]
+    # A state of None means that the owner is gone. One list request replaces many single reads of the same kind.
     states: dict[PodOwner, OwnerState | None] = {}
     for kind in ("Deployment", "StatefulSet"):
         of_kind = {owner for owner in missing if owner.has_replicas and owner.kind == kind}

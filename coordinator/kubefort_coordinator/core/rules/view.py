@@ -272,6 +272,7 @@ def _unix_time(timestamp: str | None) -> float | None:
 
 
 def _constraints(pod: Object) -> Constraints:
+    """Return what a Pod object requires of a node. Preferences are left out, because they rule out no node."""
     spec = pod["spec"]
     affinity = spec.get("affinity") or {}
     spread = spec.get("topologySpreadConstraints") or ()

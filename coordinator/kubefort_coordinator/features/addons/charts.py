@@ -325,6 +325,7 @@ async def _upgrade(
 
     unserved = await _unserved_types(api, objects_and_hooks)
     for revision in kept_revisions:
+        # helm upgrades from the deployed revision, or else from the latest one.
         if revision.status == "deployed" or revision is kept_revisions[-1]:
             await _forget_removed_apis(api, revision, objects, unserved)
     await _run_helm_upgrade(coordinator, api, addon, record=record, chart=chart, unserved=unserved)

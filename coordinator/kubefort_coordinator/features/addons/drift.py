@@ -99,6 +99,7 @@ async def compare(api: KubernetesClient, record: AddonRecord) -> Drift:
             return Drift(_modified_finding(record))
 
     live_metadata = await inventory.metadata_of_lasting_objects(api, record)
+    # Only the record of a chart has a namespace, which is that of its release.
     is_chart = bool(record.namespace)
     if not is_chart and any(_is_from_other_manifests(record, live) for live in live_metadata.values()):
         return Drift(_modified_finding(record))
@@ -140,8 +141,8 @@ async def only_missing(coordinator: Coordinator, api: KubernetesClient, addon: A
 async def repairable(coordinator: Coordinator, api: KubernetesClient, addon: Addon) -> tuple[ObjectRef, ...]:
     """Return the deleted objects that may be recreated without asking. Raises the client's errors.
 
-    Return none if data was deleted with one of them: an empty volume or namespace would hide the loss, and be in the
-    way of a restore. Objects that grant permissions are always left out.
+    Return an empty tuple if data was deleted with one of them: an empty volume or namespace would hide the loss,
+    and be in the way of a restore. Objects that grant permissions are always left out.
     """
     missing = await only_missing(coordinator, api, addon)
     if not missing or any(inventory.holds_data(ref) for ref in missing):

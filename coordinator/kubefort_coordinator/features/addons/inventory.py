@@ -166,11 +166,12 @@ async def uid_to_replace(
 
     Return None if the change can be made in place. Raises KubefortError if it cannot succeed either way.
     """
+    # An objection is the API server's reason for rejecting a dry run as invalid.
     objection = await api.objection(wanted, manager)
     if not objection:
         return None
     live = await api.get(ref.kind, ref.name, ref.namespace, ref.api_version)
-    # The second dry run creates the object. If that fails too, deleting the existing one does not help.
+    # Without a manager, the dry run tries a creation. If that is invalid too, deleting the object does not help.
     if live is None or await api.objection(wanted, manager=None):
         raise KubefortError(f"{ref}: {objection}")
 
@@ -179,6 +180,7 @@ async def uid_to_replace(
     if has_finished and is_ours(records, live["metadata"]) and not is_kept(live["metadata"]):
         return str(live["metadata"]["uid"])
 
+    # The hint reads: "[wait until it has finished, ]undo the change, or delete the object[ and its data] with ...".
     wait_first = "wait until it has finished, " if is_transient and not has_finished else ""
     and_data = " and its data" if holds_data(ref) else ""
     raise KubefortError(

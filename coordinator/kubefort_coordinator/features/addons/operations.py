@@ -57,10 +57,12 @@ def changes(
             to_install.append(addon.name)
             lines.append(f"addons.{addon.name}: {change}")
         elif old_addons[addon.name] != addon:
+            # Only settings that need no installation differ. A new add-on never gets here, because it is a change.
             lines.append(f"addons.{addon.name}: change wait, timeoutSeconds or images")
 
     # An add-on that stays listed has an obsolete record if it changes its release's namespace, or its type.
     obsolete_names = [record.name for record in content.removed(coordinator, new.all_addons)]
+    # Records that are already obsolete go first, and then the old add-ons in reverse order, each name once.
     removal_order = dict.fromkeys([*obsolete_names, *reversed(old_addons)])
     to_remove = tuple(name for name in removal_order if name not in new_names)
     lines += [f"addons.{name}: remove" for name in to_remove]
@@ -85,6 +87,7 @@ def _describe_change(old: Addon | None, new: Addon) -> str | None:
     if not changed and content.digest(old) != content.digest(new):
         # The digest of an add-on that is listed by name also covers its version and its arguments.
         changed = ["values" if new.chart else "manifests"]
+    # The result reads like "change values, manifests", followed by " (OLD -> NEW)" if the source changes.
     description = ""
     if changed:
         description += f"change {', '.join(changed)}"

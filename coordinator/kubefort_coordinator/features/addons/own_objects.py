@@ -124,7 +124,11 @@ def remember(coordinator: Coordinator, present: Iterable[ObjectRef]) -> None:
 async def check(coordinator: Coordinator, api: KubernetesClient, *, permissions: bool = True) -> None:
     """Read the objects, and note in CoreObjects which are missing or have changed. Raises the client's errors.
 
-    If `permissions` is false, skip the objects that grant permissions, unless they were missing in the last check.
+    It also adds newly seen objects to the cluster's record, and keeps a copy of CoreDNS's Corefile for
+    `put_back`.
+
+    If `permissions` is false, skip the objects that grant permissions, unless they were missing in the last
+    check.
     """
     state = coordinator.memory(CoreObjects)
     refs = list(wanted(coordinator))

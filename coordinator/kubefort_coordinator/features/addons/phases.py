@@ -190,7 +190,7 @@ class WaitForAddon(_AddonPhase):
         if record.ready:
             return DONE
         api = coordinator.kubernetes()
-        if record.unfetched:
+        if record.unfetched:  # its download failed, and was optional
             return Done(f"add-on {addon.name} is not installed")
 
         self._start_timer(coordinator, _PHASE_TIMER)
@@ -228,6 +228,7 @@ async def _check_rollout(
     """Return whether to keep waiting for a workload, `elapsed_s` after the wait began. Raises the client's errors."""
     problem = (await readiness.check(api, workload)).problem
     if problem is None:
+        # Enough pods are ready, but they may still be those of the old revision.
         live = await api.get(workload.kind, workload.name, workload.namespace, "apps/v1")
         if not live:
             return _WorkloadProgress(blocker=f"{workload} does not exist")
@@ -240,6 +241,7 @@ async def _check_rollout(
     description = problem.message
     if problem.detail:
         description += f" ({problem.detail})"
+    # An add-on that is listed only by name must not hold up the operation for long, as when no registry is reachable.
     named_addon_cannot_start = isinstance(addon, NamedAddon) and problem.reason == findings.ADDON_CANNOT_START.id
     if named_addon_cannot_start and elapsed_s >= min(PULL_TIMEOUT_S, addon.timeout_seconds):
         description = content.without_secrets(coordinator, addon, description)

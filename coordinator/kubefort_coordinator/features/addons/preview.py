@@ -89,6 +89,7 @@ class _AddonPreview:
                 reason = content.without_secrets(self.coordinator, addon, error.message)
                 raise KubefortError(f"add-on {addon.name}: {reason}") from None
 
+        # The add-on that will have each object. Pruning does not delete an object that one of them claims.
         claims: dict[ObjectIdentity, AddonRecord] = {}
         for record in listed:
             for identity in self.future_objects[record.key]:
@@ -135,6 +136,9 @@ class _AddonPreview:
         self._note(record, "delete and recreate", await manifests.replacements(coordinator, self.api, addon))
 
     async def _preview_chart(self, addon: Addon, record: AddonRecord, *, upgrade: bool) -> None:
+        """Note a chart's hooks, its future objects, and the objects and generated values that installing it
+        replaces.
+        """
         coordinator = self.coordinator
         chart = await charts.archive(coordinator, addon)
         apis = [*await self.api.api_versions(), *self.new_apis]

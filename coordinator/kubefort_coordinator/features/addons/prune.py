@@ -71,7 +71,9 @@ async def decide(
 ) -> PruneDecision:
     """Decide what pruning does with these objects of an add-on. Changes nothing, so that a plan can use it.
 
-    An object that is gone, or that no add-on created, is in none of the decision's lists unless it has moved.
+    An object has moved if a listed add-on has it now (it is in `claims`), or if another Helm release has taken it
+    over. An object that is gone, or that no add-on created, is in none of the decision's lists unless it has
+    moved.
     """
     decision = PruneDecision()
     for ref in refs:

@@ -135,13 +135,13 @@ async def check(
     With `node`, check only what that node needs: its own pod of a DaemonSet, and one ready pod of other workloads.
     Pods on the hosts that are `away` are no fault of the workload, as long as it has a ready one.
     """
-    workload = await api.get(addon.kind, addon.name, addon.namespace, "apps/v1")
-    if workload is None:
+    live = await api.get(addon.kind, addon.name, addon.namespace, "apps/v1")
+    if live is None:
         return AddonState(addon, ready=None, problem=_missing_finding(addon))
-    ready, wanted = workloads.counts(workload)
+    ready, wanted = workloads.counts(live)
     wanted = max(wanted, addon.min_ready_pods)
-    status = workload.get("status") or {}
-    if not status.get("observedGeneration"):
+    status = live.get("status") or {}
+    if not status.get("observedGeneration"):  # its controller has not seen it yet
         return AddonState(addon, ready=0, problem=_no_pods_finding(addon))
     if addon == COREDNS and wanted == 0:
         return AddonState(addon, ready=0, problem=_coredns_scaled_to_zero_finding())
@@ -154,7 +154,7 @@ async def check(
         return AddonState(addon, ready)
 
     only_on_node = node if is_daemon_set else None
-    pods = await _read_pods(api, addon.namespace, workload, wanted, only_on_node)
+    pods = await _read_pods(api, addon.namespace, live, wanted, only_on_node)
     relevant_pods = pods
     if ready > 0:
         relevant_pods = [pod for pod in pods if pod.get("spec", {}).get("nodeName") not in away]

@@ -104,7 +104,7 @@ def with_address(coordinator: Coordinator, host: HostRecord, address: str) -> Ho
     usable = _require_usable_addresses(coordinator, host, address)
 
     old_secondary = second_address(cluster, host)
-    is_single_stack = old_secondary == ""
+    is_single_stack = old_secondary == ""  # None would be a dual-stack host that lacks its second address
     if ip_version(address) == ip_version(host.address):
         primary = address
         secondary = old_secondary
@@ -118,7 +118,7 @@ def with_address(coordinator: Coordinator, host: HostRecord, address: str) -> Ho
     usable.sort(key=lambda candidate: (candidate != primary, candidate != secondary))
     new_facts = replace(host.facts, address=primary, addresses=tuple(usable))
     moved = replace(host, address=primary, left_behind=False, facts=new_facts)
-    if primary == host.address:
+    if primary == host.address:  # at most the second address changes
         is_unchanged = second_address(cluster, moved) == old_secondary
         return replace(host, left_behind=False) if is_unchanged else moved
 
@@ -184,6 +184,7 @@ def check(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluste
         relevant_hosts = (*coordinator.records.control_plane_hosts(), *moved)
         names = list(dict.fromkeys(host.name for host in relevant_hosts))
 
+    # Errors that the cluster already has do not prevent the change.
     errors_before = set(_validation_errors(current, [hosts_before[name] for name in names]))
     errors_after = _validation_errors(cluster, [hosts_after[name] for name in names])
     new_errors = [error for error in errors_after if error not in errors_before]
@@ -356,6 +357,7 @@ def move(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster
                 records.put_settings(CoordinatorSettings(host.address, moved=True))
             records.put_host(_with_peer_urls(host, old, new_peer_urls))
 
+        # The cluster's list of expected hosts follows too, where an entry names an address.
         expected = []
         for entry in records.require_cluster().expected:
             if entry.address and entry.name in new_addresses:

@@ -88,6 +88,7 @@ def _with_requested_settings(arguments: RelocateArguments, cluster: Cluster) -> 
             raise InvalidInput("cannot set --service-addresses: the cluster has no serviceLoadBalancer", hint)
         cluster = replace(cluster, service_load_balancer=pool.with_layer2(arguments.service_addresses))
     if arguments.endpoint:
+        # A bare IPv6 address has colons too, but no port.
         has_port = parse_address(arguments.endpoint) is None and ":" in arguments.endpoint
         endpoint = arguments.endpoint if has_port else host_port(arguments.endpoint, public_port(cluster))
         cluster = replace(cluster, endpoint=endpoint)

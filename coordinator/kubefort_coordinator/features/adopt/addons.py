@@ -32,6 +32,7 @@ def require_kept(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> No
     lost: list[str] = []
     for live in arguments.addons:
         name = _kind_and_name(live)
+        # Kubefort does not apply such an object, so its edits stay.
         if name not in wanted_objects:
             continue
         if paths := list(overwritten(wanted_objects[name], live)):

@@ -482,6 +482,8 @@ def _plan_load_balancer(
     elif new_settings != cluster:
         plan.note("endpoint", cluster.endpoint, endpoint_after(cluster, new_settings, members))
 
+    # HAProxy implements the kind "local". Kinds that are not in BALANCERS have no component whose run mode could
+    # change.
     component = "haproxy" if kind == "local" else kind
     current_run_mode = cluster.component(component).run_mode
     run_mode = _written_run_mode(file, written, component) or current_run_mode

@@ -34,6 +34,8 @@ def with_kept_hosts(running: ClusterFile, file: ClusterFile) -> tuple[ClusterFil
     hosts = []
     kept_lines: list[str] = []
     for entry in file.hosts:
+        # Hosts that the file lists leave `unlisted_hosts`. A new host is compared with itself, so nothing is kept for
+        # it.
         current = unlisted_hosts.pop(entry.name, entry)
 
         field_reasons = complete.KEPT_KUBELET_FIELDS
@@ -190,7 +192,7 @@ def _removed_items(
     changed_items = [item for item in old if item not in new]
     if not changed_items:
         return
-    has_plain_values = not isinstance(old[0], msgspec.Struct)
+    has_plain_values = not isinstance(old[0], msgspec.Struct)  # all items have the same type
     if has_plain_values:
         if len(new) < len(old) or path in _KEY_LISTS:
             yield f"{path} ({len(changed_items)} of {len(old)})", changed_items

@@ -179,6 +179,7 @@ def _plan_addons(
 
     new_settings = loader.overlay(cluster, resolved.file, resolved.written)
     new_settings = msgspec.structs.replace(new_settings, endpoint=cluster.endpoint)
+    # `new_settings` has the whole file applied. `wanted` takes only the settings on which the add-ons depend.
     wanted = msgspec.structs.replace(
         cluster, kubelet=new_settings.kubelet, kubelet_serving_certificates=new_settings.kubelet_serving_certificates
     )
@@ -193,15 +194,17 @@ def _plan_addons(
         wanted_objects = own_objects.wanted(coordinator, new_settings)
         objects_to_restore = [ref for ref in missing_objects if ref in wanted_objects]
 
-    differences, step = addons.changes(coordinator, wanted, objects_to_restore)
+    differences, addon_arguments = addons.changes(coordinator, wanted, objects_to_restore)
     if not differences:
         return
-    step = msgspec.structs.replace(
-        step, remove_pod_network=arguments.remove_pod_network, skip_delete_hooks=arguments.skip_delete_hooks
+    addon_arguments = msgspec.structs.replace(
+        addon_arguments, remove_pod_network=arguments.remove_pod_network, skip_delete_hooks=arguments.skip_delete_hooks
     )
     changes.differences += differences
-    to_install = [addon for addon in wanted.all_addons if addon.name in step.install]
-    changes.operations.insert(_index_for_addons(changes.operations, to_install, coordinator), ("addons", step))
+    to_install = [addon for addon in wanted.all_addons if addon.name in addon_arguments.install]
+    changes.operations.insert(
+        _index_for_addons(changes.operations, to_install, coordinator), ("addons", addon_arguments)
+    )
 
 
 def _with_rollout_options(operations: list[version.Step], arguments: ApplyArguments) -> list[version.Step]:

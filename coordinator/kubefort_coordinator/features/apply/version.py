@@ -55,6 +55,7 @@ def target(wanted: str, coordinator: Coordinator, awaited_bundles: Collection[st
             hint = f"set kubernetesVersion: {reached}; `kfctl upgrade rollback` undoes only the last upgrade"
         raise Refused(f"cannot change kubernetesVersion from {reached} to {wanted}: downgrades are not supported", hint)
 
+    # An upgrade is due for another version, to finish one that has begun, or for hosts that were left behind.
     if version != current or version == upgrading_to:
         return version
     every_host_runs_it = all(version_of(record, member) == version for member in members)

@@ -53,7 +53,7 @@ def _state_by_subject(records: Records) -> dict[str, object]:
     )
     state["host keys"] = sorted((host.name, sorted(host.key_hashes)) for host in records.hosts())
     fleet_ca_version = records.fleet_ca().version
-    if fleet_ca_version > 1:
+    if fleet_ca_version > 1:  # it has been rotated
         state["fleet CA"] = fleet_ca_version
     if record is None:
         return state
@@ -62,6 +62,7 @@ def _state_by_subject(records: Records) -> dict[str, object]:
     rotation_progress = (record.rotation.keys, record.rotation.done) if record.rotation else None
     state["keys in use"] = (record.key_versions, rotation_progress)
     state["add-ons"] = record.cluster.all_addons
+    # The version and the add-ons are blanked, because they are subjects of their own.
     other_cluster_settings = replace(record.cluster, kubernetes_version="", addons=())
     host_settings = {}
     for host in records.hosts():

@@ -49,6 +49,10 @@ class _ForgottenSnapshots:
 async def watch(coordinator: Coordinator) -> None:
     """Record in `data_problem` whether etcd has the expected data, and if so, renew the marker.
 
+    `before` is the cluster's record from before etcd is read. The record is read again afterwards, because an
+    operator can restore or accept data meanwhile. The marker is not renewed while the coordinator's state is from
+    a backup that no operator has confirmed.
+
     Raises KubefortError if etcd cannot be read or written. The last result then stands.
     """
     before = coordinator.records.cluster()
@@ -128,6 +132,7 @@ async def compare_uploads(coordinator: Coordinator, s3_count: int, snapshot: str
     was_replaced_or_accepted = after.restored != before.restored or after.data_accepted != before.data_accepted
     if _is_restoring(coordinator) or was_replaced_or_accepted:
         return
+    # An operator's acceptance excuses only this one comparison with S3.
     if after.data_accepted:
         coordinator.publisher.update_cluster(data_accepted=False)
         return

@@ -390,6 +390,7 @@ def only_on(coordinator: Coordinator, host: HostRecord) -> list[str]:
     for snapshot in host.snapshots:
         if snapshot.name in files_elsewhere:
             continue
+        # The coordinator has a copy in its own directory, or in that of the agent on its host.
         if os.path.exists(directory(coordinator) / snapshot.name) or os.path.exists(SNAPSHOTS / snapshot.name):
             continue
         names.append(snapshot.name.removesuffix(SNAPSHOT_SUFFIX))

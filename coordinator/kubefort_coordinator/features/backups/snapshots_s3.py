@@ -157,6 +157,7 @@ async def upload(coordinator: Coordinator) -> None:
 
     verified_in_store = [record for record in records if record.verified and record.name in in_store]
     recorded_names = {record.name for record in records}
+    # An object is deleted only if it has no record, and only once the deletion of that record is durable.
     for name in sorted(snapshots.expired(coordinator, in_store, verified_in_store) - recorded_names):
         await coordinator.records.store.durable()
         await store.remove(in_store[name].name)
@@ -214,7 +215,7 @@ async def fetch(coordinator: Coordinator, name: str | None = None) -> SnapshotRe
     store = bucket(coordinator)
     in_store = await stored(coordinator)
     if name is None and in_store:
-        name = list(in_store)[-1]
+        name = list(in_store)[-1]  # `stored` returns the oldest first
     if name is None or name not in in_store:
         in_original = await stored(coordinator, original=True)
         if name is None or name not in in_original:
@@ -231,7 +232,7 @@ async def fetch(coordinator: Coordinator, name: str | None = None) -> SnapshotRe
         # `add` dates a snapshot by its file if the data has no time.
         os.utime(file, (s3_object.time, s3_object.time))
         record = await snapshots.add(coordinator, file, name, encrypted_only=True)
-    if store == bucket(coordinator):
+    if store == bucket(coordinator):  # not if it came from the original cluster's directory
         _mark_uploaded(coordinator, record)
     return record
 
@@ -259,6 +260,7 @@ async def download_backup(
     `secret` decrypts the backups, and `trusted` has the CA certificate hashes that verify them.
     Raises Refused if there is no backup, or if the URL does not identify one cluster.
     """
+    # The receipt is written last, so it shows that an earlier call has finished the download.
     receipt = directory / "found.json"
     target = directory / "backup"
     if receipt.exists():
@@ -364,7 +366,7 @@ async def _select_newest_backup(
     """
     backups = [s3_object for s3_object in objects if s3_object.name.endswith(SNAPSHOT_SUFFIX)]
     examined = await _examine_backups(store, backups, scratch, secret, trusted)
-    if not examined.saved_at:
+    if not examined.saved_at:  # no backup is usable
         raise examined.errors[backups[-1]]
     if len(examined.unverified_writers) > 1:
         choices = format_names([f"{url} ({ca_hash})" for ca_hash, url in examined.unverified_writers.items()], 20)

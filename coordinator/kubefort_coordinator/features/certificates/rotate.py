@@ -109,7 +109,7 @@ def _phases_after_rollout(step: KeyStep, arguments: RotateArguments, rotation: R
             after.append(ReencryptSecrets())
         if "service-account" in rotation.keys:
             after.append(RenewTokens())
-    elif "kubernetes" in rotation.keys or "front-proxy" in rotation.keys:
+    elif "kubernetes" in rotation.keys or "front-proxy" in rotation.keys:  # the step is "drop"
         after.append(DropOldCAs())
     return after
 

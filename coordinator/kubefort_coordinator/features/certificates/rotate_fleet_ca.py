@@ -123,6 +123,7 @@ class RetireOldCA(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         records = coordinator.records
         record = records.fleet_ca()
+        # At the step "drop", an earlier run has already retired the CA, and only the rest is repeated.
         if record.step == "use":
             # A host may have been readmitted with its old key since the previous phase.
             if waiting := _hosts_with_old_keys(coordinator):
@@ -132,6 +133,7 @@ class RetireOldCA(Phase):
         _wake_sessions(coordinator)
 
         notes = []
+        # An operator or a host without `key_hashes` has no key left that the coordinator accepts.
         if locked_out_operators := [operator.name for operator in records.operators() if not operator.key_hashes]:
             notes.append(f"operators that need a new kfctl.json: {', '.join(locked_out_operators)}")
         if locked_out_hosts := [host.name for host in records.hosts() if not host.key_hashes]:

@@ -125,12 +125,14 @@ class RestartPods(Phase):
             if not uses_api(workload):
                 continue
             name = f"{workload['metadata']['namespace']}/{workload['metadata']['name']}"
+            # `restart` only builds the patch, which is empty if the workload was already restarted for `stamp`.
             restart_patch = restart(workload, stamp)
             if restart_patch:
+                # Each entry of `waits` is an unfinished workload. Beyond the limit, a later call sends the patch.
                 if len(waits) < MAX_CONCURRENT:
                     is_patched = await _try_patch(coordinator, kind, workload, restart_patch)
                     if not is_patched:
-                        continue
+                        continue  # `_try_patch` has reported it
                 waits.append(f"{kind} {name} to roll out (not started)")
                 continue
 

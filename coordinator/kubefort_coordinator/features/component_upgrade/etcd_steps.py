@@ -33,6 +33,8 @@ def plan(current: str, etcd: str, path: Sequence[str], bundles: Mapping[str, str
                 if suitable_bundle := _newest_bundle_with(release, etcd_by_bundle):
                     bundle = suitable_bundle
                 elif minor in ETCD_PATCHES:
+                    # No bundle has it, but the patch to download is known. Plan with a bundle that is yet to be
+                    # created.
                     bundle = _unused_bundle_name(current, etcd_by_bundle)
                     etcd_by_bundle[bundle] = f"3.{minor}.{ETCD_PATCHES[minor]}"
                 else:

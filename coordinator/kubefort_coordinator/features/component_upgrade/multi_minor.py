@@ -108,6 +108,7 @@ def plan(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluste
     operations: list[tuple[str, Document]] = []
     warnings: list[str] = []
     previous_version = current.kubernetes_version
+    # The bundle whose etcd the cluster runs at the point that the plan has reached.
     etcd_bundle = path.current_etcd_bundle
     for version in path.versions:
         upgrade = msgspec.structs.replace(arguments, version=version)
@@ -118,6 +119,7 @@ def plan(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluste
                 operations.append((operation.OPERATION_TYPE.name, _etcd_upgrade(upgrade, etcd_bundle, coordinator)))
 
         resolved = OPERATION_TYPE.admission.resolve(upgrade, coordinator)
+        # Only the first upgrade starts from the cluster as it is now, so only that one can be checked in full.
         if version == path.versions[0]:
             check(resolved, coordinator, settings, etcd_bundle)
         else:

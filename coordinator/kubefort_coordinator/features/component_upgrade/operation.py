@@ -49,6 +49,7 @@ from kubefort_coordinator.features.reconfigure import restart
 
 
 def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Return the phases of a rollback, host by host, or else those of an upgrade with its checks and its snapshot."""
     component = arguments.component
     version = arguments.version
     requested_at = coordinator.records.require_cluster().restarts.get(component, "")

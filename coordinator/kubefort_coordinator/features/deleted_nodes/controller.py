@@ -131,6 +131,7 @@ class DeletedNodeController(Controller):
         for host in coordinator.hosts.members():
             host_key = _HostKey(host.name, host.enrolled)
             live = nodes.get(host.name)
+            # A Node that is seen for the first time is compared with itself. `saved` is None if it was never seen.
             saved = previously_seen.get(host_key, live)
             if live is not None and _is_intact(live, saved, needs_pod_cidr=needs_pod_cidr):
                 self._last_seen[host_key] = live
@@ -191,6 +192,7 @@ class DeletedNodeController(Controller):
             if not await api.create_if_missing({**wanted, "apiVersion": "v1", "kind": "Node", "metadata": metadata}):
                 raise KubefortError("its kubelet has just registered it")
         elif save_node(wanted).restorable_json != save_node(live).restorable_json:
+            # With the resourceVersion, the patch fails if the Node has changed since it was read.
             metadata = {key: wanted["metadata"][key] for key in ("labels", "annotations", "resourceVersion")}
             await api.patch_node(host.name, {"metadata": metadata, "spec": wanted["spec"]})
         else:

@@ -69,20 +69,20 @@ def _is_changing(coordinator: Coordinator) -> bool:
 
 def differences(hosts: Sequence[HostRecord], lists: Lists) -> Iterator[Finding]:
     """Yield the problems in the `lists`, of which there is at least one. `hosts` are all control-plane hosts."""
-    majority = _majority_lists(lists)
+    majority_lists = _majority_lists(lists)
     for name in lists:
-        if name not in majority:
-            yield _disagreement(name, can_rebuild=bool(majority))
-    if not majority:
+        if name not in majority_lists:
+            yield _disagreement(name, can_rebuild=bool(majority_lists))
+    if not majority_lists:
         return
 
     for host in hosts:
         if host.etcd is None:
             continue
-        if problem := _problem_with_member_of(host, majority):
+        if problem := _problem_with_member_of(host, majority_lists):
             yield problem
 
-    witness_name, members = next(iter(majority.items()))  # any host of the majority will do
+    witness_name, members = next(iter(majority_lists.items()))  # any host of the majority will do
     witness = next(host for host in hosts if host.name == witness_name)
     members_on_hosts = {member_of(members, host) for host in hosts}
     for member in members:

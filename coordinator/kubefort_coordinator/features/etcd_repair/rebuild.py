@@ -91,7 +91,7 @@ class RetireEtcdMember(Phase):
             is_healthy = next(state.healthy for state in health if state.id == member.id)
             is_data_intact = decision.damage(coordinator, host.name) is None
             if member.is_learner and is_data_intact:
-                return DONE
+                return DONE  # a learner with intact data only needs to be promoted, even with --force
             if not self.force and is_healthy:
                 return DONE
             if not self.force and decision.may_be_alive(coordinator, host.name):

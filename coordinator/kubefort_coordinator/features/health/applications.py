@@ -126,7 +126,11 @@ class Applications(Controller):
                 self._signs[sign] = self._coordinator.monotonic()
 
     def _schedule_next_check(self, results: Mapping[str, NodeCheckResult]) -> None:
-        """Note the nodes that were too slow, and double the pause while any node has an open fault."""
+        """Note the nodes that were too slow, and double the pause while any node has an open fault.
+
+        The pause grows to MAX_PAUSE_S if a check has failed, and to the longer MAX_BUSY_PAUSE_S if none has, as
+        when nodes are only slow. Without an open fault, it starts again from 0.
+        """
         self._checked_at = self._coordinator.monotonic()
         for name, result in results.items():
             if any(fault.step == "start" and fault.kind == "slow" for fault in result.faults):
@@ -211,7 +215,11 @@ class Applications(Controller):
         return without_result + with_open_fault
 
     def _choose_due_nodes(self) -> list[str]:
-        """Return the nodes to check now, the most suspect first, and mark their signs as checked."""
+        """Return the nodes to check now, the most suspect first, and mark their signs as checked.
+
+        A check is due for a sign that has lasted LASTING_S, or to repeat an earlier check, each after its own
+        pause. In `_signs`, a sign has the time since which it has waited, or None once it has been checked.
+        """
         coordinator = self._coordinator
         now = coordinator.monotonic()
         in_service = check.in_service(coordinator)
@@ -225,15 +233,15 @@ class Applications(Controller):
             if waiting_since is not None and now - waiting_since >= LASTING_S and sign.node not in overloaded:
                 lasting_signs.append(sign)
         to_repeat = self._nodes_to_check_again(eligible, results)
-        idle_s = now - self._checked_at
-        is_sign_due = bool(lasting_signs) and idle_s >= MAX_PAUSE_S / 2
-        is_repeat_due = bool(to_repeat) and idle_s >= max(MIN_PAUSE_S, self._pause_s)
+        since_last_check_s = now - self._checked_at
+        is_sign_due = bool(lasting_signs) and since_last_check_s >= MAX_PAUSE_S / 2
+        is_repeat_due = bool(to_repeat) and since_last_check_s >= max(MIN_PAUSE_S, self._pause_s)
         if not is_sign_due and not is_repeat_due:
             return []
 
         suspects = {sign.node for sign in lasting_signs}
         candidates = [name for name in eligible if name in suspects] + to_repeat
-        if None in suspects:
+        if None in suspects:  # a sign that may point to any node
             candidates += check.by_age(coordinator, eligible)
         due = list(dict.fromkeys(candidates))[: check.SAMPLE]
         for sign in lasting_signs:

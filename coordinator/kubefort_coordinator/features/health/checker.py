@@ -68,7 +68,7 @@ class Checker:
 
         # The API is read while the hosts are asked. Only a quick check of a large fleet may use an earlier result.
         may_reuse = not thorough and not _is_small_fleet(rows)
-        reading = None
+        reading = None  # the task that reads the API, unless a recent result is reused
         if not may_reuse or self._api.age > API_REUSE_S:
             reading = self._api.refresh(lambda: self._read_api(thorough=thorough), share=may_reuse)
 
@@ -88,6 +88,7 @@ class Checker:
             ):
                 await asyncio.wait({reading})
         api, age = self._api_result(reading, may_reuse=may_reuse)
+        # An API that is only slow does not make the cluster unhealthy.
         if self._is_api_only_slow(api, rows, answers):
             problems += [replace(problem, severity="warning") for problem in api.problems]
         else:
@@ -98,6 +99,7 @@ class Checker:
             message = f"not checked yet: {format_names(never_checked)}"
             detail = "the agent has just started"
             problems.append(findings.CHECK_PENDING.report(message, detail, hosts=tuple(never_checked)))
+        # A host that did not answer now is judged by its agent's last periodic check, which makes the result older.
         uses_periodic_results = any(row.checks is not None and row.name not in answers.answered for row in rows)
         if uses_periodic_results:
             age = max(age, health.MAX_RESULT_AGE_S)
@@ -184,6 +186,7 @@ class Checker:
         if not thorough:
             return control_planes + self._sample_workers(selected)
         names = [row.name for row in selected]
+        # Begin with the first host that an earlier check skipped, so that repeated checks reach every host.
         start = 0
         if self._first_skipped is not None and self._first_skipped in names:
             start = names.index(self._first_skipped)
