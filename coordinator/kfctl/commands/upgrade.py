@@ -209,6 +209,7 @@ def apply(
     if dry_run:
         run(show_plan(config, version, options, sources, output, directories=bundles, multi_minor=multi_minor))
         return
+    # Without --bundle, resolve VERSION to a release, and download the bundles that the coordinator lacks.
     if not bundles:
         report = reporter(output)
         target = call(config, lambda client: choose(client, version, sources, report.note, multi_minor=multi_minor))

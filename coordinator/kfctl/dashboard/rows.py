@@ -59,6 +59,7 @@ def _host_notes(overview: HostOverview) -> list[str]:
     if overview.connected and status and status.bgp:
         for session in status.bgp.sessions:
             if session.is_faulty:
+                # A session that is established can be faulty only in its BFD.
                 protocol = "BFD" if session.established else "BGP"
                 notes.append(f"{protocol} with {session.peer} is down")
     return notes
@@ -184,14 +185,15 @@ def certificates(hosts: Iterable[HostOverview], overview: Overview | None = None
 
     With `overview`, add the fleet CAs and the certificate that expires first, whose host may not be among `hosts`.
     """
-    certificates: list[HostCertificate] = []
+    host_certificates: list[HostCertificate] = []
     for host in hosts:
         if host.status:
-            certificates += [HostCertificate(host.name, certificate) for certificate in host.status.certificates]
+            host_certificates += [HostCertificate(host.name, certificate) for certificate in host.status.certificates]
     if overview:
-        certificates += [HostCertificate("", ca) for ca in overview.fleet_cas]
+        # A fleet CA belongs to no host.
+        host_certificates += [HostCertificate("", ca) for ca in overview.fleet_cas]
     rows = {}
-    for host_name, certificate in certificates:
+    for host_name, certificate in host_certificates:
         rows[host_name, certificate.name] = _certificate(
             host_name, certificate.name, certificate.not_after, certificate.issuer, served(certificate)
         )

@@ -60,6 +60,8 @@ def application(source: DashboardSource, sessions: guard.Sessions, opened: Calla
 
     async def respond(request: Request, path: str) -> Response:
         authorization = request.headers.get("authorization", "")
+        # The page trades its one-time ticket for a session secret, which /api/state requires. An invalid ticket or
+        # secret falls through to the 401 below.
         if path == "/api/session":
             secret = sessions.exchange(authorization)
             if secret is not None:

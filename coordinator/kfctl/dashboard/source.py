@@ -204,6 +204,7 @@ class DashboardSource:
         except KubefortError:
             await self._disconnect()  # the next call reads the credentials and the coordinators' addresses again
             raise
+        # `self.live` still describes the previous fetch.
         if self.live.error is not None:
             self.check = CachedAnswer()  # a check from before an outage says nothing about the time after it
         if self.live.value is not None and self.live.value.address != overview.address:

@@ -54,11 +54,13 @@ def timeline(operation: OperationState, now: float, params: Params) -> Data:
     default_page = 1 if params.get("sort") else _page_of_active_host(hosts, phases_by_host)
     shown_hosts, page = paging.cut(hosts, paging.number(params, default_page))
     rows = [_row(host, phases_by_host[host], end) for host in shown_hosts]
+    # The phases of the whole cluster get a first row without a host name, unless the user searches ("q") for hosts.
     if cluster_phases and not params.get("q"):
         rows.insert(0, _row("", cluster_phases, end))
 
     # The axis spans only the hosts of this page. Among thousands, each would otherwise be thinner than a pixel.
     axis_phases = [phase for host in shown_hosts for phase in phases_by_host[host]]
+    # If the page shows every host, the axis spans the whole operation.
     if len(shown_hosts) == len(phases_by_host):
         axis_phases += cluster_phases
     axis_start, axis_end = _time_span(axis_phases, end)

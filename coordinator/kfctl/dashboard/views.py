@@ -95,17 +95,18 @@ def _count_hosts_by_state(picture: Picture) -> Counter[str]:
 
 def _picture(source: DashboardSource, live: Overview) -> Picture:
     """Combine the live overview with the last health check, which is older but finds more problems."""
-    checked = source.current_check
-    health = checked.health if checked else None
+    checked_overview = source.current_check
+    health = checked_overview.health if checked_overview else None
     hosts = {host.name: host for host in live.known_hosts}
-    if checked:
+    if checked_overview:
         # The live overview of a large fleet lists the unhealthy hosts, but can lack one that only the check flags.
         # Add those hosts as their agents report them. Any other host is among the live ones, or has recovered.
-        for host in checked.hosts:
+        for host in checked_overview.hosts:
             if host_rows.host_state(host, live.time) == "Ready":
                 hosts.setdefault(host.name, replace(host, state="Ready"))
 
     reported_rows = [host_rows.row_of(host, live.time) for host in hosts.values()]
+    # The hosts whose agents report them as Ready, but in which the check has found a problem.
     flagged = {}
     for checked_row in host_rows.with_problems(reported_rows, health):
         host = hosts[checked_row.name]
@@ -145,8 +146,14 @@ def _connection_state(live: CachedAnswer[Overview]) -> str:
 
 
 def _verdict(picture: Picture) -> Data:
+    """Return the page's overall verdict on the cluster, with the numbers of errors and warnings.
+
+    Its kind is "empty" without a cluster, "unhealthy" with any error, and "healthy" only after a complete health
+    check. Otherwise it is "unchecked" if the check is incomplete or could not run, and "checking" while its
+    result is awaited.
+    """
     check = picture.source.check
-    checked = picture.overview.health is not None
+    has_check_result = picture.overview.health is not None
     errors = sum(finding.severity == "error" for finding in picture.findings)
     if picture.overview.cluster is None:
         kind = "empty"
@@ -154,7 +161,7 @@ def _verdict(picture: Picture) -> Data:
         kind = "unhealthy"
     elif any(finding.reason == findings.CHECK_PENDING.id for finding in picture.findings):
         kind = "unchecked"
-    elif checked:
+    elif has_check_result:
         kind = "healthy"
     elif check.error:
         kind = "unchecked"
@@ -164,7 +171,7 @@ def _verdict(picture: Picture) -> Data:
         "kind": kind,
         "errors": errors,
         "warnings": len(picture.findings) - errors,
-        "checkAge": check.age if checked else None,
+        "checkAge": check.age if has_check_result else None,
         "checkError": _message(check.error),
     }
 

@@ -24,6 +24,7 @@ _SQLITE_PRIMARY_CODE_MASK = 0xFF
 def problems(spec: NodeSpec | None, host: str) -> Iterator[Finding]:
     """Yield one finding for each fix, in the order in which to apply them. `spec` is the one stored on this host."""
     node_name = spec.node.name if spec else ""
+    # A shell command that stops the coordinator and moves its directory aside.
     set_state_aside = f"{_STOP} && {_move_aside_command(paths.COORDINATOR)}"
 
     damaged_state = list(_damaged_coordinator_keys(spec))

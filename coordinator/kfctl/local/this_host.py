@@ -175,6 +175,7 @@ async def advertise_address(towards: str | None = None, near: Iterable[str] = ()
         if lasting_address:
             return lasting_address
 
+    # No route has given an address. Accept the most lasting one that the host has, if there is only one.
     best_state = min((entry.state for entry in assigned), default=None)
     candidates = [entry.address for entry in assigned if entry.state == best_state and entry.state.is_usable]
     if len(candidates) == 1:

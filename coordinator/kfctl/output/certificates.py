@@ -34,6 +34,7 @@ def rows(overview: Overview, hosts: tuple[str, ...] = ()) -> list[HostCertificat
         if is_selected and host.status is not None:
             certificates += [HostCertificate(host.name, certificate) for certificate in host.status.certificates]
     if not hosts:
+        # A fleet CA belongs to no host.
         certificates += [HostCertificate("", ca) for ca in overview.fleet_cas]
     return sorted(certificates, key=lambda row: (row.certificate.not_after, row.host, row.certificate.name))
 

@@ -105,6 +105,7 @@ def _announcer_row(member: VipCandidate, route: str) -> tuple[str, ...]:
     else:
         healthy = "yes" if status.health.healthy else "no"
         reason = f"for {duration(status.since_s)}: {status.reason}"
+    # A "reduced" or "leaving" route is still announced, but with that preference instead of the normal one.
     if not member.holds:
         announces = "no"
         reason = why_not_announced(member)

@@ -209,6 +209,7 @@ def describe_request(request: Any) -> dict[str, str]:
         details["token"] = _token_id(token)
     details.update(_describe_gate(request))
     if id := getattr(request, "id", None):
+        # The field `id` names a token in this request, and an operation in the others.
         if request.DESCRIPTOR.name == "DeleteTokenRequest":
             details["token"] = _token_id(id)
         else:  # cut at the dot, in case it is a token that was pasted by mistake

@@ -136,9 +136,11 @@ class _UsedAddress(NamedTuple):
 
 def _used_addresses(record: ClusterRecord, host: HostRecord, records: Records) -> list[_UsedAddress]:
     """Return the addresses of the API, and those of hosts that could conflict with `host`."""
+    # Kubernetes gives the first address of the Service subnet to the Service "kubernetes".
     used = [_UsedAddress(service_address(record.cluster, 1), "the kubernetes Service")]
     for vip in record.vips:
         used.append(_UsedAddress(vip.address.partition("/")[0], "the virtual IP"))
+    # During the bootstrap, the addresses of the expected hosts that have yet to enrol are reserved.
     for entry in record.awaited:
         if entry.address and not records.host(entry.name):
             used.append(_UsedAddress(entry.address, entry.name))

@@ -252,6 +252,7 @@ class Control(ControlServiceServicer):
         control_planes = coordinator.hosts.control_planes()
         if not control_planes or not cluster.endpoint:
             raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to finish")
+        # A request that names neither a user nor a group gets the identity of admin.conf.
         if request.HasField("user") or request.groups:
             users.check(request.user, request.groups)
             user = request.user

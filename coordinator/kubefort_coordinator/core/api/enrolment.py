@@ -226,6 +226,7 @@ class Enrolment(EnrolmentServiceServicer):
             claims.check_addresses(cluster, host, coordinator.records)
             host = msgspec.structs.replace(host, certificate_not_after=not_after)
 
+            # A host that was set up before, but now has no cluster state on its disk, joins again from the start.
             has_lost_state = applicant.is_bare and reaches(host, "prepared") and not _is_in_bootstrap(cluster, host)
             if has_lost_state:
                 self._report_lost_state(host)

@@ -205,6 +205,7 @@ class Fleet(FleetServiceServicer):
         while not reader.done():
             change_count = changed.count
             check_key(CALLER.get(), coordinator.records)
+            # Whether the host may get specs and routes. Requests are sent in any case.
             may_update = coordinator.terms.may_send_spec(host) and not coordinator.shutdown.suspends
             if may_update and coordinator.routes.is_behind(subscriber):
                 async with coordinator.routes.update(subscriber) as update:

@@ -151,6 +151,7 @@ def describe(
         generation=generation,
         connected=session.connections > 0,
         last_seen=session.last_seen,
+        # Leave out the kubelet's files, which a host reports unredacted while it waits to be adopted.
         status=replace(status, kubelet=None) if status and status.kubelet else status,
         run_modes=modes,
         kubernetes_version=running_version(cluster, host) if cluster else "",

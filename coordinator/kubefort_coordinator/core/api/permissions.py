@@ -141,6 +141,7 @@ def role_for_operation(kind: str, arguments: Mapping[str, Any], records: Records
     """Return the lowest role that may start, resume or abort an operation. `arguments` are as journalled."""
     if kind not in OPERATOR_TYPES:
         return "admin"
+    # Any argument that is not listed for operators needs admin.
     if set(arguments) - _ROLLOUT - set(OPERATOR_TYPES[kind]):
         return "admin"
     if _has_custom_gate_command(arguments, records):  # it runs on the coordinator's host

@@ -230,6 +230,7 @@ class Redactor:
             public_phases = (Preflight.name, WaitForHosts.name)
 
         def redact(message: str, phase_name: str | None = None, placeholder: str = ADMINS_ONLY) -> str:
+            """Reduce a private message to what quotes the calling host, or to `placeholder`. Redact any other."""
             if not message:
                 return message
             if is_private and phase_name not in public_phases:

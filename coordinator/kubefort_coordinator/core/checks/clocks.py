@@ -56,6 +56,7 @@ def compare(coordinator: Coordinator) -> ClockComparison:
         session = coordinator.sessions.session(host.name)
         if not session.connections or not session.is_current or not session.status or not session.status.facts.time:
             continue
+        # Compare the host's time in its last report with the coordinator's time when it last heard from the host.
         if abs(session.status.facts.time - session.last_seen) <= TOLERANCE_S:
             agree.append(host.name)
         else:

@@ -138,6 +138,7 @@ async def prepare_stop(coordinator: Coordinator, host: HostRecord) -> str | None
             return f"etcd on {host.name} to respond, or its agent to report why it does not"
 
         health = await member_health(etcd, members)
+        # Move leadership only if the member may stop. The final check below decides, with the newest health.
         if not stop_blocker(health, member.id):
             has_transferred = await transfer_leadership(coordinator, etcd, member, health)
             if has_transferred:  # that takes long enough for another member to fail
@@ -176,11 +177,11 @@ async def transfer_leadership(
         return False
 
     transferee = next((voter for voter in other_voters if voter.name in vip_holders), other_voters[0])
-    hosts_that_can_hold = [
+    hosts_that_can_hold_requests = [
         host.name
         for host in coordinator.hosts.control_planes()
         if coordinator.sessions.session(host.name).connections and not coordinator.hosts.is_paused(host.name)
     ]
-    async with coordinator.questions.holds.pause(hosts_that_can_hold):
+    async with coordinator.questions.holds.pause(hosts_that_can_hold_requests):
         await etcd.move_leader(member.client_urls[0], transferee.id)
     return True

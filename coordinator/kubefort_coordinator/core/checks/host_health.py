@@ -95,6 +95,7 @@ def certificates_blocker(coordinator: Coordinator, host: str) -> str | None:
         is_too_old = certificate.name != "kubelet" and issued_before(certificate.not_before, record.renew_before)
         if certificate.issuer_key_id not in issuer_key_ids or is_too_old:
             return f"{host} to renew its certificate {certificate.name}"
+        # The file is new, but the component still serves another certificate.
         if certificate.served == "another":
             return f"{host} to serve its new certificate {certificate.name}"
     return None
@@ -196,6 +197,7 @@ async def etcd_blocker(coordinator: Coordinator, host: str) -> str | None:
             return f"{host} to appear in the etcd member list"
 
         status = await client.status(host_member.client_urls[0])
+        # If the leader is not among the members, compare what the host's member has applied with its own log.
         leader = next((member for member in members if member.id == status.leader), host_member)
         leader_status = await client.status(leader.client_urls[0])
         lag = leader_status.raft_index - status.raft_applied_index

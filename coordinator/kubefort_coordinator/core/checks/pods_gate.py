@@ -137,20 +137,20 @@ async def record(
         previous_batch.kind, batch=tuple(batch), visited=visited, everywhere=everywhere, is_rollback=is_rollback
     )
 
-    workloads = baseline(coordinator)
+    workload_baseline = baseline(coordinator)
     follows_stopped_rollback = previous_batch.is_rollback and not is_rollback
-    if workloads is None or follows_stopped_rollback:
-        workloads = health.take_baseline(view, previous_batch.kind, now, is_repair=is_rollback)
+    if workload_baseline is None or follows_stopped_rollback:
+        workload_baseline = health.take_baseline(view, previous_batch.kind, now, is_repair=is_rollback)
     elif not previous_batch.batch:
         # This attempt continues an earlier baseline, and other workloads may have become stable since.
-        workloads = health.with_stable_workloads(view, workloads, now)
-    workloads = health.without_failing(view, workloads, now)
+        workload_baseline = health.with_stable_workloads(view, workload_baseline, now)
+    workload_baseline = health.without_failing(view, workload_baseline, now)
 
     # A host that is changed again counts as changed only after this batch.
-    changed = {host: restarts for host, restarts in workloads.changed.items() if host not in batch}
+    changed = {host: restarts for host, restarts in workload_baseline.changed.items() if host not in batch}
     with coordinator.records.transaction():
         STAKES_TABLE.put(coordinator.records, health.take_stakes(view, next_batch, now))
-        BASELINE_TABLE.put(coordinator.records, replace(workloads, changed=changed))
+        BASELINE_TABLE.put(coordinator.records, replace(workload_baseline, changed=changed))
 
 
 def note_changed(coordinator: Coordinator, hosts: Iterable[str]) -> None:
@@ -194,10 +194,15 @@ async def waits(coordinator: Coordinator, view: View, next_batch: Collection[str
 
 
 async def left_by_stopped_rollout(coordinator: Coordinator, view: View, kind: str, gate: GateSettings) -> list[str]:
-    """Return what a new attempt of a stopped rollout would wait for, because of what the stopped one has changed."""
-    workloads = BASELINE_TABLE.get(coordinator.records, kind)
+    """Return what a new attempt of a stopped rollout would wait for, because of what the stopped one has changed.
+
+    That is the workloads that lack ready pods, and the pods that have restarted on or moved to a changed host and
+    now fail. The list is also empty if there is no stopped rollout of this `kind` to continue, or if the gate is
+    ignored.
+    """
+    workload_baseline = BASELINE_TABLE.get(coordinator.records, kind)
     upgrade = coordinator.records.require_cluster().upgrade
-    if workloads is None or "pods" in gate.ignored:
+    if workload_baseline is None or "pods" in gate.ignored:
         return []
     continues_upgrade = kind == "upgrade" and upgrade is not None and not upgrade.done  # even after an abort
     if not continues_upgrade and not has_just_stopped(coordinator, kind):
@@ -207,16 +212,16 @@ async def left_by_stopped_rollout(coordinator: Coordinator, view: View, kind: st
     at_stake = BatchStakes(kind)
     if continues_upgrade:  # any other new attempt counts the ready pods again; see `start_again`
         at_stake = STAKES_TABLE.get(coordinator.records, kind) or at_stake
-    workloads = health.without_failing(view, workloads, now)
+    workload_baseline = health.without_failing(view, workload_baseline, now)
     view = health.without_ignored(view, gate)
 
     short_of_pods = health.short_stakes(view, at_stake, gate)
-    restarted = health.restarted_pods(view, workloads, batch=())
-    moved = health.moved_pods(view, workloads, workloads.changed)
+    restarted = health.restarted_pods(view, workload_baseline, batch=())
+    moved = health.moved_pods(view, workload_baseline, workload_baseline.changed)
     failing = [pod for pod in restarted + moved if not pod.is_ready or health.is_crash_looping(pod, now)]
     owners = [stake.owner for stake in short_of_pods] + [pod.owner for pod in failing]
     view = await reader.with_owners(coordinator.kubernetes(), view, owners)
 
-    uptime_waits = health.judge_uptimes(view, workloads, failing, uptimes={}, gate=gate).waits
+    uptime_waits = health.judge_uptimes(view, workload_baseline, failing, uptimes={}, gate=gate).waits
     missing_waits = health.missing(view, at_stake, short_of_pods)
     return list((missing_waits | uptime_waits).values())

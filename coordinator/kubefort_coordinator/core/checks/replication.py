@@ -90,9 +90,10 @@ async def copied(coordinator: Coordinator) -> list[str]:
     """Wait until the other coordinators have the bundles. Return the hosts that may not have them, and copy later."""
     record = coordinator.records.cluster()
     leader_address = coordinator.records.settings().address
+    # The epoch is 0 while there is a single coordinator.
     is_replicated = record is not None and bool(record.store_epoch)
-    planes = coordinator.hosts.control_planes("node") if is_replicated else []
-    standbys = [plane.name for plane in planes if plane.address != leader_address]
+    control_planes = coordinator.hosts.control_planes("node") if is_replicated else []
+    standbys = [host.name for host in control_planes if host.address != leader_address]
     sessions = coordinator.sessions
 
     def is_copying(name: str) -> bool:

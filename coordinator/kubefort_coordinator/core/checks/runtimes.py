@@ -86,7 +86,10 @@ def support_warnings(coordinator: Coordinator, version: str) -> list[str]:
 
 
 def require_for_upgrade(coordinator: Coordinator, arguments: UpgradeArguments, settings: Cluster | None = None) -> None:
-    """Raise Refused if the preflight check ContainerdVersion would stop the upgrade, with these `settings` by then."""
+    """Raise Refused if the preflight check ContainerdVersion would stop the upgrade.
+
+    If earlier steps of a plan change the cluster's settings, pass the `settings` that it will have by then.
+    """
     version = arguments.version
     skipped_hosts = set(arguments.skipped)
     hosts_by_problem: dict[str, list[str]] = {}

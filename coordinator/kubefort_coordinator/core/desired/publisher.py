@@ -254,6 +254,7 @@ class Publisher:
         needs_bundle_copies = record.store_epoch and any(host.role == CONTROL_PLANE for host in hosts)
         bundle_copies = self._bundles.copies() if needs_bundle_copies else {}
         peer_names = {peer.name for peer in peers}
+        # Hosts whose specs differ only in `node` share one rendered spec, as a template.
         templates: dict[bytes, NodeSpec] = {}
         changed_specs = []
         for host in hosts:

@@ -75,9 +75,11 @@ class Terms:
             )
         if term == spec.term:
             self._publisher.update_host(name, synced_term=term)
+        # The host has not followed this coordinator since it was restored.
         predates_restore = max(term, host.synced_term) < spec.term
         # A node that joined after the backup enrols like a new host, but must not be set up again; see KeepRunningNode.
         is_running_node = held is not None and held.stage == "node"
+        # A restore sets `restored_generation` for the hosts in the backup, so it is 0 for all others.
         is_missing_from_backup = not host.restored_generation and not host.adopted
         joined_after_backup = predates_restore and is_running_node and is_missing_from_backup
         if spec.stage == "enrolled" and not joined_after_backup:

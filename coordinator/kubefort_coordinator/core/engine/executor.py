@@ -219,6 +219,7 @@ class Executor:
             self._postpone(id, position, phase, postponed.host)
             return False
 
+        # None means that an operator has paused a phase that only guards. It runs again after a resume.
         if outcome is None:
             journal.update_phase(self._records, id, position, status="pending")
             self._pause(id)
@@ -228,6 +229,7 @@ class Executor:
             return False
         now = self._coordinator.clock()
         with self._records.transaction():
+            # A split changes the remaining batches, and with them the list of phases.
             if outcome.split:
                 self._split(id, outcome.split)
             journal.update_phase(self._records, id, position, status="done", ended=now, warnings=outcome.warnings)
@@ -265,6 +267,7 @@ class Executor:
                 message = f"{phase.title}: timed out after {phase.deadline:.0f} s waiting for {outcome.what}"
                 raise KubefortError(message, phase.timeout_hint)
 
+            # Rest even if something has changed, so that a costly phase cannot take all of the processor.
             rest_s = min(MAX_REST_S, REST_FACTOR * (time.thread_time() - processor_time_before))
             await asyncio.sleep(rest_s)
             retry_after_s = min(deadline.remaining_s, outcome.retry_after)

@@ -172,6 +172,7 @@ def _is_needed_for_host(records: Records, last: OperationRecord, name: str, host
 def _expired_ids(operations: Sequence[OperationRecord]) -> set[str]:
     """Return the IDs of the ended operations beyond ENDED_KEPT and LARGE_KEPT. `operations` has the oldest first."""
     ended = [operation for operation in operations if operation.state.status != "running" and not operation.deferred]
+    # Keep the newest ENDED_KEPT operations, but of the large ones only the newest LARGE_KEPT of each kind.
     expired_ids = {operation.state.id for operation in ended[:-ENDED_KEPT]}
 
     large_by_kind: Counter[str] = Counter()

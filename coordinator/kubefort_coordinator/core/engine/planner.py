@@ -71,6 +71,7 @@ async def preview(planner: Planner[A], arguments: A, runner: Runner, coordinator
     differences = list(steps.differences)
     for kind_name, step_arguments in steps.operations:
         kind = runner.kind(kind_name)
+        # Only the first operation can be checked against the cluster as it is now. The others would be queued.
         if not states:
             state = await off_loop.run(partial(runner.begin, kind_name, step_arguments, dry_run=True))
         else:
@@ -131,6 +132,7 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
     """
     records = coordinator.records
     request = _request_id(planner, arguments)
+    # A request ID starts with the name of its planner, so these are the operations of this planner's earlier requests.
     earlier = [operation for operation in records.operations() if operation.request.partition(":")[0] == planner.name]
     running = next((operation for operation in earlier if operation.state.status == "running"), None)
     if running is not None:
@@ -139,6 +141,7 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
             return Plan(_queue_states(runner, coordinator, id))
         if only_waits(running.state, coordinator.clock()):
             steps = _confirmed_steps(planner, arguments, coordinator)
+            # The steps that do not conflict with the waiting operation can start now.
             if started := _start_concurrently(running, steps, requested_by, runner, coordinator):
                 return started
         raise Refused(

@@ -147,6 +147,7 @@ class Runner:
         if blocker := self._resume_blocker(record):
             hint = "if it is still needed, run the command that started it again"
             raise Refused(f"cannot resume {id}: {blocker}", hint)
+        # Put this operation back into its queue, and resume the one that it follows.
         if queue.is_blocked(self._records, record):
             with self._records.transaction():
                 journal.update(self._records, record, status="queued", hint="", ended=0.0)
@@ -205,6 +206,7 @@ class Runner:
         """Return the phases of a stopped operation, with those pending again whose result may be out of date."""
         phases = record.state.phases
         position = current_position(record.state)
+        # If all phases are done, use a placeholder that belongs to no host.
         stopped_at = phases[position] if position < len(phases) else PhaseState(name="", title="")
         kind = self._kinds.get(record.state.kind)
         repeated_names = kind.resumption.repeated_phases if kind else ()

@@ -153,7 +153,7 @@ def _require_artifacts(arguments: BootstrapArguments, coordinator: Coordinator) 
     version = arguments.cluster.kubernetes_version
     artifacts = coordinator.bundles.artifacts(version)
     components = components_of(CONTROL_PLANE)
-    # A component needs its image in any case. Its binary does not count instead.
+    # A component is available only if the bundle has its image, even if systemd runs its binary.
     available = {artifact.name for artifact in artifacts if artifact.kind == "image" or artifact.name not in components}
     missing = [name for name in NEEDED if name not in available]
     if missing:

@@ -221,12 +221,14 @@ class ResetHost(Phase):
         if self.leaving and not host.leaving:
             # Take the host's access away. It still has it after a drain, and has it back after a resume.
             coordinator.publisher.update_host(self.host, leaving=True)
+        # A forced reset of an offline host does not wait for the features to prepare it.
         is_given_up = self.force and _is_offline(coordinator, self.host)
         if not is_given_up:
             wait = await feature.prepare(coordinator, hooks.Wipe(self.host))
             if wait:
                 return Wait(wait)
 
+        # The stage "absent" tells the agent to remove everything. End any pause, so that it does.
         coordinator.publisher.update_host(self.host, stage="absent", paused_until=0.0)
         if self.force:
             return self._revoke_key(coordinator)

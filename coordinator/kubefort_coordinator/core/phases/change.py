@@ -144,6 +144,7 @@ class ChangeHosts(BatchPhase):
         if attempt and attempt.failure:
             return await self._await_recovery(coordinator, name, attempt.failure)
 
+        # `changes` is empty once the host's record has the new values. Then only the verification is left.
         if self.changes(coordinator, host):
             if self.progress.failures or self.progress.reverting:
                 return None  # a change that has broken one host is not made to another
@@ -219,6 +220,7 @@ class ChangeHosts(BatchPhase):
             if wait:
                 return f"{wait}, to revert {name} ({failure})"
 
+        # The previous values are stored as plain data. Convert each back to the type of its field.
         field_types = {host_field.name: host_field.type for host_field in msgspec.structs.fields(HostRecord)}
         changes = {key: msgspec.convert(value, field_types[key]) for key, value in attempt.previous.items()}
         changes["attempt"] = msgspec.structs.replace(attempt, failure=failure)

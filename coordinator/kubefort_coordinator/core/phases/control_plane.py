@@ -90,6 +90,8 @@ class JoinEtcd(Phase):
         async with coordinator.etcd(*peers) as etcd:
             members = await list_members(etcd, coordinator.records)
             member = member_of(members, host)
+            # This runs repeatedly, and skips the steps that are done. `host.etcd` is None until the host has been given
+            # its membership, so a member that exists before then may be left over from an earlier installation.
             if member is not None and host.etcd is None and await _is_stale(etcd, members, member):
                 await etcd.remove(member.id)
                 coordinator.events.record(host.name, "EtcdMemberRemoved", f"removed the stale etcd member {host.name}")

@@ -216,6 +216,7 @@ def left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
 
 def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a stopped rollout left the host down or unhealthy. Its node can be Ready nevertheless."""
+    # The connectivity checks that the host must pass before it is uncordoned.
     required_checks = host.cordon.needs if host.cordon else ()
     if required_checks and not coordinator.connectivity.passes(host.name, required_checks):
         return True

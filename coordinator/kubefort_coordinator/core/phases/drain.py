@@ -102,6 +102,11 @@ async def vacate(
 
 
 async def _attempt_vacate(coordinator: Coordinator, name: str, eviction: Eviction) -> str | None:
+    """Advance the drain of `vacate` as far as possible. Return what to wait for, or None if the host may be changed.
+
+    Each `eviction.step` evicts pods, except those whose UIDs it is given. The uptime check (see `pod_uptime`)
+    waits until the pods that have moved to a changed host have run for a while.
+    """
     settings = eviction.settings
     if wait := await feature.prepare(coordinator, hooks.PlannedDrain((name,), settings, maintenance=True)):
         return wait

@@ -147,6 +147,7 @@ class Eviction:
         api = self.coordinator.kubernetes()
         progress = self._progress
         view = await reader.read_pods_on(api, self.name)
+        # `start` lists the pods that the node had when the drain began. It is None on the first attempt.
         start = self._recorded_start()
         # Between two attempts, only notice whether the last pod has left. Reading the workloads costs more.
         is_between_attempts = progress.wait is not None and self.coordinator.monotonic() < progress.next_attempt
@@ -173,6 +174,7 @@ class Eviction:
         )
         decision = drain.decide(view, node_drain)
         require_evictable(self.name, decision.refusals, self.settings)
+        # No pod is left to remove or to wait for, so the drain is complete.
         if not decision.remove and not decision.holds:
             if self.ends_pods and not kept:  # the reboot or removal ends the pods that are still here
                 progress.leaving.update(pod.uid for pod in view.pods_on(self.name))
@@ -240,7 +242,11 @@ class Eviction:
     async def _check_deadlines(
         self, view: View, decision: DrainDecision, refused: list[PodView], waits: list[str]
     ) -> None:
-        """Stop the drain if its time is over, or if only a node that does not exist could help."""
+        """Stop the drain by raising an error if its time is over, or if only a node that does not exist could help.
+
+        `refused` are the pods whose eviction was refused. `decision.holds` are those that the drain itself does
+        not remove yet, for example because one is the last ready pod of its workload.
+        """
         last_pod_holds = [hold for hold in decision.holds if hold.reason in _HOLDS_THAT_NEED_CONSENT]
         blocked_pods = refused + [hold.pod for hold in last_pod_holds]
         self._note_workload_progress(view, blocked_pods)
@@ -248,6 +254,7 @@ class Eviction:
         are_all_blocked = len(blocked_pods) == len(decision.remove) + len(decision.holds)
         missing_node = await self._missing_node_reason(view, blocked_pods) if are_all_blocked else None
         missing_for_s = self.coordinator.timers.elapsed("no-node", self.name, active=missing_node is not None)
+        # This is the second half of NO_NODE_TIMEOUT_S. `_missing_node_reason` returns None during the first.
         if missing_for_s >= NO_NODE_TIMEOUT_S / 2:
             message = f"{missing_node}, so there is no use in waiting for {_summarize(waits)}"
             advice = "add or uncordon a node"
@@ -365,7 +372,10 @@ class Eviction:
 
 
 def _later_hosts(coordinator: Coordinator, name: str) -> list[str]:
-    """Return the hosts that the running rollout could take instead of a host, unless that has been postponed before."""
+    """Return the hosts that the running rollout could change before the host `name`, if it postponed that host.
+
+    The list is empty if the host cannot be postponed. A host is postponed at most once.
+    """
     rollout = pods_gate.running_rollout(coordinator)
     if rollout is None:
         return []
@@ -373,6 +383,7 @@ def _later_hosts(coordinator: Coordinator, name: str) -> list[str]:
     was_postponed = any(name in split.last for split in splits)
     if was_postponed:
         return []
+    # Only a later host of the same group and role can go first. Hosts without a group count as one group.
     groups = msgspec.convert(rollout.arguments.get("groups", ()), tuple[tuple[str, ...], ...])
     group_of = {host: index for index, group in enumerate(groups) for host in group}
     role = coordinator.records.require_host(name).role

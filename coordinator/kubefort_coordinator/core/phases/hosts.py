@@ -47,10 +47,12 @@ class Preflight(Phase):
         return f"Run preflight checks on {_names_or_count(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        unchanged = [name for name in self.hosts if not reaches(coordinator.records.require_host(name), "prepared")]
+        unprepared_hosts = [
+            name for name in self.hosts if not reaches(coordinator.records.require_host(name), "prepared")
+        ]
         waits: list[str] = []
         host_checks: list[preflight.HostCheck] = []
-        for name in unchanged:
+        for name in unprepared_hosts:
             checks = preflight.checks(coordinator, name)
             if checks is None:
                 waits.append(f"{name} to report its preflight checks")
@@ -59,12 +61,12 @@ class Preflight(Phase):
         if waits:
             return wait_for_all(waits)
 
-        if unchanged:
+        if unprepared_hosts:
             # These checks are about the whole cluster. The report lists them for the last host.
             cluster = coordinator.records.require_cluster().cluster
             host_count = len(coordinator.records.hosts())
             host_checks += [
-                preflight.HostCheck(unchanged[-1], check) for check in pod_subnets.checks(cluster, host_count)
+                preflight.HostCheck(unprepared_hosts[-1], check) for check in pod_subnets.checks(cluster, host_count)
             ]
         _require_no_errors(host_checks)
         for name, check in host_checks:
@@ -102,7 +104,7 @@ class PreflightMembers(Phase):
         host_checks += [preflight.HostCheck(name, preflight.UNANSWERED) for name in sorted(offline)]
         _require_no_errors(host_checks)
         unanswered = [name for name, check in host_checks if check == preflight.UNANSWERED]
-        unchecked.defer(coordinator, unanswered)
+        unchecked.defer(coordinator, unanswered)  # these workers are checked when their own turn comes
         return Done(warnings=preflight.report(host_checks))
 
 

@@ -214,9 +214,10 @@ class UpdateKubeProxy(Phase):
         if daemon_set is None:
             return DONE
         await self._pace.adjust(coordinator, daemon_set, self.max_unavailable)
-        unfinished = pods_left(daemon_set)
-        if unfinished is not None:
-            coordinator.timers.note_progress("kube-proxy", "", unfinished)
+        remaining_pods = pods_left(daemon_set)
+        # The stall timer starts again whenever fewer pods are left than before. It is for no single host, hence "".
+        if remaining_pods is not None:
+            coordinator.timers.note_progress("kube-proxy", "", remaining_pods)
         has_stalled = coordinator.timers.elapsed("kube-proxy", "") >= STALLED_S
 
         excused_hosts = _skipped_hosts(coordinator) | self._pace.down
@@ -225,7 +226,7 @@ class UpdateKubeProxy(Phase):
                 return Done(
                     f"{wait}, and none for {STALLED_S:.0f} s; the rest are replaced while the operation continues"
                 )
-            return Wait(wait, POLL_INTERVAL_S, left=unfinished)
+            return Wait(wait, POLL_INTERVAL_S, left=remaining_pods)
         if unsynced := await self._pace.confirm_syncs(coordinator, AT_ONCE):
             if has_stalled:
                 return Done(f"no confirmation that kube-proxy on {format_names(unsynced)} has synced its rules")

@@ -88,6 +88,7 @@ async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> 
         return None
     gate = pods_gate.settings(coordinator)
     elapsed_s = coordinator.timers.elapsed("moved-pods", name)
+    # First, the pods that have moved to a changed host must stay up for long enough. A timeout pauses the rollout.
     if check.verdict.waits:
         workload, waiting_for = next(iter(check.verdict.waits.items()))
         if elapsed_s < gate.timeout_s + gate.min_pod_uptime_s:
@@ -98,10 +99,12 @@ async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> 
             "run `kubectl describe pod` to see whether the change to its host is the cause; if it is not, "
             f"resume with --ignore-workloads {shlex.quote(workload.full_name)}",
         )
+    # Second, wait for the pods that may still move there. After the timeout, continue without them.
     if elapsed_s < gate.timeout_s:
         moving_pods = _pods_yet_to_move(coordinator, check, name, gate)
         if moving_pods:
             return moving_pods
+    # If a pod has run on a host that this rollout changed, later hosts of the role need no check.
     if check.verdict.has_evidence and check.can_prove:
         _note_passed(coordinator, coordinator.records.require_host(name).role)
         check.is_due = False

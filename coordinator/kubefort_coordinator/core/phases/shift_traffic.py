@@ -98,6 +98,7 @@ class HandOverVirtualIP(Phase):
             # Let the previously drained host announce the address again. It may be the only other one.
             coordinator.publisher.update_cluster(drained_api_server="")
             blockers = [vip.not_announcing(coordinator, name) for name in other_hosts]
+            # No other host announces the address yet. The message below gives the first host's reason.
             if all(blockers):
                 if not vip.exports(coordinator, self.host):
                     return DONE  # Nothing is lost, and this may be the change that repairs BGP.
@@ -106,7 +107,7 @@ class HandOverVirtualIP(Phase):
 
         status = vip.reported(coordinator, self.host)
         if status is None or coordinator.hosts.is_paused(self.host):
-            return DONE  # It cannot be asked. Its health check withdraws the address.
+            return DONE  # This host cannot be told to withdraw. It does so when its health check fails.
         attracts_traffic = status.preference in ("normal", "reduced")
         if attracts_traffic or status.draining:
             return Wait(f"{self.host} to withdraw the virtual IP", 0.5)

@@ -37,12 +37,13 @@ def read(given: ProvidedCA) -> CertificateAuthority:
         raise InvalidInput(f"{error.filename}: {error.strerror}", "specify a file on the coordinator host") from error
     except (ValueError, TypeError) as error:
         raise InvalidInput(f"{given.cert_file} or its key is not valid PEM, or has a passphrase", hint) from error
-    constraints = _extension(chain[0], x509.BasicConstraints)
+    signing_ca = chain[0]  # any further certificates lead up to the root
+    constraints = _extension(signing_ca, x509.BasicConstraints)
     if constraints is None or not constraints.ca:
         raise InvalidInput(f"{given.cert_file} is not a CA certificate: it lacks CA:TRUE", hint)
     if not _is_complete_chain(chain):
         raise InvalidInput(f"{given.cert_file} must list the signing CA first, then its chain up to the root", hint)
-    if private_key is not None and private_key.public_key() != chain[0].public_key():
+    if private_key is not None and private_key.public_key() != signing_ca.public_key():
         raise InvalidInput(f"{given.key_file} does not match the certificate in {given.cert_file}", hint)
     if private_key is not None and len(chain) > 1:
         raise InvalidInput(f"{given.cert_file} is a chain, which Kubernetes cannot sign with: omit keyFile", hint)

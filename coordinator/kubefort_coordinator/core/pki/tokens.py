@@ -107,6 +107,7 @@ class Tokens:
             raise InvalidInput("; ".join(problems))
         self._delete_long_expired()
 
+        # kubeadm's format is abcdef.0123456789abcdef: a public ID and a secret.
         id = _random_text(6)
         secret = _random_text(16)
         now = self._clock()
@@ -150,6 +151,7 @@ class Tokens:
             raise
 
     def _require_valid(self, token: str, *, spent_before: bool) -> TokenRecord:
+        """Return the record of a valid token, or raise InvalidInput or Refused. See `check` for `spent_before`."""
         match = _TOKEN_FORMAT.fullmatch(token)
         if match is None:
             raise InvalidInput("malformed token (expected the format abcdef.0123456789abcdef)", _HINT)

@@ -189,6 +189,7 @@ class KubernetesClient:
                 if not isinstance(failure, (Unexplained, TimedOut, WebhookFailed)):
                     failure = error
                 continue
+            # Remember the server that responded, to try it first next time.
             self._connections.responded[self.servers] = index
             return result
         raise failure
@@ -334,6 +335,7 @@ class KubernetesClient:
         """
         read_page = partial(_read_page, reduce=reduce)
         limit = page_size
+        # Resource version "0" means that any version will do, so the server may use its cache.
         position = {"resourceVersion": "0"} if cached else {}
         is_retry = False
         while True:
@@ -635,7 +637,8 @@ def _error_for(server: str, code: int, status: Object) -> KubefortError:
     if code == 500 and reason == "InternalError":
         return WebhookFailed(f"{server} returned an error (500): {message}")
     if code in _BUSY_CODES:
-        error_type = TimedOut if code in (429, 504) else Unavailable
+        is_overloaded = code in (429, 504)  # Too Many Requests, Gateway Timeout
+        error_type = TimedOut if is_overloaded else Unavailable
         return error_type(f"{server} is unavailable ({code}): {message or reason or 'no reason given'}")
     return ApiError(code, reason, message)
 

@@ -129,6 +129,7 @@ def node_patch(
         if keep_workloads_off:
             taints = merge_taints(taints, [_as_object(_ROLE_TAINT)])
         elif node.role == CONTROL_PLANE and cluster.control_plane_workloads:
+            # Let workloads run here: remove the control-plane taint, unless the host's own taints include it.
             taints = [taint for taint in taints if not is_role_taint(taint) or taint in host_taints]
         taints = merge_taints(taints, host_taints)
     return _merge_patch(current, metadata, _spec_changes(current, taints, node.pod_cidrs))

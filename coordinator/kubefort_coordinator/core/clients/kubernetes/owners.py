@@ -117,6 +117,7 @@ def wanted_pods(owner: PodOwner, controller: Object) -> int | None:
 
 
 def _wanted_job_pods(job: Object) -> int:
+    """Return how many pods a Job should be running now, which is 0 if it is suspended or has ended."""
     spec = job.get("spec") or {}
     status = job.get("status") or {}
     if spec.get("suspend"):

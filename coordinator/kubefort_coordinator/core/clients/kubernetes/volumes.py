@@ -34,18 +34,18 @@ async def in_use(kubernetes: KubernetesClient, node: Object, staying: Sequence[O
         return []
 
     # A pod's volume and the spec of a PersistentVolume both have their type as a key, such as "iscsi".
-    staying_keys: set[str] = set()
+    staying_volume_types: set[str] = set()
     for pod in staying:
         for volume in pod["spec"].get("volumes") or ():
-            staying_keys.update(volume.keys())
+            staying_volume_types.update(volume.keys())
     for volume_name in await bound_to(kubernetes, staying):
         persistent_volume = await kubernetes.get("PersistentVolume", volume_name) or {}
         spec = persistent_volume.get("spec") or {}
-        staying_keys.update(spec.keys())
+        staying_volume_types.update(spec.keys())
         if csi := spec.get("csi"):
             mounted.discard(f"kubernetes.io/csi/{csi['driver']}^{csi['volumeHandle']}")
 
-    ignored_prefixes = tuple(f"kubernetes.io/{key}/" for key in staying_keys if key != "csi")
+    ignored_prefixes = tuple(f"kubernetes.io/{key}/" for key in staying_volume_types if key != "csi")
     return sorted(printable(name, 200) for name in mounted if not name.startswith(ignored_prefixes))
 
 

@@ -82,6 +82,8 @@ class DistributeArtifacts(Phase):
 
         offline = unchecked.offline_workers(coordinator, hosts)
         online_hosts = [host for host in hosts if host.name not in offline]
+        # There is one entry for each online host that has started its download; None if it has finished. A
+        # control-plane host starts only when those before it have finished.
         waits: list[str | None] = []
         is_control_plane_downloading = False
         for host in online_hosts:

@@ -112,6 +112,7 @@ def _component_section(cluster: Cluster, component: str, rules: VersionRules) ->
     """
     section: Object = {}
     flags = _extra_flags(cluster, component)
+    # kubeadm's v1beta4 takes the flags as a list. The older format takes a map, and has no extraEnvs.
     if flags and rules.config_api == _V1BETA4:
         section["extraArgs"] = [{"name": name, "value": value} for name, value in flags]
     elif flags:
