@@ -206,8 +206,8 @@ def _binaries(context: Context, versions: Sequence[Context], *, after_kubelet: b
     binaries: list[Binary] = []
     for version in versions:
         for artifact in version.spec.artifacts:
-            can_wait = artifact.name in COMMAND_LINE_TOOLS and not context.spec.is_control_plane
-            if artifact.kind == "binary" and can_wait == after_kubelet:
+            belongs_after_kubelet = artifact.name in COMMAND_LINE_TOOLS and not context.spec.is_control_plane
+            if artifact.kind == "binary" and belongs_after_kubelet == after_kubelet:
                 binaries.append(Binary(artifact, version.spec.cluster.kubernetes_version, background=background))
     yield from binaries
     for binary in binaries:

@@ -184,7 +184,11 @@ class Edits:
         return paths
 
     def write(self, path: str, wanted: Data) -> None:
-        """Give the file the content `wanted`. Its comments and owner are kept, and its mode unless it is private."""
+        """Record the edit, and then give the file the content `wanted`. Its comments and its owner are kept.
+
+        The file also keeps its mode, unless it is private: from when Kubefort adds a password, only the file's
+        owner may access it.
+        """
         file = local(self._root, path)
         text = self.render(path, wanted)
         earlier = self.records.get(path)
@@ -224,7 +228,7 @@ class Edits:
             except InvalidInput:
                 continue
             file = local(self._root, path)
-            if original is None:
+            if original is None:  # Kubefort created the file
                 files.remove(file)
             elif read(self._root, path) not in (None, original):
                 files.rewrite(file, original)

@@ -117,6 +117,7 @@ def faults(pem: bytes, key: bytes, ca: bytes, wanted: Certificate, share: float)
 
 
 def _wrong_names(certificate: x509.Certificate, wanted: Certificate) -> list[str]:
+    """Describe each difference from `wanted` in the certificate's subject and its alternative names."""
     problems = []
     subject = {
         "CN": {str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)},

@@ -110,7 +110,11 @@ def _binary_test(spec: NodeSpec, smoke_test: SmokeTestSpec, artifact: Artifact, 
 
 
 def _image_test(spec: NodeSpec, smoke_test: SmokeTestSpec, artifact: Artifact, future: Context) -> Iterator[Resource]:
-    """Yield the image, unless it is installed, and its test. Yield nothing if the host will not run the image."""
+    """Yield the image, unless it is installed, and its test. Yield nothing if the host will not run the image.
+
+    `future` describes the host after the upgrade. The test also gets the component's current image, if there is
+    one, which it tries too before a failure counts.
+    """
     name = artifact.name
     flags = _flags(future, name)
     mode = run_modes(spec).get(name)
@@ -119,14 +123,14 @@ def _image_test(spec: NodeSpec, smoke_test: SmokeTestSpec, artifact: Artifact, f
     binary = ENTRYPOINT if name in BY_ENTRYPOINT else name
     command = (binary, *ARGUMENTS.get(name, DEFAULT_ARGUMENTS))
     current_images = [current for current in spec.artifacts if current.kind == "image" and current.name == name]
-    in_use = current_images[0] if current_images else None
+    image_in_use = current_images[0] if current_images else None
     is_installed = _is_installed_by_upgrade(spec, artifact)
 
     if mode == "docker":
         if not is_installed:
             yield DockerImage(artifact)
-        yield SmokeTest(smoke_test.id, artifact, "docker", command, in_use=in_use, flags=flags)
+        yield SmokeTest(smoke_test.id, artifact, "docker", command, in_use=image_in_use, flags=flags)
     elif mode == "static-pod":
         if not is_installed:
             yield Image(artifact, staged=True)
-        yield SmokeTest(smoke_test.id, artifact, "containerd", command, in_use=in_use, flags=flags)
+        yield SmokeTest(smoke_test.id, artifact, "containerd", command, in_use=image_in_use, flags=flags)

@@ -80,6 +80,7 @@ def save_changes(host: Host, stored_spec: NodeSpec | None, new_spec: NodeSpec) -
 
     Call it before the spec is stored, so that a crash repeats it.
     """
+    # The first spec has nothing to be compared with, and a repeated or outdated one must not bring back an old address.
     if stored_spec is None or new_spec.generation <= stored_spec.generation or new_spec.term < stored_spec.term:
         return False
     new_addresses = _changed_addresses(stored_spec, new_spec)

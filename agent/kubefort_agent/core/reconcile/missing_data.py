@@ -92,11 +92,17 @@ class DataGate:
         return disks, disks.missing(checked)
 
     async def _check_and_report(self, spec: NodeSpec) -> tuple[MissingData, ...]:
-        """Report the missing data that the operator has not accepted, and return what the reconciler must wait for."""
+        """Report the missing data that the operator has not accepted, and return what the reconciler must wait for.
+
+        Each loss is reported with a random token. The operator accepts the loss by having that token put into the
+        spec's `accepted_data`. Unless the loss has a blocker, the directory's record is then dropped, so that it
+        no longer counts as missing. Also updates `lacks_own_state`.
+        """
         disks, missing = await self._in_thread(self._find, spec)
         unaccepted: dict[str, MissingData] = {}
         for name, data in missing.items():
             reported = self._missing.get(name)
+            # Data that has just been found missing has no token yet, so it is compared without one.
             if reported is None or data != msgspec.structs.replace(reported, token=""):
                 # A new loss gets a new token, so that the acceptance of an earlier loss does not apply to it.
                 unaccepted[name] = msgspec.structs.replace(data, token=secrets.token_hex(8))
@@ -107,6 +113,7 @@ class DataGate:
                 unaccepted[name] = reported
 
         for name in self._missing.keys() - unaccepted.keys():
+            # Only an accepted loss has had its record dropped.
             resolution = "is back" if name in disks.records else "is accepted as it is"
             self._report.event("DataAvailable", f"{self._missing[name].directory} {resolution}")
         self._missing = unaccepted

@@ -304,6 +304,7 @@ class Reconciler:
         background_keys = {resource.key for resource in resources if resource.background}
         postponed_keys = set() if is_repair else background_keys - self._in_sync.keys()
 
+        # The follower may apply parts of a newer spec that arrives while this pass runs.
         async with self._desired.follower(self._host, self._specs, self._ledger, spec) as follower:
             outcome = await converge(
                 self._host,
@@ -320,7 +321,7 @@ class Reconciler:
         if outcome.in_sync:
             self._specs.mark_reached(spec)
             if postponed_keys:
-                self._wake.set()
+                self._wake.set()  # starts the second pass
 
         # If the follower has applied a part of a newer spec, this removal would undo that part.
         if outcome.in_sync and not follower.acted:
@@ -431,12 +432,13 @@ class Reconciler:
         """
         finished_diffs = {change.key: change.diff for change in outcome.applied}
         diffs = finished_diffs | outcome.unfinished
+        # `_in_sync` is kept only in memory, so it is empty in the first pass after the agent has started.
         is_repair_after_start = is_repair and not self._in_sync
         follows_planned_change = False
         for resource in outcome.checked:
             if resource.key not in diffs:
                 continue
-            drifted_at = self._drift.since.get(resource.key)
+            drifted_at = self._drift.since.get(resource.key)  # None unless the drift watcher has seen a change
             is_renewal = resource.key in untouched_keys
             # Resources are in dependency order, so a planned change may make the later ones differ.
             is_consequence = follows_planned_change and drifted_at is None

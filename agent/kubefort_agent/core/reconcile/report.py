@@ -192,13 +192,13 @@ class StatusReporter:
         """
         signature = explain(condition.name, condition.log)
         now = time.monotonic()
-        if not condition.log:  # only a component that has exited has one
+        if not condition.log:  # only a component that has exited has a log
             return
         if signature is None and time.time() - condition.since < SLOW_S:
             return
         cause = signature.summary if signature else None
-        last = self._reported_crashes.get(condition.name)
-        if last is not None and last.cause == cause and now - last.at <= REPORT_INTERVAL_S:
+        last_report = self._reported_crashes.get(condition.name)
+        if last_report is not None and last_report.cause == cause and now - last_report.at <= REPORT_INTERVAL_S:
             return
         self._reported_crashes[condition.name] = _ReportedCrash(cause, now)
         message = f"{condition.name} exited: {cause or condition.log[-1]}"

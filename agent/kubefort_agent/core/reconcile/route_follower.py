@@ -35,9 +35,10 @@ class RouteFollower:
         return self._host.route_file.table
 
     async def accept(self, data: bytes) -> bool:
-        """Apply an encoded RouteUpdate, and return whether that succeeded.
+        """Store an encoded RouteUpdate, and apply the routes that it changes. Return False if either fails.
 
-        Raises InvalidInput for an invalid update, and then changes nothing.
+        If the routes may not be changed now, they are left to the next pass, and that is no failure. Raises
+        InvalidInput for an invalid update, and then changes nothing.
         """
         route_file = self._host.route_file
         spec = self._specs.spec

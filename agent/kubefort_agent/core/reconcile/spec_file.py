@@ -115,7 +115,7 @@ def _refuse_paths(spec: NodeSpec) -> None:
             problems.append(name_problem("secret", key.secret))
     if spec.etcd is not None and spec.etcd.token:
         problems.append(name_problem("token", spec.etcd.token))
-    # Unlike the parts of a bundle, these have no directory in their names, whatever their kind.
+    # `problem` allows a directory in a name of the kind "file". Only the parts of a bundle may have one.
     problems += [name_problem("artifact", artifact.name) for artifact in artifacts]
     problems += [problem(artifact) for artifact in artifacts]
     for bundle_parts in spec.bundles.values():

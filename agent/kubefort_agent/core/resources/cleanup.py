@@ -146,7 +146,11 @@ async def wipe(host: Host, directories: tuple[str, ...]) -> None:
 
 
 async def _remove_directories(host: Host, directories: tuple[str, ...]) -> None:
-    """Remove directories with their contents. Raises KubefortError if a file system is mounted below one."""
+    """Remove directories with their contents. Raises KubefortError if a file system is mounted below one.
+
+    The contents of a directory in SHARED are moved aside first. A mount point, a symlink and CNI_CONFIGURATIONS
+    are only emptied.
+    """
     mount_points = mounted_below(host.root, directories)
     if mount_points:
         raise KubefortError(

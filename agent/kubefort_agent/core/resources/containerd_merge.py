@@ -121,6 +121,7 @@ def merge(
     if needs.oom_restricted:
         _set_cri_key(config, ("restrict_oom_score_adj",), value=True)
 
+    # The main file keeps the imports that it has on disk, including one that Kubefort has added earlier.
     main = config.documents[0]
     main_is_changed = main.data != owners_config.documents[0].data
     if context.main.data.get("imports"):
@@ -206,7 +207,8 @@ def _configure_runtimes(config: LoadedContainerdConfig, *, systemd_cgroup: bool)
         # A missing option means false, except in the default runtime: containerd 2 then tells kubelet to use systemd.
         if systemd_cgroup or name == default_runtime or config.value(cgroup_option):
             _set_cri_key(config, cgroup_option, systemd_cgroup, next_to=runtime_table)
-    # With `systemd_cgroup`, the CRI plugin loads only for the removed runtime io.containerd.runtime.v1.linux.
+    # containerd's old setting "systemd_cgroup" (not the parameter) belongs to the removed runtime
+    # io.containerd.runtime.v1.linux. With any other runtime, it keeps the CRI plugin from loading.
     if config.value(("systemd_cgroup",)) and config.value((*RUNTIMES, default_runtime, "runtime_type")) == RUNC:
         _set_cri_key(config, ("systemd_cgroup",), value=False)
 

@@ -51,28 +51,29 @@ async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes)
         cached_pem = cache_file.read_bytes()  # the certificate, followed by its key
     except FileNotFoundError:
         cached_pem = None
+    # The cached file is passed twice: as the certificate and as the key.
     if cached_pem and not await host.pki.faults(cached_pem, cached_pem, ca, wanted):
         key_start = cached_pem.rfind(b"-----BEGIN ")
         return PemPair(certificate=cached_pem[:key_start], key=cached_pem[key_start:])
 
     # An external CA may take days to sign, so the CSR must stay the same between attempts.
     wanted_digest = hashlib.sha256(repr(wanted).encode()).hexdigest()[:8]
-    pending_file = cache_file.with_suffix(f".{wanted_digest}.request")
-    key, csr = await _load_or_create_csr(host, pending_file, wanted, algorithm)
+    pending_csr_file = cache_file.with_suffix(f".{wanted_digest}.request")
+    key, csr = await _load_or_create_csr(host, pending_csr_file, wanted, algorithm)
     try:
         certificate = (await host.source.sign(wanted.name, csr)).encode()
     except Unavailable as error:
         ca_key_file = host.path(CA_FILES[wanted.ca].with_suffix(".key"))
         if not ca_key_file.exists() or await _can_wait_for_coordinator(host, cached_pem, ca, wanted):
-            if not pending_file.exists():
-                _write_to_cache(host, pending_file, encode((key, csr)))
+            if not pending_csr_file.exists():
+                _write_to_cache(host, pending_csr_file, encode((key, csr)))
             raise
         _log.warning("signed a certificate locally", certificate=wanted.name, reason=error.message)
         certificate = (await host.pki.sign(csr, ca, ca_key_file.read_bytes(), wanted)).encode()
 
     faults = await host.pki.faults(certificate, key, ca, wanted)
     if faults:
-        files.remove(pending_file)  # the next attempt creates a new CSR
+        files.remove(pending_csr_file)  # the next attempt creates a new CSR
         raise KubefortError(
             f"the newly signed certificate {wanted.name} is unusable: {'; '.join(faults)}",
             "run `timedatectl` on this host and on the coordinator, and compare the clocks",

@@ -96,7 +96,8 @@ class PodBridge(Resource):
         try:
             async with AsyncIPRoute() as netlink:
                 if _device_index(BRIDGE) is None:
-                    # Use the bridge's previous MAC address, which the pods still know.
+                    # Use the bridge's previous MAC address, which the pods still know. Every pod's CNI result lists the
+                    # bridge as its first device.
                     previous_mac = pods[0].host_devices[0]["mac"]
                     await netlink.link("add", ifname=BRIDGE, kind="bridge", address=previous_mac)
                 bridge_index = _device_index(BRIDGE) or 0  # the kernel rejects 0 if the bridge has vanished again

@@ -185,6 +185,7 @@ class PodRoutes(Resource):
         if self.always_tunnel:
             reach.remote |= gateways
         else:
+            # A probe finds the hosts that are behind a router although the kernel's route to them looks direct.
             reach.remote |= await host.neighbors.behind_router(reach.direct, only_new=probe_only_new)
 
         tunneled_now = {
@@ -220,7 +221,7 @@ class PodRoutes(Resource):
             # If it is unknown whether the host is a neighbor, its route stays as it is.
             if reach.is_remote(host_address, gateway, default=destination in tunneled_now):
                 next_hops[destination] = tunnel.next_hop(host_address, gateway)
-        if not next_hops or not self.use:
+        if not next_hops or not self.use:  # an empty `use` means that this host has no tunnel
             return _RemoteRoutes(next_hops, tunnel=None)
         host_by_next_hop = {next_hop: host_addresses[destination] for destination, next_hop in next_hops.items()}
         wanted_tunnel = Tunnel(
@@ -250,10 +251,13 @@ class PodRoutes(Resource):
         for route in kernel_routes:
             pending = changes.tunneled if _is_on_tunnel(route, tunnel_index) else changes.direct
             if route.gateway and pending.get(route.destination) == route.gateway:
+                # The route is already right.
                 del pending[route.destination]
             elif route.destination in wanted_destinations:
+                # The destination is wanted, but through another gateway or device.
                 changes.current_gateways[route.destination] = route.gateway
             elif route.is_own and changes.has_table and is_within(route.destination, subnets):
+                # Kubefort has added the route, and the table no longer has it: remove it.
                 changes.direct[route.destination] = _NO_GATEWAY
                 changes.current_gateways[route.destination] = route.gateway
 

@@ -69,8 +69,8 @@ class Reach:
                 self.direct[address] = own_address
         self.remote |= matches.keys() - self.direct.keys()
 
-        # Routers withdraw the route to a host that is down. That host is no neighbor, and must not cause an error.
-        # So in a routed network, an address without any route counts as remote.
+        # Routers withdraw the route to a host that is down. That must not cause an error, so in a routed network
+        # an address without any route counts as remote.
         is_routed_network = not own_device.has_neighbors or (own_device.is_up and not all(is_direct.values()))
         if is_routed_network:
             self.remote |= set(addresses) - matches.keys()

@@ -100,7 +100,11 @@ class SmokeTest(Resource):
         write_record(host, self._name, f"{self.id}\n{verdict.failure or ''}")
 
     async def verdict(self, host: Host) -> SmokeTestVerdict:
-        """Run the artifact, first alone and then with its flags. Raises Unavailable."""
+        """Run the artifact, first alone and then with its flags. Raises Unavailable.
+
+        What could not be tried is no failure. The verdict lists it as unchecked, in phrases such as
+        "--bind-address" or "the command in PATH".
+        """
         failure = await self._confirmed_failure(host)
         if failure:
             return SmokeTestVerdict(failure, unchecked=[])

@@ -60,6 +60,11 @@ class StaticPod(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
+        """Return how the host differs. The manifest on disk is in one of three states.
+
+        It is kubeadm's and has yet to be adopted, or it is kubeadm's and has been kept as equivalent, or else it
+        must be Kubefort's.
+        """
         manifest = self._stamped_manifest(host)
         if kubeadm_manifest := self._kubeadm_manifest(host):
             return self._describe_adoption(kubeadm_manifest, manifest)

@@ -90,6 +90,7 @@ def _container(component: Component, mounts: list[Mount], *, named_port: bool) -
         "command": list(component.command),
         "image": component.image,
         "imagePullPolicy": "IfNotPresent",
+        # The thresholds of the liveness and readiness probes are kubeadm's.
         "livenessProbe": _probe(component.liveness, port, failures=8, delay=10, period=10),
         "name": component.name,
         "resources": {"requests": dict(component.requests)},

@@ -190,7 +190,7 @@ def configuration(settings: Bgp, node: Node) -> Iterator[str | Part]:
     if bfd_kinds:
         yield _BFD.format(
             name=bgp.BFD_PROTOCOL,
-            # Naming one kind leaves the port of the other free. Naming none accepts both.
+            # "accept direct;" or "accept multihop;" leaves the UDP port of the other kind free. "accept ;" takes both.
             kinds=bfd_kinds.pop() if len(bfd_kinds) == 1 else "",
             interval=settings.bfd.interval_ms,
             multiplier=settings.bfd.multiplier,

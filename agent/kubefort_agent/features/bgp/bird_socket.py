@@ -114,6 +114,11 @@ def sessions(text: str) -> list[Session]:
 
 
 def _parse_session(head: str, body: str) -> Session:
+    """Parse BIRD's description of one BGP session. Raises Unreadable.
+
+    `head` is its first line, which starts with the session's name. `body` has the indented lines below that, such
+    as "BGP state: Established".
+    """
     fields = dict(re.findall(r"^ +([^:\n]+): +(.*?) *$", body, re.MULTILINE))
     name = re.match(r"\w+", head, re.ASCII)
     peer = fields.get("Neighbor address", "").partition("%")[0]
@@ -121,9 +126,9 @@ def _parse_session(head: str, body: str) -> Session:
     peer_as = _numbers(r"Neighbor AS: +(\d+)", body)
     if not name or not is_address(peer) or state not in _STATES or not peer_as:
         raise Unreadable("a session with its state, address and AS", f"{head} {body}")
-    changes = _numbers(r"Export (?:updates|withdraws): .* (\d+)$", body)
+    export_counters = _numbers(r"Export (?:updates|withdraws): .* (\d+)$", body)
     # Without these counters, changes of the routes would go unnoticed.
-    if not changes and state == "Established" and fields.get("State") == "UP":
+    if not export_counters and state == "Established" and fields.get("State") == "UP":
         raise Unreadable("the numbers of exported updates", head)
 
     is_waiting_after_error = "Error wait" in fields
@@ -140,7 +145,7 @@ def _parse_session(head: str, body: str) -> Session:
         failure=_ERRORS.get(error, BgpFailure.OTHER) if error else None,
         error=error,
         exported=sum(_numbers(r"Routes: .* (\d+) exported", body)),
-        changes=changes,
+        changes=export_counters,
         source=source if is_address(source) else None,
     )
 

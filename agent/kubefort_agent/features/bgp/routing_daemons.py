@@ -32,6 +32,7 @@ async def clashes(peers: Sequence[BgpPeer], bird_pids: Collection[int], root: Pa
 
 
 def _find_clashes(peers: Sequence[BgpPeer], bird_pids: Collection[int], root: Path) -> list[DaemonClash]:
+    """Return a clash for each other process that has a BGP session with one of `peers`, or holds a BFD port."""
     routers = {canonical(peer.address) for peer in peers}
     bfd_ports = {peer.bfd_port for peer in peers if peer.bfd}
     # The agent itself connects to silent peers to probe them.

@@ -94,9 +94,11 @@ class _Session:
         )
 
     def _record(self, seen: bird_socket.Session, now: float, *, bfd_up: bool) -> None:
+        """Update the phase, the source address, the cause of a failure, and the times at which they changed."""
         is_up = seen.phase == "established"
         was_up = self._phase == "established"
-        if self._phase is None or is_up != was_up:
+        is_first_observation = self._phase is None
+        if is_first_observation or is_up != was_up:
             self._changed_at = now
             self._changed_at_unix = time.time()
             self._bfd_wait_began_at = now
@@ -128,11 +130,12 @@ class _Session:
 
     def _find_cause(self, seen: bird_socket.Session, now: float) -> Cause | None:
         """Return why the current attempt to connect fails, or None if it does not show that yet."""
-        phase_s = now - self._phase_began_at
+        seconds_in_phase = now - self._phase_began_at
         if seen.phase == "connecting":
-            # BIRD keeps its last error while the next attempt hangs. Only some errors explain a silent peer.
+            # BIRD keeps its last error while the next attempt hangs. If that error says that the peer has gone, it
+            # stays the cause for MEMORY_S. Any other error is out of date: no cause is known until SILENT_S has passed.
             is_silence_explained = seen.failure in _PEER_GONE
-            if phase_s >= (MEMORY_S if is_silence_explained else SILENT_S):
+            if seconds_in_phase >= (MEMORY_S if is_silence_explained else SILENT_S):
                 # A router drops a segment with a wrong or missing MD5 signature as silently as a firewall does.
                 password = "a password" if self._peer.password_file else "no password"
                 return Cause(BgpFailure.NO_ANSWER, f"connections time out, and the host has {password}")
@@ -140,7 +143,7 @@ class _Session:
                 return None
         if seen.failure is not None:
             return Cause(seen.failure, _EVIDENCE.get(seen.failure, f'BIRD reports "{seen.error}"'))
-        if seen.phase == "idle" and phase_s >= SETTLE_S and not self._peer.multihop:
+        if seen.phase == "idle" and seconds_in_phase >= SETTLE_S and not self._peer.multihop:
             return Cause(BgpFailure.NOT_ADJACENT, "no interface that is up has a subnet with the peer's address")
         return None
 

@@ -123,7 +123,7 @@ class ImageRepair:
         evidence = f"image {name_of(store, image)} is damaged ({quoted('its content', damage.problem[:200])})"
         layer = damage.layer
         try:
-            if layer is None:
+            if layer is None:  # a blob must be fetched first; a layer may then turn out to be damaged too
                 await self._fetch(store, image, archives, evidence)
                 store = await self._reread()
                 layer = await self._damaged_layer_after_fetch(store, image)
@@ -170,7 +170,11 @@ class ImageRepair:
     ) -> _ImageDamage | None:
         """Return the damage to the image's manifests or to its lowest damaged layer, or None if there is none.
 
-        Raises NotChecked if none is found but a layer could not be compared, except `after_repair`.
+        A layer has a blob (its archive) and a snapshot (its unpacked files). The snapshot is compared with the
+        blob. If the blob is gone or the comparison is inconclusive, the snapshot is only searched for signs of
+        lost data.
+
+        Raises NotChecked if no damage is found but a comparison was inconclusive, unless `after_repair` is set.
         """
         content = content_of(self._host, store, image)
         if content.invalid:
@@ -227,6 +231,7 @@ class ImageRepair:
         # Nothing is removed until the source has answered.
         repository = _TAG_AND_DIGEST.sub("", name_of(store, image), count=1)
         reference = f"{repository}@{image}"
+        # An image without an archive is not from the bundle, and comes from its registry.
         archive = await host.source.artifact(archives[image]) if image in archives else None
         if archive is None:
             await host.containerd.check_fetch(reference)

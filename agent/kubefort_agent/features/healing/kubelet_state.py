@@ -77,6 +77,7 @@ class KubeletWatcher(HostWatcher):
         """Check once. Raises KubefortError or OSError; a file that cannot be read is not known to be damaged."""
         spec = self._spec_to_heal()
         previous_invocation = self._invocation
+        # systemd gives each run of a unit a new invocation ID.
         self._invocation = systemd.invocation(UNIT, self._host.root)
         if self._invocation and self._invocation == previous_invocation:  # the kubelet has kept running
             await self._note_recovery()

@@ -98,7 +98,11 @@ class LeftoverWatcher(HostWatcher):
             await _NETWORK.move_aside(host, paths, why)
 
     async def _find_leaked(self, network: str, suspects: list[Leftover]) -> list[Leftover] | None:
-        """Return the suspects that no pod needs, or None if that cannot be told right now."""
+        """Return the suspects that no pod needs, or None if that cannot be told right now.
+
+        A suspect is either a lease, the file that reserves one pod address, or a file in which the result of a
+        sandbox's network setup is cached.
+        """
         host = self._host
         # Ask in the order in which a sandbox starts, so that none is missed: its plugins run, it has an address, and
         # containerd knows it.
@@ -106,27 +110,27 @@ class LeftoverWatcher(HostWatcher):
             return None
         used_addresses = await pod_networks.assigned(host)
         try:
-            existing = await host.containerd.containers()
-            running = host.containerd.tasks()
+            existing_containers = await host.containerd.containers()
+            running_containers = host.containerd.tasks()
         except CommandFailed as error:  # the probe of containerd reports that, if containerd is the cause
             log.get("pod-leftovers").warning("cannot look for leaked pod addresses", error=error.message)
             return None
         for result in host.path(RESULTS).glob("*"):
-            if _sandbox_id(result.name) in running:
+            if _sandbox_id(result.name) in running_containers:
                 used_addresses |= pod_networks.cached_addresses(result)
 
         def is_used_lease(leftover: Leftover) -> bool:
             return pod_networks.address_of(leftover.path.name) in used_addresses
 
         # These sandboxes do not run yet, but already have their address.
-        starting = {leftover.sandbox for leftover in self._first_seen if is_used_lease(leftover)}
+        starting_sandboxes = {leftover.sandbox for leftover in self._first_seen if is_used_lease(leftover)}
 
         def is_leaked(leftover: Leftover) -> bool:
             if leftover.path.parent == LEASES / network:
-                return leftover.sandbox not in existing and not is_used_lease(leftover)
-            if leftover.sandbox in existing:  # a torn file can keep containerd from removing the sandbox
-                return leftover.torn and leftover.sandbox not in running
-            return leftover.sandbox not in starting and _is_cached_result(leftover.path, network)
+                return leftover.sandbox not in existing_containers and not is_used_lease(leftover)
+            if leftover.sandbox in existing_containers:  # a torn file can keep containerd from removing the sandbox
+                return leftover.torn and leftover.sandbox not in running_containers
+            return leftover.sandbox not in starting_sandboxes and _is_cached_result(leftover.path, network)
 
         return [suspect for suspect in suspects if is_leaked(suspect)]
 

@@ -123,6 +123,11 @@ class ContainerdWatcher(HostWatcher):
         self._unknown_containers: set[str] = set()
 
     async def check(self) -> FindingsUpdate:
+        """Report damage to containerd's databases that the agent may not repair, or else verify and repair images.
+
+        Return the findings, or None to keep the last ones because nothing has changed since a check that left
+        nothing to do.
+        """
         host = self._host
         spec = self._spec_to_heal()
         if spec is None or not spec.reaches("prepared"):
@@ -135,7 +140,7 @@ class ContainerdWatcher(HostWatcher):
         store, damage = await containerd_damage.inspect(host)
         if damage:
             error = await containerd_damage.failure(host, damage)
-            if error is None:
+            if error is None:  # containerd has not confirmed the damage
                 return ()
             blocker = containerd_damage.blocker(host, store, damage, error)
             return (blocker,) if blocker else ()
@@ -243,6 +248,7 @@ class ContainerdWatcher(HostWatcher):
                 finding = await self._repair.repair(store, image, spec.running.artifacts)
             except (KubefortError, OSError) as error:
                 self._skipped[image] = f"{name_of(store, image)} ({quoted('the reason', describe(error)[:200])})"
+                # This attempt has shown nothing, so the finding of an earlier one stays.
                 if earlier := self._failed_repairs.get(image):
                     self._record_failure(image, earlier.finding)
                 continue

@@ -73,6 +73,7 @@ class CertificateWatcher(HostWatcher):
 
         states = tuple(self._state(name, stored) for name, stored in on_disk.items())
         self._report.publish(certificates=states)
+        # "another" means that a component serves a certificate other than the one on disk.
         is_any_stale = any(state.served == "another" for state in states)
         self.interval_s = STALE_INTERVAL_S if is_any_stale else INTERVAL_S
 

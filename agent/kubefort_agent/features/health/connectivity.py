@@ -99,7 +99,7 @@ class Connectivity:
 
         cause = self._missing_proxy(spec, failures)
         if cause:
-            # Without kube-proxy, slowness is no excuse for a Service that does not answer.
+            # `dropped` marks a failure that a slow host cannot explain. Without kube-proxy, that is so for Services.
             failures = tuple(replace(failure, dropped=failure.step == "service") for failure in failures)
         elif dropping_rules:
             cause = dropping_rules[0]

@@ -75,6 +75,11 @@ def warnings(directories: Iterable[WatchedDirectory], thresholds: eviction.Thres
 
 
 def _warn_if_nearly_full(on_one_disk: Sequence[WatchedDirectory], thresholds: eviction.Thresholds) -> Check | None:
+    """Return a warning if the disk of these directories is running out of bytes or inodes, or else None.
+
+    The warning starts a margin above the kubelet's eviction threshold, or above the share MIN_FREE if there is no
+    threshold.
+    """
     disk = on_one_disk[0].disk
     file_systems = [directory.file_system for directory in on_one_disk if directory.file_system]
     # A limit is 0 if the kubelet has no threshold for this disk.

@@ -101,6 +101,7 @@ class HealthWatcher(HostWatcher):
         is_doubtful = await host_checks.lacks_proxy(spec) or not await connectivity.pods_reach_dns(self._host, spec)
         had_problem = bool(failed_before) or self._doubtful_since is not None
         has_problem = bool(self._failed_checks) or is_doubtful
+        # A new problem is checked again soon. While it lasts, the pause doubles up to the normal interval.
         if not has_problem:
             self._pause_s = CHECK_INTERVAL_S
         elif had_problem:

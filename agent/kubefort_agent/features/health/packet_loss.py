@@ -185,6 +185,7 @@ async def _foreign_route(
     destination = max(routes, key=lambda network: network.prefixlen)
     route = routes[destination]
     is_foreign = route.get("protocol") != str(PROTOCOL) and route.get("dev") != "cni0"
+    # The destination and a pod subnet both contain the pod's address, so the longer prefix lies inside the other.
     is_inside_pod_subnet = any(destination.prefixlen > subnet.prefixlen for subnet in pod_subnets)
     # `ip` shows a type, such as blackhole, only for a route that is not unicast.
     if "type" in route:

@@ -161,6 +161,8 @@ def _judge(pinger: Pinger, targets: Sequence[TunnelTarget], mtu: int) -> Iterato
 
     If the tunnel works to some hosts, a fault is only a warning: it lies with the others, which report an error.
     """
+    # `replies` counts the answers by address and packet size. The tunnel to a host passes full-size packets, or is
+    # blocked although the host answers directly, or passes only small packets. Other hosts show nothing.
     passing = [target for target in targets if pinger.replies[target.inner, mtu]]
     blocked = [target for target in targets if _is_blocked(pinger, target, mtu)]
     small_only = [

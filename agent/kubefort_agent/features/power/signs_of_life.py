@@ -95,7 +95,7 @@ async def probe(address: str, ports: Sequence[int], controls: Sequence[str]) -> 
         controls: The addresses of running hosts. If none of them shows a sign of life either, a firewall or this
             host's network may hide the host.
     """
-    target = [_PortProbe(address, port) for port in ports]
+    target_ports = [_PortProbe(address, port) for port in ports]
     control_hosts = []
     for control in controls:
         control_hosts.append([_PortProbe(control, port) for port in ports])
@@ -103,14 +103,14 @@ async def probe(address: str, ports: Sequence[int], controls: Sequence[str]) -> 
     try:
         for _ in range(TICKS):
             await asyncio.sleep(TICK_S)
-            if sign := _sign_of_life(target):
+            if sign := _sign_of_life(target_ports):
                 return "alive", sign
     finally:
-        for host in (target, *control_hosts):
+        for host in (target_ports, *control_hosts):
             for port_probe in host:
                 port_probe.task.cancel()
     delay_s = time.monotonic() - started_at - TICKS * TICK_S
-    return _judge_silence(target, control_hosts, delay_s)
+    return _judge_silence(target_ports, control_hosts, delay_s)
 
 
 def _judge_silence(
@@ -124,11 +124,11 @@ def _judge_silence(
             return "unknown", f"cannot connect: {port.error}"
     if not any(_sign_of_life(host) for host in control_hosts):
         return "unknown", "running hosts do not answer either"
-    kubelet = target[0]
-    if kubelet.state == "accepted":
-        return "gone", f"port {kubelet.number} accepts connections, but no process answers"
+    kubelet_port = target[0]
+    if kubelet_port.state == "accepted":
+        return "gone", f"port {kubelet_port.number} accepts connections, but no process answers"
     if any(port.state == "refused" for port in target):
-        return "unknown", f"port {kubelet.number} does not answer, but another port refuses connections"
+        return "unknown", f"port {kubelet_port.number} does not answer, but another port refuses connections"
     return "gone", "no answer"
 
 
@@ -144,6 +144,7 @@ def probe_kernel(address: str, port: int, controls: Sequence[str], seconds: floa
         with Pinger(ipv6=":" in address) as pinger:
             for rounds_left in reversed(range(rounds)):
                 addresses = [address]
+                # The running hosts are asked only in the last rounds, to show that this host's network works then.
                 if rounds_left < CONTROL_ROUNDS and not control_has_answered:
                     addresses += controls
                 for probed_address in addresses:

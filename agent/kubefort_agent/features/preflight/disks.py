@@ -56,7 +56,10 @@ async def no_membership(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 async def disk_space(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check that there is enough disk space for the bundle, its binaries and images, and etcd (DiskSpace)."""
+    """Check that there is enough disk space for the bundle, its binaries and images, and etcd (DiskSpace).
+
+    The needed size is an estimate, so a shortage is an error only if less than a quarter of it is free.
+    """
     checks = executables.lacking_space(host, spec)
     bundle_bytes = sum(artifact.size for artifact in spec.artifacts)
     needed_by_directory = dict(MIN_FREE_BYTES)

@@ -57,7 +57,7 @@ async def lasting_address(host: Host, spec: NodeSpec) -> list[Check]:
     for assigned in await own_addresses.assigned():
         if assigned.address not in (spec.node.address, spec.node.second_address):
             continue
-        if assigned.state in _STATES:
+        if assigned.state in _STATES:  # it lists only the states that are a problem
             is_new_host = not spec.adopted and not spec.reaches("prepared")
             severity: Severity = "error" if is_new_host and not assigned.state.is_usable else "warning"
             message = f"the node's address {assigned.address} {_STATES[assigned.state]}"
@@ -98,6 +98,7 @@ async def pod_name_servers(host: Host, spec: NodeSpec) -> list[Check]:
     if configured_path:
         pod_servers = pod_copy.usable(listed)
     else:
+        # Pods get Kubefort's copy of resolv.conf, which names a fallback if the host has no server that they can use.
         upstream_servers, _ = pod_copy.upstream(host)
         pod_servers = upstream_servers or [pod_copy.fallback]
 
@@ -197,10 +198,10 @@ def _check_planned_kubelet(host: Host, spec: NodeSpec) -> list[Check]:
 
     owner_files = set()
     for line in service.lines:
-        if line.path:
+        if line.path:  # the lines of Kubefort's own unit have none
             owner_files.add(line.path)
         elif line.key == "EnvironmentFile":
-            owner_files.add(line.value.lstrip("-"))
+            owner_files.add(line.value.lstrip("-"))  # a leading "-" marks the file as optional
     owner_files.discard(str(FLAGS_FILE))
     paths = ", ".join(sorted(owner_files))
     return [

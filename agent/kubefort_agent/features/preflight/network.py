@@ -124,6 +124,7 @@ async def pod_routes(host: Host, spec: NodeSpec) -> list[Check]:
         tunneled = routable
     else:
         tunneled = [address for address in routable if pack(address) not in reach.direct]
+    # A node whose advertise address is of a family that this host lacks is reported by `_check_tunnel`.
     is_every_node_routable = all(node.address in routable for node in _other_nodes(spec))
     if not tunneled and is_every_node_routable:
         return []

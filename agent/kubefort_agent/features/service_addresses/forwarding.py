@@ -107,8 +107,9 @@ def _decide_forwarding(
 ) -> Forwarding:
     """Decide which of the addresses that have rules are ready, and about which the host is unsure.
 
-    `health_ports` has each address with its health check node port, if any. `answers` has the result of
-    `has_endpoint` for each port whose question has finished.
+    `health_ports` has each address with its health check node port, or with None if it needs no local endpoint.
+    `answers` says for each port whether the Service has a local endpoint: True, False, or None if kube-proxy gave
+    no valid answer. A port is absent while its question is still open.
     """
     ready = set()
     unsure = set()

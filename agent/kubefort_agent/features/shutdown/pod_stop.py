@@ -100,6 +100,7 @@ def pods_of(containers: Iterable[api_pb2.Container], orders: Mapping[str, StopOr
 
 def _build_pod(uid: str, cri_containers: Sequence[api_pb2.Container], order: StopOrder | None) -> RunningPod:
     # Every container of a pod has the pod's labels and annotations.
+    """Combine the containers of one pod. Without an `order`, a pod in kube-system counts as node-critical."""
     labels = cri_containers[0].labels
     grace_period = cri_containers[0].annotations.get("io.kubernetes.pod.terminationGracePeriod", "")
     namespace = labels.get("io.kubernetes.pod.namespace", "")

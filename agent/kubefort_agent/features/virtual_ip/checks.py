@@ -125,10 +125,10 @@ async def across_subnets(host: Host, spec: NodeSpec, vip: VirtualIP) -> list[Che
 
 async def _check_paths_to_control_planes(host: Host, spec: NodeSpec, vip: VirtualIP) -> list[Check]:
     """Report the first other control-plane host that is behind a router, or that multicast does not reach."""
-    names = _other_control_planes(spec)
-    if not names:
+    name_by_address = _other_control_planes(spec)
+    if not name_by_address:
         return []
-    routes = {address: _route_to(host, spec, address) for address in names}
+    routes = {address: _route_to(host, spec, address) for address in name_by_address}
     routable = [pack(address) for address, route in routes.items() if route]
     are_all_direct = all(route and not route.has_gateway for route in routes.values())
     wait_s = neighbors.FIRST_WAIT_S if are_all_direct else neighbors.WAIT_S
@@ -136,8 +136,9 @@ async def _check_paths_to_control_planes(host: Host, spec: NodeSpec, vip: Virtua
     passed_router = await asyncio.to_thread(neighbors.probe, pack(spec.node.address), routable, wait_s)
 
     for address, route in routes.items():
-        problem = f"a layer 2 virtual IP cannot move to {names[address]} ({address})"
+        problem = f"a layer 2 virtual IP cannot move to {name_by_address[address]} ({address})"
         # An answer outweighs the route: the gateway of some clouds keeps the TTL, so unicast advertisements pass it.
+        # For a host that has not answered, the route decides.
         if route is None or passed_router.get(pack(address), route.has_gateway):
             message = f"{problem}, which this host reaches only through a router"
             return [Check("VirtualIP-Subnet", "error", message, ACROSS_SUBNETS_HINT)]
@@ -176,6 +177,7 @@ def unusable_pools(host: Host, spec: NodeSpec, settings: ServiceLoadBalancer | N
 
 
 def _check_layer2_pool(host: Host, spec: NodeSpec, settings: ServiceLoadBalancer, pool: AddressPool) -> Check | None:
+    """Return the first reason why this host cannot announce or share the pool's addresses, or None."""
     interface = _interface_of_pool(host, pool)
     device = host.routes.device(interface) if interface else None
     if not device:  # this host holds none of the pool's addresses

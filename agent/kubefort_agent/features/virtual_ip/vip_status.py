@@ -81,6 +81,7 @@ class VipWatcher(HostWatcher):
         if status is None:
             self.forget()
             return
+        # The status is sent at once only if a field in _SIGNIFICANT has changed, see below.
         self._report.publish(vip=status, vip_unknown=False, urgent=False)
         self._report_events(status, spec.vips[0].address.partition("/")[0])
         significant = tuple(status.get(name) for name in _SIGNIFICANT)

@@ -48,7 +48,7 @@ def table(root: Path = Path("/"), *, skip_next_hops: bool = False) -> Iterator[R
 
     `skip_next_hops` leaves out the routes with a gateway, of which a large cluster has thousands.
     """
-    for line in _lines(root / "proc/net/route")[1:]:
+    for line in _lines(root / "proc/net/route")[1:]:  # only this file starts with a header line
         device, destination, gateway, flags, _, _, _, mask, *_ = line.split()
         has_gateway = int(gateway, 16) != 0
         if has_gateway and skip_next_hops:

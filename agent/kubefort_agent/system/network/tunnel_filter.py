@@ -113,6 +113,7 @@ async def is_applied(local: bytes, hosts: Collection[bytes], subnets: Sequence[s
             allowed_hosts.update(str(element) for element in item["set"].get("elem", ()))
     chains = _chains(local, subnets, snat=snat)
     rule_count = sum(len(chain.rules) for chain in chains.values())
+    # `apply` gives every rule the same comment: the digest of all chains.
     has_expected_rules = rule_comments == [_digest(chains)] * rule_count
     return has_expected_rules and allowed_hosts == {_text(host) for host in hosts}
 

@@ -168,7 +168,11 @@ class _BoltTree:
         return rest[:length]
 
     def _entries(self, page: memoryview, only_key: str | None = None) -> Iterator[tuple[str, bytes | Bucket]]:
-        """Yield the keys and values in a leaf page, or in all leaves below a branch page."""
+        """Yield the keys and values in a leaf page, or in all leaves below a branch page.
+
+        With `only_key`, all other keys are left out. So is any entry larger than MAX_VALUE_BYTES, unless it is a
+        bucket.
+        """
         header = _header_of(page)
         if header.kind not in (_BRANCH, _LEAF):
             raise ValueError(f"page {header.id} is invalid")
@@ -178,9 +182,9 @@ class _BoltTree:
                 _, _, child_id = _BRANCH_ELEMENT.unpack_from(page, offset)
                 yield from self._entries(self._page(child_id), only_key)
                 continue
-            is_bucket, distance, key_size, value_size = _LEAF_ELEMENT.unpack_from(page, offset)
+            is_bucket, distance_to_key, key_size, value_size = _LEAF_ELEMENT.unpack_from(page, offset)
             entry_size = key_size + value_size
-            entry = page[offset + distance : offset + distance + entry_size]
+            entry = page[offset + distance_to_key : offset + distance_to_key + entry_size]
             if key_size == 0 or len(entry) < entry_size:
                 raise ValueError(f"page {header.id} is invalid")
             key = bytes(entry[:key_size]).decode(errors="replace")
