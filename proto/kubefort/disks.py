@@ -133,7 +133,7 @@ class Disks:
         marker_number = self._marker_number(record)
         has_marker = marker_number is not None
         if marker_number is not None and marker_number >= record.number:
-            return None
+            return None  # the data is here; a lower number would be a stale copy, or other data
 
         place = _Place(real_path, self._mounts.holding(real_path))
         if not has_marker and self._has_unmarked_data(directory, record, place):
@@ -228,6 +228,7 @@ class Disks:
             id = old.id
             number = old.number
             marker_number = self._marker_number(old)
+            # If the data has moved or the marker differs, a higher number makes every other copy stale.
             if marker_number != old.number or place != _recorded_place(old):
                 number = max(old.number, marker_number or 0) + 1
                 files.write(local / MARKER, f"{id} {number}\n")
@@ -245,6 +246,7 @@ class Disks:
             files.write(self._local(DISK_RECORDS / directory.name), encode(new))
             self.records[directory.name] = new
 
+        # A second marker inside etcd's data moves with it, even if the first is left behind (see _TELLTALE_FILES).
         has_etcd_log = directory.name == "etcd" and (local / "member/wal").is_dir()
         if has_etcd_log and not (local / _ETCD_MARKER).exists():
             files.write(local / _ETCD_MARKER, b"")

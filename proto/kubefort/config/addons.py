@@ -77,7 +77,8 @@ def _version_problems(path: str, addon: Addon, definition: NamedAddon) -> Iterat
         message = f"expected an exact version such as {definition.version}, found {addon.version!r}"
         yield ConfigProblem(f"{path}.version", message)
 
-    # Kubefort knows the checksum only of the version that it pins.
+    # A named add-on is a chart or a manifest at a URL. Kubefort knows the manifest's checksum only for the version that
+    # it pins, so any other version needs `sha256`.
     overrides_version = addon.version.removeprefix("v") not in ("", definition.version.removeprefix("v"))
     has_valid_checksum = re.fullmatch("[0-9a-f]{64}", addon.sha256) is not None
     if definition.chart and addon.sha256:
@@ -89,7 +90,9 @@ def _version_problems(path: str, addon: Addon, definition: NamedAddon) -> Iterat
 
 
 def _chart_problems(path: str, chart: Chart) -> Iterator[ConfigProblem]:
-    if bool(chart.path) == bool(chart.repository):
+    """Check that a chart is either a local path, or a repository with a name and an exact version."""
+    has_exactly_one_source = bool(chart.path) != bool(chart.repository)
+    if not has_exactly_one_source:
         yield ConfigProblem(path, "set either path, or repository, name and version")
     elif "://" in chart.path:
         message = "expected a local directory or .tgz file; for a URL, set repository, name and version"

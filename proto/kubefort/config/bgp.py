@@ -89,13 +89,13 @@ def host_problems(cluster: Cluster, host: HostEntry) -> Iterator[ConfigProblem]:
     """Yield an error for each address or range that a host must announce, but for which it has no peer."""
     peers = peers_of(cluster.bgp, host)
     peer_families = {ip_version(peer.address) for peer in peers}
-    announced: list[str] = []
+    must_announce: list[str] = []
     if cluster.bgp and cluster.bgp.announce_pod_ranges:
-        announced += cluster.pod_subnets
+        must_announce += cluster.pod_subnets
     if cluster.vip is not None and cluster.vip.mode == "bgp" and host.role == CONTROL_PLANE:
-        announced.append(cluster.vip.address)
+        must_announce.append(cluster.vip.address)
 
-    for destination in announced:
+    for destination in must_announce:
         family = ip_version(destination)
         if family in peer_families:
             continue

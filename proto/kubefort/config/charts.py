@@ -72,6 +72,7 @@ async def add_dependencies(helm: Path, directory: Path, mirrors: Mapping[str, st
             await add_dependencies(helm, source, mirrors)
             await run(str(helm), "package", str(source), f"--destination={charts_directory}")
         elif "://" in dependency.repository and "/" not in name:
+            # A dependency that is not in the lock file gets the version or range that the chart declares.
             version = locked.get(name, dependency).version
             charts_directory.mkdir(exist_ok=True)
             await pull(

@@ -138,7 +138,10 @@ def _keep_flags(data: Object, current: Cluster) -> list[KeptSetting]:
 
 
 def _keep_flag(data: Object, current: Cluster, component: str, flag: str) -> list[KeptSetting]:
-    """Write a flag, and the volumes and files that it needs, into `data`. Return what it had omitted."""
+    """Add a flag of the running cluster to `data` (the file) if it is omitted, and the volumes and files it needs.
+
+    Return the settings that were added, each with its reason.
+    """
     kept: list[KeptSetting] = []
     running = current.component(component)
     path = f"components.{component}.extraArgs.{flag}"
@@ -161,7 +164,10 @@ def _keep_flag(data: Object, current: Cluster, component: str, flag: str) -> lis
 
 
 def _keep_access(data: Object, current: Cluster, component: str, path: PurePosixPath, reason: str) -> list[KeptSetting]:
-    """Write the volumes and `files` through which a component sees `path` into `data`. Return what it had omitted."""
+    """Keep a component's access to `path`: add the running cluster's volumes and `files` for it that `data` omits.
+
+    `path` is as the component sees it in its container. Return the settings that were added, each with `reason`.
+    """
     kept: list[KeptSetting] = []
     paths_on_host = {path}
     volumes_path = f"components.{component}.extraVolumes"

@@ -229,7 +229,11 @@ def _unchanged_defaults(name: str, cluster: Cluster) -> dict[str, str]:
 def _protected_flag_errors(
     name: str, extra_args: Flags, defaults: Mapping[str, str], effective: Flags
 ) -> Iterator[FlagProblem]:
-    """Yield the fixed flags that the operator changes, and the required ones that the operator removes."""
+    """Yield the fixed flags that the operator changes, and the required ones that the operator removes.
+
+    `extra_args` are the operator's flags for the component `name`, in which a flag without values is a removal.
+    `effective` is the result of applying them to `defaults`.
+    """
     for flag, value in extra_args.items():
         values = flag_values(value)
         fixed_reason = FIXED.get(name, {}).get(flag)
@@ -314,6 +318,7 @@ def _health_port_errors(name: str, cluster: Cluster, reserved_ports: Collection[
 
 def _etcd_listener_errors(cluster: Cluster) -> Iterator[FlagProblem]:
     """Check that other hosts and the health checks can still reach etcd with the operator's listen-*-urls."""
+    # The URLs may have a placeholder for the host's address. Any address will do for this check.
     settings = flags.on_host(cluster.component("etcd"), _SOME_ADDRESS)
     for flag, port in (("listen-client-urls", flags.CLIENT_PORT), ("listen-peer-urls", flags.PEER_PORT)):
         urls = settings.flag(flag)
@@ -516,12 +521,14 @@ def _pod_range_errors(cluster: Cluster, effective: Flags) -> Iterator[FlagProble
     """Check the flags with which the controller manager gives each node a range of the pod subnets."""
     settings = cluster.component("kube-controller-manager")
     allocate_values = flag_values(effective.get("allocate-node-cidrs"))
+    # If a flag is repeated, its last value counts.
     allocates = bool(allocate_values) and allocate_values[-1] not in FALSE
     mask_flags = [flag for flag in _MASK_FLAGS if settings.flag(flag)]
     # The flag without an IP family cannot be used with dual-stack, or next to a flag with one.
     needs_family_flags = len(mask_flags) > 1 or len(cluster.pod_subnets) > 1
 
-    if mask_flags and cluster.node_cidr_mask_size != NodeCidrMaskSize():
+    has_mask_size_setting = cluster.node_cidr_mask_size != NodeCidrMaskSize()
+    if mask_flags and has_mask_size_setting:
         yield FlagProblem(mask_flags[0], "cannot be combined with nodeCidrMaskSize; remove the flag")
     elif cluster.pod_network == "routed":
         reason = "with podNetwork: routed, Kubefort gives each host a pod range of the size in nodeCidrMaskSize"

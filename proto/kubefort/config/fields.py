@@ -48,6 +48,7 @@ def declared(kind: type[msgspec.Struct]) -> tuple[Field, ...]:
     optional: list[Field] = []
     for name, docstring in docstrings.items():
         one_line = " ".join(docstring.split())
+        # A docstring has the form "DESCRIPTION" or "DESCRIPTION Example: YAML".
         description, _, example = one_line.partition(" Example: ")
         field = Field(name, fields[name].encode_name, description, example or None)
         if fields[name].required:

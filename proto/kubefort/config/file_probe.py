@@ -73,7 +73,11 @@ def _remove_file_references(scheduler_config: Object) -> None:
 async def file_blocker(
     binary: Path, component: str, config: str, flags: Sequence[str], removed_gates: Collection[str]
 ) -> str | None:
-    """Return why the binary rejects `config` (JSON) without the removed feature gates, or None. Raises like `run`."""
+    """Run the binary with `config` (JSON), less the removed feature gates, and return why it rejects the file.
+
+    Return None if it accepts the file, and also if the result says nothing about the file: the binary was killed,
+    or fails without the file too. Raises like `run`.
+    """
     document: Object = json.loads(config)
     gates = document.get("featureGates")
     if isinstance(gates, dict):

@@ -127,6 +127,7 @@ def unconfirmed_names(cluster: Cluster) -> Iterator[UnconfirmedName]:
     minor = parse(cluster.kubernetes_version).minor if cluster.kubernetes_version else None
     for component, settings in cluster.components.items():
         for flag, value in settings.extra_args.items():
+            # A flag without values only removes a default, so the component never sees its name.
             if component not in _listed_names() or not flag_values(value):
                 continue
             if unconfirmed := _look_up(component, flag, item=None, minor=minor):
@@ -176,6 +177,7 @@ def _look_up(component: str, flag: str, *, item: str | None, minor: int | None) 
     # A name that a later version removes still exists, even if no help lists it.
     is_hidden = name in HIDDEN.get(section, "").split() or (entry is None and name in removed_in)
     if is_hidden:
+        # The name is accepted, and this message is shown only if the component's binary rejects it.
         return unconfirmed(f"{label} is not available in this version", is_likely_valid=True)
     if entry is None:
         suggestion = _suggest_name(name, section)
@@ -186,7 +188,9 @@ def _look_up(component: str, flag: str, *, item: str | None, minor: int | None) 
         return None
     if minor < entry.first_minor:
         return unconfirmed(f"{label} needs Kubernetes 1.{entry.first_minor} or newer")
-    if min(minor, NEWEST) > entry.last_minor:
+    # The table ends at NEWEST, so a newer cluster is judged as that version.
+    is_no_longer_listed = min(minor, NEWEST) > entry.last_minor
+    if is_no_longer_listed:
         # The help omits a feature gate once it is stable, but the component still accepts it.
         state = "locked to its default" if item else "deprecated"
         message = f"{label} is {state} or removed since Kubernetes 1.{entry.last_minor + 1}"

@@ -118,6 +118,7 @@ def warnings(cluster: Cluster) -> Iterator[ConfigProblem]:
 
     api_server = cluster.component("kube-apiserver")
     has_proxy_variable = any(variable.upper() == "HTTPS_PROXY" for variable in api_server.extra_envs)
+    # Warn if `proxy` covers the OIDC provider's URL, because the API server would still connect directly.
     if not has_proxy_variable and http_proxy.of_cluster(cluster, api_server.flag("oidc-issuer-url")):
         message = (
             "the API server does not use `proxy`; set HTTPS_PROXY and NO_PROXY in its extraEnvs, "
@@ -173,7 +174,8 @@ def _file_path_error(text: str, path_counts: Counter[str], managed_patterns: lis
     for path_or_parent in (path, *path.parents):
         if any(path_or_parent.match(pattern) for pattern in managed_patterns):
             return f"{path} is managed by Kubefort, kubelet or the kernel; choose another path"
-    if any(pattern.startswith(f"{path}/") for pattern in managed_patterns):
+    contains_managed_path = any(pattern.startswith(f"{path}/") for pattern in managed_patterns)
+    if contains_managed_path:
         return f"{path} is a directory; add the name of the file"
     if path_counts[text] > 1:
         return f"{path} is listed more than once"

@@ -72,6 +72,7 @@ async def edit(directory: Path, user: str, action: Action) -> bool:
         "source": "" if action == "remove" else (directory / SOURCE).read_text(),
     }
     # The child process runs `serve`, with the module path of this process.
+    # Its options: -I ignores the environment and the current directory, -B writes no .pyc files, -Xutf8 uses UTF-8.
     module_path = [entry for entry in sys.path if entry]
     command = (sys.executable, "-IBXutf8", "-c", _CHILD_SCRIPT, *module_path)
     try:

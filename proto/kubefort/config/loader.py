@@ -84,6 +84,8 @@ def problems(content: bytes | str, name: str, current: Cluster | None = None) ->
     data = source.data
     file: ClusterFile | None = None
 
+    # Each stage runs only if the earlier ones reported nothing: rewrite kubeadm's forms in `source`, check keys and
+    # types, convert to a ClusterFile, and validate what the settings mean.
     reported = kubeadm_forms.normalize(source)
     if not reported:
         reported = schema_check.problems(data, ClusterFile)
@@ -101,7 +103,7 @@ def problems(content: bytes | str, name: str, current: Cluster | None = None) ->
         file = _with_encryption_default(file, data)
         versioned = msgspec.structs.replace(file, kubernetes_version=full_version or file.kubernetes_version)
         reported = _validate_settings(versioned, data, current)
-        # A reference stands for a value that only the coordinator knows, and checks.
+        # Drop the problems of values that only refer to a file stored on the coordinator, which checks the real value.
         reported = [problem for problem in reported if not is_stored(source.texts.get(problem.path, ""))]
 
     errors = [with_position(source, problem, name) for problem in reported if problem.severity == "error"]

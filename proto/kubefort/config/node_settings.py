@@ -132,6 +132,7 @@ def problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigPro
 
     proxy_run_modes = {host.run_modes.get(PROXY) for host in hosts}
     proxy_run_modes.add(cluster.component(PROXY).run_mode)
+    # For kube-proxy, the run mode static-pod means the DaemonSet.
     yield from _proxy_flag_problems(cluster, uses_daemon_set="static-pod" in proxy_run_modes)
     if cluster.component("coredns").extra_args:
         yield ConfigProblem("components.coredns.extraArgs", "has no effect on CoreDNS", "warning")
@@ -346,13 +347,18 @@ def _resource_management_problems(config: Config) -> Iterator[ConfigProblem]:
 
 
 def _dropped_threshold_warnings(config: Config, flags: Mapping[str, FlagValue], minor: int) -> Iterator[ConfigProblem]:
-    """Warn if the operator's hard eviction thresholds replace the defaults, and omit a signal that has a default."""
+    """Warn if the operator's hard eviction thresholds replace the defaults, and omit a signal that has a default.
+
+    The flag --eviction-hard takes precedence, and always replaces the defaults. The field evictionHard replaces
+    them unless mergeDefaultEvictionSettings is set, and Kubernetes 1.`minor` is new enough for it.
+    """
     # An item of the flag has the form memory.available<100Mi.
     signals = [threshold.partition("<")[0].strip() for threshold in items(flags.get("eviction-hard"))]
     merges_defaults = minor >= MERGES_EVICTION and config.get("mergeDefaultEvictionSettings")
     if not signals and not merges_defaults:
         signals = list(config.get("evictionHard", ()))
-    if not any(_SIGNALS.fullmatch(signal) for signal in signals):
+    replaces_defaults = any(_SIGNALS.fullmatch(signal) for signal in signals)
+    if not replaces_defaults:
         return
     dropped = [f"{signal}: {value}" for signal, value in _DEFAULT_EVICTION.items() if signal not in signals]
     if dropped:

@@ -190,6 +190,7 @@ def _component_container_problems(
     for name in ("livenessProbe", "readinessProbe", "startupProbe"):
         probe = container.get(name) or {}
         adds_handler = any(probe.get(handler) for handler in ("exec", "grpc", "tcpSocket"))
+        # The default probes use httpGet, and null in a patch removes a field.
         removes_http_get = "httpGet" in probe and probe["httpGet"] is None
         if adds_handler and not removes_http_get:
             yield ConfigProblem(child(path, name), "a probe can have only one handler; add httpGet: null")
@@ -237,7 +238,7 @@ def _resource_problems(
     path = f"{container_path}.resources"
     resources = container.get("resources") or {}
     patched_requests = resources.get("requests", {})
-    # `requests: null` removes the defaults too.
+    # Omitted requests keep the defaults, and given ones are merged into them. `requests: null` (None) removes them all.
     requests = {} if patched_requests is None else default_requests | patched_requests
     limits = resources.get("limits") or {}
     for key, values in (("requests", requests), ("limits", limits)):

@@ -42,7 +42,7 @@ def bmc_errors(bmcs: Mapping[str, Bmc | None]) -> Iterator[ConfigProblem]:
         yield from _field_errors(path, bmc, address)
 
         if byte_orders := uuid_forms(bmc.system_uuid):
-            # The smallest form is the same in whichever byte order the UUID is written.
+            # Firmware writes a UUID in one of several byte orders. The smallest of them serves as a common key.
             first_host = host_by_uuid.setdefault(min(byte_orders), host)
             if first_host != host:
                 message = f"{first_host} has the same UUID, so it identifies neither machine"

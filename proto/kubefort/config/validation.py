@@ -357,6 +357,7 @@ def _vip_problems(vip: VirtualIP, hosts: Sequence[HostEntry]) -> Iterator[Config
             )
     if not 1 <= vip.vrid <= 255:
         yield ConfigProblem("vip.vrid", f"{vip.vrid} must be between 1 and 255")
+    # VRRP sends the interval in hundredths of a second, in 12 bits.
     if not 10 <= vip.interval_ms <= 40950 or vip.interval_ms % 10:
         yield ConfigProblem("vip.intervalMs", f"{vip.interval_ms} must be a multiple of 10 between 10 and 40950")
     if vip.interface and not _INTERFACE_NAME.fullmatch(vip.interface):
@@ -436,6 +437,7 @@ def _named_pool_problems(cluster: Cluster, settings: ServiceLoadBalancer) -> Ite
         yield ConfigProblem(
             f"{_POOL}.interface", f"applies only to {_POOL}.addresses; set it in the pool that needs it"
         )
+    # The top-level `addresses` form a pool too, whose name is then taken.
     path_by_name = {DEFAULT_POOL: f"{_POOL}.addresses"} if settings.addresses else {}
     for index, pool in enumerate(settings.pools):
         path = f"{_POOL}.pools[{index}]"
@@ -603,7 +605,11 @@ def _mask_size_problems(cluster: Cluster) -> Iterator[ConfigProblem]:
 def _pod_subnet_size_problems(
     cluster: Cluster, pods: Subnets, host_count: int, severity: Severity
 ) -> Iterator[ConfigProblem]:
-    """Check that each pod subnet has a range for every host, and no more ranges than can be allocated."""
+    """Check that each pod subnet has a range for every host, and no more ranges than can be allocated.
+
+    For example, a /16 has 256 ranges of size /24. `severity` applies to a subnet with too few ranges; one that is
+    smaller than a single range is always an error.
+    """
     if cluster.pod_network != "routed" and not allocates_pod_cidrs(cluster.component("kube-controller-manager")):
         # The network plugin divides the subnet in its own way.
         return
@@ -619,6 +625,7 @@ def _pod_subnet_size_problems(
         if node_prefix > subnet.max_prefixlen:
             yield ConfigProblem(path, f"{subnet} cannot be divided into subnets of size /{node_prefix}")
         elif range_count < needed_ranges:
+            # This is log2, rounded up: five hosts need three bits.
             needed_bits = (needed_ranges - 1).bit_length()
             capacity = f"it has a /{node_prefix} for {range_count} of {needed_ranges} hosts"
             advice = f"use a /{node_prefix - needed_bits}, or a larger subnet if more hosts will join"

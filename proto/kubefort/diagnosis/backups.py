@@ -76,11 +76,11 @@ def _check_backup(overview: Overview) -> Iterator[Finding]:
     """Report a missing backup once there are snapshots, or should be, and an outdated one at any time."""
     backup = overview.backup
     coordinator_host = overview.address or "the coordinator's host"
-    todo = (fixes.by_hand(f"on {coordinator_host}; keep FILE on another machine", "kfctl", "backup", "FILE"),)
+    backup_fixes = (fixes.by_hand(f"on {coordinator_host}; keep FILE on another machine", "kfctl", "backup", "FILE"),)
     if backup is None:
         if overview.snapshots or _should_have_snapshot(overview):
             detail = "without the key in a backup, no etcd snapshot can be decrypted after the coordinator is lost"
-            yield findings.BACKUP_MISSING.report(detail=detail, fixes=todo)
+            yield findings.BACKUP_MISSING.report(detail=detail, fixes=backup_fixes)
         return
 
     differences = []
@@ -90,4 +90,4 @@ def _check_backup(overview: Overview) -> Iterator[Finding]:
         differences.append(f"changed since: {', '.join(backup.changed)}")
     if overview.cluster is not None and differences:
         message = f"the backup from {duration(overview.time - backup.created)} ago is out of date"
-        yield findings.BACKUP_OUTDATED.report(message, "; ".join(differences), fixes=todo)
+        yield findings.BACKUP_OUTDATED.report(message, "; ".join(differences), fixes=backup_fixes)

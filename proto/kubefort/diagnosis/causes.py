@@ -109,6 +109,7 @@ def without_symptoms(problems: Sequence[Finding]) -> tuple[Finding, ...]:
         del kept_by_position[position]
 
         # An agent's warning says more than its cause, such as which disk is full, so the cause quotes it.
+        # Only the first cause does, and it is None here if it was itself left out as a symptom.
         cause = kept_by_position.get(cause_positions[0])
         if finding.reason == findings.HOST_CHECK_FAILED.id and cause is not None and cause.hosts == finding.hosts:
             detail = join_nonempty("; ", cause.detail, finding.message, finding.detail)

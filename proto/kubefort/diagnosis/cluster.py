@@ -18,7 +18,7 @@ from kubefort.model.text import duration
 FLEET_CA_WARNING_S = 365 * 86400.0
 """The fleet CA is reported this long before it expires."""
 
-_AWAY = (*DOWN, findings.AGENT_DISCONNECTED.id)
+_DOWN_OR_DISCONNECTED = (*DOWN, findings.AGENT_DISCONNECTED.id)
 _OPERATIONS_THAT_RETURN_TO_ETCD = ("store", "self-upgrade", "etcd-restore")
 """While one of these runs, a single coordinator with a local store is expected."""
 
@@ -31,16 +31,16 @@ def diagnose(overview: Overview, *, advice: bool = False) -> tuple[Finding, ...]
     from_health_check = overview.health.problems if overview.health else ()
     about_hosts = list(groups.problems(overview))
     if any(finding.reason == findings.KEY_ROTATION_UNFINISHED.id for finding in from_health_check):
-        # That finding knows which CAs to rotate, and those of the hosts do not.
+        # Both findings report the same rotation. Keep the health check's, because only it knows which CAs to rotate.
         about_hosts = [finding for finding in about_hosts if finding.reason != findings.CA_ROTATION_UNFINISHED.id]
 
-    problems = [finding for finding in about_hosts if finding.reason in _AWAY]
+    problems = [finding for finding in about_hosts if finding.reason in _DOWN_OR_DISCONNECTED]
     if overview.cluster is None:
         problems.append(findings.NO_CLUSTER.report())
     problems += _check_restore_confirmed(overview)
     problems += _check_etcd_data(overview)
     problems += _check_removed_endpoint(overview)
-    problems += [finding for finding in about_hosts if finding.reason not in _AWAY]
+    problems += [finding for finding in about_hosts if finding.reason not in _DOWN_OR_DISCONNECTED]
     problems += quorum.problems(overview)
     problems += from_health_check
     problems += operations.problems(overview)
@@ -175,7 +175,10 @@ def _check_single_coordinator(overview: Overview) -> Iterator[Finding]:
     """Warn if the control plane tolerates the loss of a host, but the coordinator does not."""
     cluster = overview.cluster
     control_plane_count = len(overview.control_planes)
-    if cluster is None or overview.store == "etcd" or control_plane_count < 3:
+    # With its state in etcd, the coordinator runs on every control-plane host.
+    is_replicated = overview.store == "etcd"
+    tolerates_lost_host = control_plane_count >= 3
+    if cluster is None or is_replicated or not tolerates_lost_host:
         return
     running_kinds = {operation.kind for operation in overview.running}
     if cluster.may_replicate and running_kinds.intersection(_OPERATIONS_THAT_RETURN_TO_ETCD):

@@ -105,9 +105,12 @@ def problems(overview: Overview) -> Iterator[Finding]:
         key = _group_key(finding)
         without_subject = replace(key, subject="")
         if key not in groups and without_subject in groups:
-            key = without_subject  # see MAX_GROUPS
+            # There were more than MAX_GROUPS groups, so the finding is in one that ignores subjects.
+            key = without_subject
         examples_by_key.setdefault(key, []).append(finding)
 
+    # A group is reported as one finding if it is large, or if the status of one of its hosts is missing. Its examples
+    # are then removed, so that those that remain are the findings to report host by host.
     for key, group in groups.items():
         described_hosts = {example.host for example in examples_by_key.get(key, ())}
         if len(group.hosts) > EXAMPLES or not described_hosts.issuperset(group.hosts):

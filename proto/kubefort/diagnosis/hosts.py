@@ -191,6 +191,7 @@ def _check_address(host: HostOverview, facts: Facts, cluster: Cluster | None) ->
     if not host.connected or not facts.addresses or host.address in facts.addresses:
         return
     addresses = [address for address in facts.addresses if cluster is None or is_host_address(cluster, address)]
+    # There is no `old_subnet` if the host has left that network. Otherwise, suggest only an address within it.
     old_subnet = network_of(host.address, facts.networks)
     is_ipv6 = ":" in host.address
     candidates = [address for address in addresses if (":" in address) == is_ipv6]
@@ -237,6 +238,7 @@ def _check_clock(host: HostOverview, status: NodeStatus, overview: Overview) -> 
 
     # All clocks can be equally wrong. The CA shows that, if it is not valid yet.
     ca = next((certificate for certificate in status.certificates if certificate.name == "ca"), None)
+    # A time of 0 means that the host has not reported its clock.
     if ca is not None and 0 < status.facts.time < ca.not_before:
         valid_from = _format_utc(ca.not_before)
         yield findings.CLOCK_SKEW.report(
@@ -272,6 +274,7 @@ def unhealthy(
     """
     component = condition.name
     crash = explain(component, condition.log)
+    # The variant tells different causes apart when many hosts are reported in one finding.
     variant = crash.summary if crash else " ".join((condition.message, *condition.log[-1:]))
     if condition.unknown:
         message = f"the health of {component} is unknown"
@@ -363,6 +366,10 @@ def _check_convergence(host: HostOverview, status: NodeStatus, now: float) -> It
 def _is_applying_change(host: HostOverview, status: NodeStatus, now: float) -> bool:
     """Return whether a host that has not converged is making progress, for example by copying a bundle.
 
+    No component may have failed, and one of these must hold: the agent is applying a resource; it is comparing
+    the host with a spec; or it had converged, and a new spec was published less than DELIVERY_S ago. A spec's
+    generation rises with each change, and `observed_generation` is the one that the agent works on.
+
     This cannot last, because each step of an agent has a timeout, and a download fails if it receives no data.
     """
     if not host.connected or any(condition.failed for condition in status.conditions):
@@ -370,6 +377,7 @@ def _is_applying_change(host: HostOverview, status: NodeStatus, now: float) -> b
     step = status.pending[0].reason if status.pending else None
     if step == reasons.APPLYING and status.observed_generation <= host.generation:
         return True  # the agent takes a newer spec only after this step
+    # A host that has finished joining should report components. Only one that is still joining may have none.
     if host.stage == "node" and not status.conditions:
         return False
     if status.observed_generation != host.generation:

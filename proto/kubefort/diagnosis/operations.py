@@ -65,26 +65,31 @@ def _describe_error(stopped: OperationState) -> str:
 
 
 def _fixes_for_stopped(stopped: OperationState, overview: Overview) -> Fixes:
-    """Return the fixes for a failed or paused operation."""
+    """Return the fixes for a failed or paused operation, the recommended one first.
+
+    A destructive operation is best aborted. An unfinished upgrade is best finished or reversed. Any other
+    operation is best resumed, if that is still possible.
+    """
     abort = fixes.kfctl("operation", "abort", stopped.id, when="to leave things as they are")
-    resume = _resume_fixes(stopped)
+    resume_fixes = _resume_fixes(stopped)
     # Lines that name the operation say how to resume or abort it, and those are fixes of their own.
     hint_lines = [line for line in stopped.hint.splitlines() if stopped.id not in line]
-    hint = fixes.hinted("\n".join(hint_lines))
+    hinted_fixes = fixes.hinted("\n".join(hint_lines))
 
     if stopped.destructive:
-        return (abort, *hint, *resume)
+        return (abort, *hinted_fixes, *resume_fixes)
     if stopped.kind == "upgrade" and overview.upgrading_to:
         finish, reverse = _finish_or_reverse_upgrade(overview)
-        todo = list(hint)
-        todo += resume or (finish,)
+        todo = list(hinted_fixes)
+        # If the operation cannot be resumed, a new one finishes the upgrade.
+        todo += resume_fixes or (finish,)
         todo.append(reverse)
         if any(phase.name == GATE and phase.status == "failed" for phase in stopped.phases):
             when = "if it waits for pods that cannot run any more"
             todo.append(fixes.run(*finish.arguments, "--ignore-gates=pods", when=when))
         return (*todo, abort)
     if stopped.resumable:
-        return (*hint, *resume, abort)
+        return (*hinted_fixes, *resume_fixes, abort)
     return (abort, fixes.by_hand("run the command that started it again; this operation can no longer be resumed"))
 
 

@@ -63,6 +63,7 @@ def problems(overview: Overview) -> Iterator[Finding]:
 
 
 def _read_members(overview: Overview) -> _VotingMembers:
+    """Classify etcd's voting members by what their hosts report. See _VotingMembers for the classes."""
     joining = [host for host in _joining_hosts(overview) if _etcd_condition(host)]
     learners = _learners(overview)
     voters = [host for host in (*overview.control_planes, *joining) if host.name not in learners]
@@ -83,8 +84,10 @@ def _read_members(overview: Overview) -> _VotingMembers:
             continue
         conditions[host.name] = condition
         if status.missing_data:
-            exited.append(host.name)  # the data returns with the disk, whatever etcd has logged
-        elif condition.log:  # only a component that has exited has one
+            # A disk is missing. The data returns with it, so it is not lost, whatever etcd has logged.
+            exited.append(host.name)
+        elif condition.log:
+            # The agent attaches log lines only to a component that has exited.
             exited.append(host.name)
             crash = explain("etcd", condition.log)
             if crash is not None and crash.unusable:
@@ -199,6 +202,7 @@ def _restore_fixes(members: _VotingMembers, overview: Overview) -> Iterator[Fix]
     must_choose = _has_unfinished_restore(overview)
     if survivors and not must_choose:
         yield _restore_command(lost_hosts, effect="keeps the data of the newest surviving member")
+    # With one survivor, the command above already uses its data. With none, the stopped members still have data.
     if must_choose or len(survivors) != 1:
         for name in survivors + members.stopped:
             yield _restore_command(lost_hosts, "--from-host", name, effect="keeps that host's data")

@@ -101,9 +101,10 @@ def holders(overview: Overview) -> tuple[str, ...]:
 
 
 def holder_fault(candidates: tuple[VipCandidate, ...]) -> str | None:
-    """Return the reason of the finding if the virtual IP has no holder or too many, and otherwise None.
+    """Return the ID of the finding if the virtual IP has no holder or too many, and otherwise None.
 
-    HealthUnknown means that no host reports holding it, but that a host without a current report might.
+    HealthUnknown means that no host reports holding it, but that a host without a current report (not `known`)
+    might. Over BGP (`anycast`), any number of hosts may announce it.
     """
     is_anycast = any(candidate.anycast for candidate in candidates)
     holding = [candidate for candidate in candidates if candidate.holds]

@@ -117,6 +117,7 @@ def wanted(rules: RuleSet, *, knows_vrrp: bool) -> Iterator[UfwRule]:
 
     for subnet in map(_ufw_notation, rules.pods):
         anywhere = _anywhere(subnet)
+        # Allow traffic from pods to this host, and then forwarded traffic from and to pods.
         yield UfwRule(source=subnet, destination=anywhere)
         yield UfwRule(source=subnet, destination=anywhere, route=True)
         yield UfwRule(source=anywhere, destination=subnet, route=True)

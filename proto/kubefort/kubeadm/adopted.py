@@ -142,7 +142,11 @@ def _merge_drop_ins(config: Any, drop_ins: Sequence[Any]) -> dict[str, Any]:
 def _flags_to_carry_over(
     flags: Mapping[str, FlagValue], lasting_flags: Mapping[str, FlagValue], address: str
 ) -> dict[str, FlagValue]:
-    """Return the running kubelet's flags that it would lose, unless Kubefort sets them. Raises InvalidInput."""
+    """Return the flags of the running kubelet that Kubefort must add to its unit, or the adoption would lose them.
+
+    `lasting_flags` come from the owner's KUBELET_EXTRA_ARGS, and stay in force by themselves. They are left out,
+    and so are the flags that Kubefort manages. `address` is the host's address. Raises InvalidInput.
+    """
     carried: dict[str, FlagValue] = {}
     for flag, value in flags.items():
         is_default_node_ip = flag == "node-ip" and value == address

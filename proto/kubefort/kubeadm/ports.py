@@ -135,12 +135,12 @@ def _as_configured(port: Port, spec: NodeSpec) -> Port:
         first, last = node_ports(cluster)
         return replace(port, number=first, last=last)
     if port.owner == "node":
-        number_by_default = dict(zip(PROXY_PORTS, proxy_ports(cluster), strict=False))
-        number_by_default[kubelet.HEALTHZ_PORT] = kubelet.healthz_port(cluster)
-        return replace(port, number=number_by_default.get(port.number, port.number))
+        default_to_configured = dict(zip(PROXY_PORTS, proxy_ports(cluster), strict=False))
+        default_to_configured[kubelet.HEALTHZ_PORT] = kubelet.healthz_port(cluster)
+        return replace(port, number=default_to_configured.get(port.number, port.number))
     if port.owner in ("api", "etcd"):
-        number_by_default = {flags.default_health_port(name): flags.health_port(name, cluster) for name in PORTS}
-        return replace(port, number=number_by_default.get(port.number, port.number))
+        default_to_configured = {flags.default_health_port(name): flags.health_port(name, cluster) for name in PORTS}
+        return replace(port, number=default_to_configured.get(port.number, port.number))
     if port.owner == "balancer":
         number = spec.balancer.port if spec.balancer else cluster.load_balancer_port
         # A worker's load balancer listens only on loopback, so it has no clients on other machines.

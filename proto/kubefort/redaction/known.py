@@ -202,7 +202,10 @@ def _hide(lines: Sequence[str], spans: Iterable[Span], *, separator: str, whole_
 
 
 def _hide_in_line(line: str, spans: Iterable[Span], *, whole_words: bool) -> str:
-    """Return a line with HIDDEN in place of the spans, which are in order. Spans that touch share one HIDDEN."""
+    """Return a line with HIDDEN in place of the spans, which are in order. Spans that touch share one HIDDEN.
+
+    With `whole_words`, each span first grows to both sides over all adjoining base64 characters.
+    """
     pieces: list[str] = []
     position = 0  # the end of what `pieces` covers
     for span_start, span_end in spans:

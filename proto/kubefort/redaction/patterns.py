@@ -87,6 +87,7 @@ def spans(text: str) -> Iterator[Span]:
                 yield match.span(_value_group(match))
     for pattern in _FORMS:
         for match in pattern.finditer(text):
+            # In each of these patterns, the first group is the secret.
             yield match.span(1)
     for match in _BASE64.finditer(text):
         if _is_random(match[0]):

@@ -36,6 +36,8 @@ def is_secret(keys: tuple[str, ...], value: str) -> bool:
 def public_settings(cluster: Cluster) -> Cluster:
     """Return the cluster settings without any that can hold a credential."""
     public = {name: getattr(cluster, name) for name, setting in SETTINGS.items() if setting.public}
+    # The other settings are left out, except for these parts: the run modes, the URLs without their credentials,
+    # which CAs are provided and have a key, and kube-proxy's mode.
     run_modes = {name: ComponentSettings(component.run_mode) for name, component in cluster.components.items()}
 
     snapshots = cluster.etcd_snapshots

@@ -64,7 +64,11 @@ async def assigned() -> list[Assigned]:
 
 
 def _addresses_of_link(link: dict[str, Any]) -> Iterator[Assigned]:
-    """Yield the addresses of one interface in the output of `ip -json address`."""
+    """Yield the addresses of one interface in the output of `ip -json address`.
+
+    A lasting address counts only as ADDITIONAL if it is a secondary one, a /32 or a /128, and lies in the subnet
+    of another lasting address. That is how keepalived and kube-vip add a virtual IP.
+    """
     entries = [entry for entry in link.get("addr_info", ()) if "local" in entry]
     lasting_subnets = [
         _interface(entry).network

@@ -218,9 +218,10 @@ def _bgp_fault(entry: ServiceAddress, reports: Reports) -> _AddressFault | None:
         return None
 
     summary = f"no node announces {address}"
-    offering = [report for report in candidates if address in report.held]
-    if offering:
-        message = f"{summary}: no BGP session of {_names(offering)} carries the route"
+    # kubefort-vip has the address on these hosts, but BIRD sends it to no peer.
+    holding_without_route = [report for report in candidates if address in report.held]
+    if holding_without_route:
+        message = f"{summary}: no BGP session of {_names(holding_without_route)} carries the route"
         return _AddressFault(findings.ADDRESS_NOT_HELD, message)
     if _lacks_local_endpoints(entry, candidates):
         message = f"{summary}: no eligible node with a BGP peer has a ready endpoint"
@@ -276,7 +277,12 @@ def move_away(coordinator: Coordinator, name: str) -> str | None:
 
 
 def _move_blocker(coordinator: Coordinator, host: HostRecord) -> str | None:
-    """Return what must still happen before the host serves no Service address, or None. An offline host has none."""
+    """Return what a drain must wait for before the host serves no Service address, or None if nothing is left.
+
+    The text completes "waiting for ...". The host first withdraws the routes that it no longer has in its spec.
+    Then other nodes are chosen, they take its addresses, and its connections finish. An offline host is not
+    waited for.
+    """
     if coordinator.sessions.disconnected_for(host.name) > OFFLINE_AFTER_S:
         return None
     entries = by_node(coordinator.records.service_addresses()).get(host.address, [])
@@ -284,7 +290,8 @@ def _move_blocker(coordinator: Coordinator, host: HostRecord) -> str | None:
         return f"{host.name} to withdraw {address}"
     if not entries:
         return None
-    if host.name not in coordinator.memory(ServiceProgress).leaving:
+    placement_knows_of_drain = host.name in coordinator.memory(ServiceProgress).leaving
+    if not placement_knows_of_drain:
         return f"other nodes to be chosen for the Service addresses of {host.name}"
 
     reports = Reports(coordinator)
@@ -292,6 +299,7 @@ def _move_blocker(coordinator: Coordinator, host: HostRecord) -> str | None:
         description = f"{entry.address} ({entry.service})"
         if entry.bgp and entry.draining:
             return f"another node to announce {description}"
+        # `draining` lists the former candidates. Without a new candidate, there is no handover to wait for.
         is_handing_over = bool(entry.candidates) and host.address in entry.draining
         if is_handing_over:
             holders = reports.holders(entry)

@@ -35,6 +35,7 @@ def rotation_due(coordinator: Coordinator, max_age_s: float) -> bool:
     if record is None or not record.bootstrapped or record.cluster.service_load_balancer is None:
         return False
     keys = record.service_keys
+    # `other` is the version of a second accepted key, which exists only during a rotation. `rotated` is a time, or 0.
     is_half_rotated = bool(keys.other)
     is_old = bool(keys.rotated) and coordinator.clock() - keys.rotated >= max_age_s
     if not (keys.exposed or is_half_rotated or is_old):
@@ -45,6 +46,7 @@ def rotation_due(coordinator: Coordinator, max_age_s: float) -> bool:
     for host in participants(coordinator):
         if coordinator.hosts.is_paused(host.name) or not_converged(coordinator, host.name):
             return False
-        if reported(coordinator, host.name) is None:
+        vip_daemon_responds = reported(coordinator, host.name) is not None
+        if not vip_daemon_responds:
             return False
     return True

@@ -96,6 +96,7 @@ class _Ranking:
         ready = sorted((node for node in members if node.ready), key=lambda node: node.name)
         staying = [node for node in ready if not node.leaving]
         first_choice = [node for node in staying if node.steady and not node.reserve and not node.cordoned]
+        # The reserve (control-plane hosts) is left out if enough ordinary nodes can back each other up.
         if len(first_choice) >= MIN_REDUNDANCY:
             staying = [node for node in staying if not node.reserve]
         # Nodes that are being drained are used only if there is no other.
@@ -106,6 +107,7 @@ class _Ranking:
         for number, tier in enumerate(all_tiers):
             for node in tier:
                 self.rank[node.address] = number
+        # An unsteady node keeps its addresses, so it has a rank, but it gets new ones only if no node is steady.
         steady_tiers = _in_tiers(node for node in usable if node.steady)
         self.tiers = steady_tiers or all_tiers
         self.best = [node.address for node in self.tiers[0]] if self.tiers else []
@@ -168,23 +170,29 @@ def place(members: Sequence[EligibleNode], demands: Sequence[Demand]) -> dict[st
 
 
 def _keep_holder(demand: Demand, ranking: _Ranking, members: Mapping[str, EligibleNode]) -> _Slot | None:
-    """Keep the holder or else a backup, if it is still among the best nodes. Return None if a new one is needed."""
-    remaining = [node for node in demand.previous if node in ranking.rank]
-    if not remaining:
-        return None
-    remaining.sort(key=lambda node: ranking.rank[node])
+    """Choose the holder from an address's present candidates, or return None if it needs a new one.
 
-    if any(not members[node].steady for node in remaining):
+    If one of the usable candidates is unsteady (see EligibleNode), the address keeps exactly those, and is not
+    moved to even out the load. Otherwise the best-ranked candidate holds it, provided that it is in the best
+    tier.
+    """
+    usable_candidates = [node for node in demand.previous if node in ranking.rank]
+    if not usable_candidates:
+        return None
+    # The sort is stable, so the present holder stays first within its tier.
+    usable_candidates.sort(key=lambda node: ranking.rank[node])
+
+    if any(not members[node].steady for node in usable_candidates):
         # An unsteady node may not advertise to a new candidate, which would then take the address too. So add none.
         old_holder = demand.previous[0]
-        suitable = [node for node in remaining if members[node].steady or node == old_holder]
-        holder = suitable[0] if suitable else remaining[0]
-        backups = [node for node in remaining if node != holder]
+        suitable = [node for node in usable_candidates if members[node].steady or node == old_holder]
+        holder = suitable[0] if suitable else usable_candidates[0]
+        backups = [node for node in usable_candidates if node != holder]
         return _Slot(demand, ranking, holder, fixed_candidates=[holder, *backups])
 
     best_rank = ranking.rank[ranking.best[0]]
-    if ranking.rank[remaining[0]] == best_rank:
-        return _Slot(demand, ranking, holder=remaining[0])
+    if ranking.rank[usable_candidates[0]] == best_rank:
+        return _Slot(demand, ranking, holder=usable_candidates[0])
     return None
 
 

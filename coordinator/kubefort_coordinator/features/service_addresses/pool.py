@@ -38,16 +38,17 @@ class SetPool(Phase):
     deadline: ClassVar[float] = 300.0
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        """Run the hosts' preflight checks for each new or changed layer 2 pool, and then store the settings."""
         old = coordinator.records.require_cluster().cluster.service_load_balancer
         new = self.arguments.pool
         old_pools = old.all_pools if old else ()
         new_pools = new.all_pools if new else ()
-        added_pools = tuple(pool for pool in new_pools if pool.mode == "layer2" and pool not in old_pools)
+        new_layer2_pools = tuple(pool for pool in new_pools if pool.mode == "layer2" and pool not in old_pools)
 
         host_checks = []
-        if new and added_pools:
-            only_added_pools = replace(new, addresses=(), pools=added_pools)
-            settings_by_host = {host.name: only_added_pools for host in coordinator.hosts.members()}
+        if new and new_layer2_pools:
+            settings_to_check = replace(new, addresses=(), pools=new_layer2_pools)
+            settings_by_host = {host.name: settings_to_check for host in coordinator.hosts.members()}
             host_checks = await preflight.of_settings(coordinator, "VirtualIP", settings_by_host)
         if any(check.severity == "error" for _, check in host_checks):
             hint = "the pools were not changed; correct `serviceLoadBalancer` in cluster.yaml, and re-run the command"

@@ -217,9 +217,9 @@ class ShutdownSequence(Controller):
 
 async def _carry_out(coordinator: Coordinator, countdown: Countdown) -> None:
     """Run the phases in order, and keep `coordinator.shutdown.state` up to date for those who watch."""
-    orders = coordinator.shutdown
-    orders.state = replace(plan(coordinator, countdown), requested_by=orders.requested_by)
-    requester = orders.requested_by or "an earlier leader"
+    shutdown = coordinator.shutdown
+    shutdown.state = replace(plan(coordinator, countdown), requested_by=shutdown.requested_by)
+    requester = shutdown.requested_by or "an earlier leader"
     left_s = countdown.deadline - coordinator.monotonic()
     message = f"{requester} began a shutdown of the cluster; {left_s:.0f} s are left"
     with contextlib.suppress(KubefortError):
@@ -227,7 +227,7 @@ async def _carry_out(coordinator: Coordinator, countdown: Countdown) -> None:
 
     for index, phase in enumerate(PHASES):
         # Empty tiers and an earlier deadline change the countdown, and with it the times in the remaining titles.
-        countdown = orders.countdown or countdown
+        countdown = shutdown.countdown or countdown
         for remaining_index in range(index, len(PHASES)):
             _update_phase(coordinator, remaining_index, title=PHASES[remaining_index].timed_title(countdown))
         if phase.is_skipped(countdown):
@@ -241,8 +241,8 @@ async def _carry_out(coordinator: Coordinator, countdown: Countdown) -> None:
             LOG.warning("a phase of the shutdown is incomplete", phase=phase.title, reason=warnings)
         _update_phase(coordinator, index, status="done", ended=coordinator.clock(), waiting_for="", warnings=warnings)
 
-    orders.state = replace(
-        orders.state, status="succeeded", ended=coordinator.clock(), warnings=_final_warnings(coordinator)
+    shutdown.state = replace(
+        shutdown.state, status="succeeded", ended=coordinator.clock(), warnings=_final_warnings(coordinator)
     )
     coordinator.changed.notify()
 
@@ -250,7 +250,7 @@ async def _carry_out(coordinator: Coordinator, countdown: Countdown) -> None:
 async def _run_phase(coordinator: Coordinator, index: int) -> str:
     """Run a phase until it ends or its time is up, and return the text of its warnings. It never fails."""
     phase = PHASES[index]
-    orders = coordinator.shutdown
+    shutdown = coordinator.shutdown
     waiting_for = "it to finish"
 
     async def run_until_done() -> str:
@@ -277,7 +277,8 @@ async def _run_phase(coordinator: Coordinator, index: int) -> str:
             if finished:
                 return task.result()
             # Read the limit each time, because the deadline can be brought forward.
-            if orders.countdown is None or coordinator.monotonic() >= phase.limit(orders.countdown):
+            # The countdown is None once the shutdown has been given up.
+            if shutdown.countdown is None or coordinator.monotonic() >= phase.limit(shutdown.countdown):
                 return f"no time left to wait for {waiting_for}"
     finally:
         # Do not wait for the task, because it may hang in its cleanup too.

@@ -232,6 +232,7 @@ def rotation_due(coordinator: Coordinator) -> bool:
         # The cluster does not use VRRP.
         return service_key_is_due
 
+    # Without a key, VRRP is not authenticated yet. The same operation turns that on.
     vrrp_key_is_due = not record.vip_keys or coordinator.clock() - record.vip_rotated >= ROTATE_AFTER_S
     if not (service_key_is_due or vrrp_key_is_due):
         return False
@@ -244,7 +245,8 @@ def rotation_due(coordinator: Coordinator) -> bool:
     for name in hosts:
         if coordinator.hosts.is_paused(name) or not_converged(coordinator, name):
             return False
-        if vip.reported(coordinator, name) is None:
+        vip_daemon_responds = vip.reported(coordinator, name) is not None
+        if not vip_daemon_responds:
             return False
     return True
 

@@ -149,7 +149,7 @@ def read_bundle(directory: Path, keys: Sequence[str] = ()) -> Bundle:
 
 
 def _check_results(manifest: Manifest) -> Iterator[str | None]:
-    """Yield each problem of a manifest, and None for some checks that pass.
+    """Yield the results of a manifest's checks: the text of a problem, or None, which the caller skips.
 
     The caller must stop at the first problem, because a check assumes that the earlier ones passed.
     """
