@@ -135,7 +135,11 @@ async def _check_operator_setup(
 
 
 async def ready_client(coordinator: Coordinator) -> KubernetesClient:
-    """Return a client that begins with the first API server to say that it is ready, and not with a dead one."""
+    """Return a client that begins with the first API server to say that it is ready, and not with a dead one.
+
+    The servers are asked concurrently, each STAGGER_S after the one before. If none is ready, the client has the
+    default order.
+    """
     names = [host.name for host in coordinator.hosts.control_planes()]
     if len(names) <= 1:
         return _client(coordinator)

@@ -164,7 +164,11 @@ async def ask_and_wait(coordinator: Coordinator, names: Sequence[str]) -> Health
 
 
 def unchecked(coordinator: Coordinator, answers: HealthAnswers, silent_s: float) -> list[Finding]:
-    """Report the hosts whose current health is unknown. Silence is an error only if it has lasted for `silent_s`."""
+    """Report the hosts whose current health is unknown, in one finding for each cause.
+
+    A host that has timed out is an error only if its agent is stuck: it has acknowledged no question for
+    `silent_s`, or has answered none for BUSY_GRACE_S.
+    """
     problems = []
     questions = coordinator.questions.health
     now = time.monotonic()
@@ -177,23 +181,25 @@ def unchecked(coordinator: Coordinator, answers: HealthAnswers, silent_s: float)
     if hosts := tuple(sorted(set(answers.timed_out) - stuck)):
         message = f"kubefort-agent has not answered in time on {format_names(hosts)}"
         detail = "the host may be busy; the previous result is shown"
-        todo: Fixes = (fixes.inspect("kfctl", "doctor", hosts[0]),)
-        problems.append(findings.AGENT_TIMEOUT.report(message, detail, fixes=todo, hosts=hosts))
+        suggested_fixes: Fixes = (fixes.inspect("kfctl", "doctor", hosts[0]),)
+        problems.append(findings.AGENT_TIMEOUT.report(message, detail, fixes=suggested_fixes, hosts=hosts))
     if hosts := tuple(sorted(stuck)):
         message = f"kubefort-agent does not respond on {format_names(hosts)}"
         detail = "no answer to a health check, so the reported state may be out of date"
-        todo = fixes.merged([fixes.of_silent_agent(name) for name in hosts[: fixes.MAX_HOSTS]])
-        problems.append(findings.AGENT_TIMEOUT.report(message, detail, fixes=todo, hosts=hosts, severity="error"))
+        suggested_fixes = fixes.merged([fixes.of_silent_agent(name) for name in hosts[: fixes.MAX_HOSTS]])
+        problems.append(
+            findings.AGENT_TIMEOUT.report(message, detail, fixes=suggested_fixes, hosts=hosts, severity="error")
+        )
     if hosts := tuple(sorted(answers.checking)):
         message = f"the health check has not finished on {format_names(hosts)}"
-        todo = (fixes.inspect("kfctl", "doctor", hosts[0]),)
+        suggested_fixes = (fixes.inspect("kfctl", "doctor", hosts[0]),)
         detail = "a check is slow if something does not respond; the previous result is shown"
-        problems.append(findings.CHECK_PENDING.report(message, detail, fixes=todo, hosts=hosts))
+        problems.append(findings.CHECK_PENDING.report(message, detail, fixes=suggested_fixes, hosts=hosts))
     if hosts := tuple(sorted(answers.skipped)):
         message = f"there was no time to check {format_names(hosts)}"
         detail = "the previous results are shown"
-        todo = (fixes.inspect("kfctl", "doctor", shows="continues with these hosts"),)
-        problems.append(findings.CHECK_PENDING.report(message, detail, fixes=todo, hosts=hosts))
+        suggested_fixes = (fixes.inspect("kfctl", "doctor", shows="continues with these hosts"),)
+        problems.append(findings.CHECK_PENDING.report(message, detail, fixes=suggested_fixes, hosts=hosts))
     return problems
 
 

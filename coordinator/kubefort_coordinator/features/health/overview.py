@@ -61,6 +61,12 @@ class CheckedOverviews(Overviews):
         return any(self._coordinator.sessions.is_reconnecting(row.name) for row in self._view.rows())
 
     async def _get(self, request: wire.GetOverviewRequest, query: fleet.HostQuery) -> wire.GetOverviewResponse:
+        """Build one response: run the requested health checks, and meanwhile probe the disconnected hosts.
+
+        The probe tells a host that is unreachable from one whose agent is down. Only a health check that is
+        thorough, or of a small cluster, waits for it to end. Other requests may use the result of an earlier
+        probe.
+        """
         may_start_pods = includes(role_of(CALLER.get(), self._coordinator.records), "operator")
         rows = self._view.rows()
         probe = self._start_reachability_probe(rows)

@@ -109,7 +109,10 @@ class WaitForAddons(Phase):
         return Done("\n".join(_describe(problem) for problem in (*addon_problems, *host_problems)))
 
     async def _ask_remaining_hosts(self, coordinator: Coordinator) -> HealthAnswers | Wait:
-        """Ask the hosts that have not passed yet to check themselves. Return a Wait if an agent is not connected."""
+        """Ask the hosts that have not passed yet to check themselves. Return a Wait if an agent is not connected.
+
+        A host that reports no failed check is added to `_passed_hosts`, and is not asked again.
+        """
         remaining = [name for name in self.hosts if name not in self._passed_hosts]
         if disconnected := [name for name in remaining if not coordinator.sessions.session(name).connections]:
             return Wait(f"the agent on {format_names(disconnected)} to connect", POLL_INTERVAL_S)
@@ -212,7 +215,8 @@ class WaitForPods(WaitForAddons):
         if self._is_ignored(coordinator):
             return DONE
         # Every change of the cluster runs a phase again, so pause before repeating a check that found a problem.
-        if self._timers:
+        has_seen_problems = bool(self._timers)
+        if has_seen_problems:
             await asyncio.sleep(RETRY_S)
         results = await check.run(coordinator, self.hosts, check.OPERATION)
         checked = {name: results[name] for name in self.hosts if name in results}

@@ -101,7 +101,11 @@ class ClusterDns(Controller):
         self._pause_began_at = -inf
 
     async def step(self) -> bool:
-        """Take at most one step, and return whether a pod is moving. Raises the client's errors."""
+        """Take at most one step, and return whether a pod is moving. Raises the client's errors.
+
+        A move that has begun is finished first. Otherwise the disruption budget is reconciled. Then, only if
+        CoreDNS and the hosts are at rest, the Deployment is updated or, if that changes no pod, a move begins.
+        """
         coordinator = self._coordinator
         record = coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed or record.cluster.dns == "none":
@@ -174,7 +178,11 @@ class ClusterDns(Controller):
     async def _begin_move(
         self, api: KubernetesClient, deployment: Object, pods: list[Object], nodes: dict[str, DnsCandidateNode]
     ) -> bool:
-        """Take a badly placed pod out of its ReplicaSet, which then starts another. Return whether there was one."""
+        """Take a badly placed pod out of its ReplicaSet, which then starts another. Return whether a move has begun.
+
+        The scheduler may place the new pod just as badly, so only MAX_ATTEMPTS moves are tried in the same
+        situation.
+        """
         pods_by_name = {pod["metadata"]["name"]: pod for pod in pods if _TEMPLATE_HASH in pod["metadata"]["labels"]}
         node_by_pod = {name: pod["spec"]["nodeName"] for name, pod in pods_by_name.items()}
         pod_name = dns_placement.to_move(deployment["spec"]["template"]["spec"], node_by_pod, nodes)

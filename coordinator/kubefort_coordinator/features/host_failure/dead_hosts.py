@@ -121,7 +121,12 @@ class DeadHosts(Controller):
                 self._examine_at[host.name] = self._coordinator.monotonic() + pause_s
 
     async def examine(self, host: HostRecord) -> float:
-        """Act if the host is dead. Return the seconds until it is examined again. Raises KubefortError."""
+        """Take the pods of a silent host out of their Services if it is dead. Raises KubefortError.
+
+        Return the seconds until the host is examined again. It counts as dead only if its node is still Ready, so
+        that Kubernetes has not acted yet, no fault of the network is likely, and the witnesses agree that it is
+        gone. This also updates `_vanished` and `_dead`.
+        """
         coordinator = self._coordinator
         name = host.name
         if not coordinator.sessions.session(name).connections and await is_reachable(host.address):

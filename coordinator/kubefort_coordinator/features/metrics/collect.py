@@ -131,7 +131,10 @@ def _server_samples(server: Server) -> Iterator[MetricSample]:
 
 
 async def fleet(coordinator: Coordinator) -> list[bytes]:
-    """Return the text for the cluster and its hosts, in pieces. Raises Unavailable if the store closes meanwhile."""
+    """Return the text for the cluster and its hosts, in pieces. Raises Unavailable if the store closes meanwhile.
+
+    Each `asyncio.sleep(0)`, here and in the helpers, lets the event loop run other work.
+    """
     page = Page()
     record = coordinator.records.cluster()
     page.add(catalog.APPLIED.sample(count, reason) for reason, count in coordinator.events.applied.items())

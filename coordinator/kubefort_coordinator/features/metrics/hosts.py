@@ -62,7 +62,11 @@ class Versions:
 def samples(
     host: HostOverview, row: Row, record: HostRecord, *, drift_repairs: int, versions: Versions, now: float
 ) -> Iterator[MetricSample]:
-    """Yield the samples of a host. The last report of a disconnected host counts only for version and certificates."""
+    """Yield the samples of a host. The last report of a disconnected host counts only for version and certificates.
+
+    The arguments of `sample` are the value and then the label values. A metric that only flags a state has the
+    value 1, and is absent otherwise.
+    """
     status = host.status
     agent_version = versions.label(status.version) if status else ""
     yield catalog.HOST.sample(1, host.name, host.role, host.kubernetes_version, agent_version)

@@ -142,7 +142,10 @@ def _volumes_with_claims(template: Object, pod: Object) -> list[Object]:
 
 
 async def _try_replacement(api: KubernetesClient, pod: Object) -> ApiRefusal | None:
-    """Create a pod's replacement as a dry run. Return the refusal, or None unless the real one would be refused too."""
+    """Create a pod's replacement as a dry run. Return the refusal if the real replacement would be refused too.
+
+    Return None if it is admitted, if the pod is gone, or if the refusal says nothing about the real replacement.
+    """
     owner = controller(pod)
     namespace = pod["metadata"]["namespace"]
     if IS_OUTLINE in pod:  # it was too large to be listed in full
@@ -198,7 +201,7 @@ async def _has_webhook_that_refuses_dry_runs(api: KubernetesClient) -> bool:
 
 def waits_for_own_share(pod: Object, quotas: Sequence[Object]) -> bool:
     """Return whether the quotas have no space for a second such pod, but will have once this one is gone."""
-    is_full = False
+    lacks_space_for_second_pod = False
     for quota in quotas:
         status = quota.get("status") or {}
         spec = quota.get("spec") or {}
@@ -212,8 +215,8 @@ def waits_for_own_share(pod: Object, quotas: Sequence[Object]) -> bool:
             if free < 0 and applies_to_every_pod:
                 return False  # the quota is exceeded, so the share of this pod will not be enough
             if needed > free + _ROUNDING_ERROR:
-                is_full = True
-    return is_full
+                lacks_space_for_second_pod = True
+    return lacks_space_for_second_pod
 
 
 def _quota_usage(spec: Object, resource: str) -> float:

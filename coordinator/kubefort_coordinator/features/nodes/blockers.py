@@ -129,35 +129,36 @@ async def find(coordinator: Coordinator, step: hooks.PlannedDrain, total_s: floa
     settings = pods_gate.with_ignored_workloads(step.settings, step.options.gate)
     clock = asyncio.get_running_loop().time
     deadline = clock() + total_s
-    is_drained = True
+    # `step.maintenance` means that a rollout drains the hosts, and not `kfctl node drain`.
+    will_drain = True
     if step.maintenance:  # a rollout does not drain a cluster's only node
-        is_drained = not await within(total_s, is_only_node(coordinator))
+        will_drain = not await within(total_s, is_only_node(coordinator))
 
     listing = await _read_pods(api, step.hosts, (deadline - clock()) / 2)
     pods = in_turns(listing.pods, drain.full_name)
     evictable = [pod for pod in drain.evictable(pods) if "deletionTimestamp" not in pod["metadata"]]
-    recreated: list[Object] = []
+    pods_to_recreate: list[Object] = []
     if not settings.ignore_admission_errors:
-        recreated = _not_ignored(pods if step.maintenance else evictable, settings)
+        pods_to_recreate = _not_ignored(pods if step.maintenance else evictable, settings)
     verdicts, evictions, refused_cordons = await asyncio.gather(
-        admission.check(api, admission.replaceable(recreated), deadline - clock()),
-        _try_evictions(api, evictable if is_drained else [], deadline - clock()),
+        admission.check(api, admission.replaceable(pods_to_recreate), deadline - clock()),
+        _try_evictions(api, evictable if will_drain else [], deadline - clock()),
         _skipped_cordons(coordinator, step),
     )
 
     predictions: list[str | Loss] = []
-    if is_drained and pods:
+    if will_drain and pods:
         plan = _planned_drains(coordinator, step, settings, evictions, refused_cordons)
         # It has time of its own, so that a tenant's webhook that hangs cannot take the question out of the plan.
         predictions = await _forecast(coordinator, plan, step.kind, total_s)
 
-    ended = evictable if is_drained or step.ends_pods else []
+    pods_that_end = evictable if will_drain or step.ends_pods else []
     lines: list[str | Loss] = []
     lines += first_lines(list(_irreplaceable_lines(verdicts)), SHOWN)
-    lines += first_lines(list(_refusal_lines(ended, settings, is_drained=is_drained)), SHOWN)
+    lines += first_lines(list(_refusal_lines(pods_that_end, settings, is_drained=will_drain)), SHOWN)
     lines += first_lines([_refused_eviction_line(refused, settings) for refused in evictions.refused], SHOWN)
     if _asks_about_data(settings):
-        lines += [Loss("emptydir", line) for line in first_lines(list(_scratch_data_lines(ended)), SHOWN)]
+        lines += [Loss("emptydir", line) for line in first_lines(list(_scratch_data_lines(pods_that_end)), SHOWN)]
     lines += predictions
     lines += _unchecked_lines(listing, verdicts, evictions, settings)
     return lines
@@ -315,7 +316,11 @@ async def _read_pods(api: KubernetesClient, hosts: Collection[str], seconds: flo
 
 
 def _refusal_lines(pods: Iterable[Object], settings: DrainSettings, *, is_drained: bool) -> Iterator[str]:
-    """Yield a line for each workload whose pods or data would be lost, and for each flag that it needs."""
+    """Yield a line for each workload whose pods or data would be lost, and for each flag that it needs.
+
+    Also yield one for a pod without a controller that the drain waits for. `is_drained` is False on a cluster's
+    only node, whose pods end without a drain.
+    """
     settings = replace(settings, confirmed=not settings.scheduled)  # the plan's question asks for that
     refusals_of = rules.refusals_of if is_drained else rules.refusals_without_drain
     for group in admission.grouped(pods).values():

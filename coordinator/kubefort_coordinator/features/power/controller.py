@@ -172,7 +172,8 @@ class MissingHosts(Controller):
         if record is None or not record.bootstrapped or not record.cluster.fencing.enabled:
             return {}
 
-        # Only the first call looks at all hosts. Afterwards, an absent host has either never reported or is troubled.
+        # Only the first call looks at all hosts. Afterwards, an absent host has either never reported, or is in
+        # `sessions.troubled`, which has the hosts that have disconnected since their last healthy status.
         if self._never_reported is None:
             self._never_reported = {host.name for host in records.hosts()}
         self._never_reported = {
@@ -323,17 +324,22 @@ class MissingHosts(Controller):
     def _retry_refusal(self, name: str) -> PowerRefusal | None:
         """Return why no further operation starts on the host now, or None.
 
-        The delay doubles after each attempt that failed. What an operator has stopped stays stopped.
+        The delay doubles after each attempt that failed. This resets the count of attempts when it first sees
+        that one has succeeded. What an operator has stopped stays stopped.
         """
         coordinator = self._coordinator
         absence = evidence.absence_of(coordinator, name)
-        state = self._last_operation_of_absence(name)
-        if state and state.status in ("aborted", "paused"):
+        last_operation = self._last_operation_of_absence(name)
+        if last_operation and last_operation.status in ("aborted", "paused"):
             hint = f"run `kfctl node power on {name}`, or `kfctl node fence {name}`"
-            return PowerRefusal("InOperation", f"operation {state.id} ({state.title}) was {state.status}", hint)
-        if state and state.status == "succeeded" and state.id != absence.last_success_id:
+            return PowerRefusal(
+                "InOperation",
+                f"operation {last_operation.id} ({last_operation.title}) was {last_operation.status}",
+                hint,
+            )
+        if last_operation and last_operation.status == "succeeded" and last_operation.id != absence.last_success_id:
             absence.attempts = 0
-            absence.last_success_id = state.id
+            absence.last_success_id = last_operation.id
 
         if absence.attempts == 0 or absence.attempted_at is None:
             return None
@@ -342,8 +348,10 @@ class MissingHosts(Controller):
         if coordinator.monotonic() - absence.attempted_at >= delay_s:
             return None
 
-        if state and state.status == "failed":
-            return PowerRefusal("AttemptFailed", f"operation {state.id} failed: {state.error}", state.hint)
+        if last_operation and last_operation.status == "failed":
+            return PowerRefusal(
+                "AttemptFailed", f"operation {last_operation.id} failed: {last_operation.error}", last_operation.hint
+            )
         last_refusal = coordinator.memory(PowerMemory).fence_refusals.get(name)
         return last_refusal or PowerRefusal("AttemptFailed", "the last attempt failed")
 

@@ -107,7 +107,8 @@ def latest_operation(coordinator: Coordinator, name: str, *kinds: str) -> Operat
 def switched_off(host: HostRecord, since: float) -> PowerRefusal | None:
     """Return why the host's record says to leave it as it is, or None. A pause counts if it ends after `since`."""
     power_on = f"run `kfctl node power on {host.name}`"
-    if not host.key_hashes:
+    is_revoked = not host.key_hashes
+    if is_revoked:
         return PowerRefusal("Revoked", "its client certificate was revoked", f"run `kfctl node readmit {host.name}`")
     if host.power.before_restore:
         hint = f"if the restore has finished and the host may return, {power_on}"
@@ -187,8 +188,16 @@ async def check(coordinator: Coordinator, host: HostRecord, *, bmc_only: bool = 
 
 
 async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
-    """Read the host's BMC, and note in the host's Absence what the reading says about a power loss or a boot."""
+    """Read the host's BMC, and note in the host's Absence what the reading says about a power loss or a boot.
+
+    A BMC that is unreachable is taken to have lost power together with its host. The Absence gets:
+
+    - `lost_power`, from then until the BMC shows the host on;
+    - `bmc_returned`, when such a BMC answers again;
+    - `powered_at`, when the host is seen to have come on, so that it gets time to boot.
+    """
     absence = absence_of(coordinator, host.name)
+    # A login that was recently refused is not repeated, because many BMCs lock the account.
     reading = power.refused_login(coordinator, host)
     if reading is None:
         reading = await power.read(coordinator, host)
@@ -210,7 +219,8 @@ async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
     elif is_on:
         absence.lost_power = False
 
-    # A host that has had its one power-on would otherwise be held off while it boots after a power loss.
+    # A host gets one unattended power-on, and is kept off if it fails again. Its boot after a power loss must not look
+    # like that second failure.
     boots_after_power_loss = was_unreachable and bool(host.power.powered_on_at)
     if is_on and (was_off or boots_after_power_loss):
         absence.powered_at = coordinator.monotonic()
@@ -243,7 +253,11 @@ async def _quorum_blocker(coordinator: Coordinator, host: HostRecord) -> str | N
 
 
 async def read_node(coordinator: Coordinator, name: str) -> str | None:
-    """Note the node's lease, and return the status of its Ready condition, or None if either cannot be read."""
+    """Return the status of the node's Ready condition, or None if the Node or its lease cannot be read.
+
+    This also notes the kubelet's lease in the host's Absence, with the time at which it was first seen to have
+    that value.
+    """
     kubernetes = coordinator.kubernetes()
     absence = absence_of(coordinator, name)
     try:
@@ -274,11 +288,15 @@ async def read_node(coordinator: Coordinator, name: str) -> str | None:
 def weigh(
     coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str | None, checks: SlowChecks
 ) -> MissingHostEvidence:
-    """Combine what has been observed with the records. `ready` is the result of `read_node`."""
+    """Combine what has been observed with the records. `ready` is the result of `read_node`.
+
+    This makes no request and decides nothing. MissingHostEvidence describes each field, and `decide` applies the
+    rules.
+    """
     cluster = coordinator.records.require_cluster().cluster
     absence = absence_of(coordinator, host.name)
     now = coordinator.monotonic()
-    record = host.power
+    power_record = host.power
     boot_timeout_s = cluster.reboot_schedule.reboot_timeout_minutes * 60.0
     on_at = _last_power_on(coordinator, host, checks.power)
     reboot_timeout_s = _reboot_timeout(coordinator, host, on_at, boot_timeout_s)
@@ -306,8 +324,9 @@ def weigh(
         started_s=_since_possible_boot(coordinator, host, hosts, on_at, boot_timeout_s),
         power_on_used=_has_used_power_on(coordinator, host, hosts, on_at),
         has_reason_to_be_off=_has_reason_to_be_off(coordinator, host),
-        was_on=absence.lost_power is False or record.held_off,
-        pods_remain=record.fence is not None and not record.fence.pods_gone,
+        # `lost_power` is False only if the BMC has shown the host on. None means that it has shown nothing.
+        was_on=absence.lost_power is False or power_record.held_off,
+        pods_remain=power_record.fence is not None and not power_record.fence.pods_gone,
         reboot_timeout_s=reboot_timeout_s,
     )
     return _with_probe_result(evidence, checks.testimony, absence, now)
@@ -408,7 +427,11 @@ def _vanished_in_outage(coordinator: Coordinator, host: HostRecord) -> bool:
 
 
 def _was_switched_off(coordinator: Coordinator, host: HostRecord) -> bool:
-    """Return whether the operation that last asked for the host to be off has seen it off, or is still running."""
+    """Return whether the operation that last asked for the host to be off has seen it off, or is still running.
+
+    That operation is the one that ran at `off_at`, the time of the request. `switched_by` names the last
+    operation that saw the host off.
+    """
     record = host.power
     if not record.off_at:
         return False

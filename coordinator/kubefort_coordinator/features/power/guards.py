@@ -130,9 +130,11 @@ def require_quorum_without(coordinator: Coordinator, host: HostRecord, etcd: Etc
     for member_host in coordinator.hosts.control_planes("etcd"):
         if member_host.power.off_at or member_host.reboot.request:
             lost.add(member_host.name)
-    afterwards = [replace(health, healthy=False) if name in lost else health for name, health in etcd.members.items()]
+    health_afterwards = [
+        replace(health, healthy=False) if name in lost else health for name, health in etcd.members.items()
+    ]
 
-    blocker = without_quorum(afterwards) if afterwards else "etcd did not list its members"
+    blocker = without_quorum(health_afterwards) if health_afterwards else "etcd did not list its members"
     if blocker:
         raise Refused(
             f"cannot power off {host.name}: without it, {blocker}",

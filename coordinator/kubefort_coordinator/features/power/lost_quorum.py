@@ -105,7 +105,11 @@ class LostQuorum:
             self._next_attempt_at = time.monotonic() + INTERVAL_S
 
     async def _hosts_off_without_quorum(self, replica: ReplicaAccess) -> set[str]:
-        """Read the BMCs. Return the etcd hosts that are off, or none if enough are left for a quorum."""
+        """Read the BMCs. Return the etcd hosts that are off, or none if enough are left for a quorum.
+
+        The first attempt assumes that the other hosts have lost power if this host has. The readings then correct
+        `_lost_power`. If no host may be powered on, this writes the NO_OUTAGE file.
+        """
         records = Records(replica.store)
         members = _member_hosts(records)
         other_hosts = [host for host in members if host.address != replica.config.address]
@@ -126,11 +130,13 @@ class LostQuorum:
         """Return the hosts that are off, and note for each host whether it has lost power."""
         pki = Pki(self.directory)
         now = time.monotonic()
-        asked = [host for host in hosts if self._next_login.get(host.name, now) <= now]
-        readings = await asyncio.gather(*(switch.ask_without_leader(records, pki, host, "read") for host in asked))
+        hosts_to_ask = [host for host in hosts if self._next_login.get(host.name, now) <= now]
+        readings = await asyncio.gather(
+            *(switch.ask_without_leader(records, pki, host, "read") for host in hosts_to_ask)
+        )
 
         off_hosts = set()
-        for host, reading in zip(asked, readings, strict=True):
+        for host, reading in zip(hosts_to_ask, readings, strict=True):
             if reading.failure == "unreachable":
                 # The BMC has no power either. That does not explain a host that was already off.
                 self._lost_power[host.name] = host.name not in self._kept_off

@@ -230,17 +230,18 @@ async def live_check(arguments: PowerArguments, coordinator: Coordinator) -> boo
     """Raise Refused if the host cannot be switched now. Return whether the operation would change nothing."""
     check(arguments, coordinator)
     host = coordinator.records.require_host(arguments.host)
-    record = host.power
-    if arguments.action != "off" and not arguments.force:
+    power_record = host.power
+    powers_on = arguments.action != "off"  # a cycle does too
+    if powers_on and not arguments.force:
         await _require_pods_gone(coordinator, host)
 
     if arguments.action == "on":
         reading = await guards.require_reading(coordinator, host, "on")
-        has_record_to_clear = bool(record.off_at or record.held_off or record.powered_on_at)
+        has_record_to_clear = bool(power_record.off_at or power_record.held_off or power_record.powered_on_at)
         changes_nothing = reading.state == "on" and not has_record_to_clear
     else:
         is_off = await require_may_cut(coordinator, host, force=arguments.force)
-        is_off_by_operator = is_off and bool(record.off_by)
+        is_off_by_operator = is_off and bool(power_record.off_by)
         changes_nothing = arguments.action == "off" and is_off_by_operator
     return changes_nothing and is_settled(coordinator, host.name)
 

@@ -43,7 +43,14 @@ async def check(coordinator: Coordinator, name: str) -> None:
 
 
 async def _lift_fence_if_back(coordinator: Coordinator, name: str, fence: Fence) -> None:
-    """Remove the out-of-service taint once the kubelet is back, and runs none of the pods that the fence deleted."""
+    """Remove the out-of-service taint once the kubelet is back, and runs none of the pods that the fence deleted.
+
+    Any of these shows that it runs none:
+
+    - the fence had deleted all pods, and the host has booted since the fence;
+    - the kubelet lists its pods, and none of the deleted ones is among them;
+    - the kubelet gives no usable list, but the node has been Ready for UNVERIFIED_S and its agent has reported.
+    """
     kubernetes = coordinator.kubernetes()
     node = await kubernetes.get("Node", name)
     is_ready = False

@@ -68,7 +68,10 @@ async def switch(coordinator: Coordinator, host: HostRecord, *, on: bool) -> Pow
 
 
 async def _ask(coordinator: Coordinator, host: HostRecord, action: Action) -> PowerReading:
-    """Make one call to the host's BMC, after any other call to it has ended, and keep the newest reading."""
+    """Make one call to the host's BMC, after any other call to it has ended.
+
+    A read is kept for `last_reading`. Switching discards the kept reading, which it makes outdated.
+    """
     bmc = host.bmc
     address = parse_address(bmc.address) if bmc else None
     if bmc is None or address is None:

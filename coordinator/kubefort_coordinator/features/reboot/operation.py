@@ -214,7 +214,7 @@ class _NeedsOperator(KubefortError):
 
 
 def _current_status(coordinator: Coordinator, name: str) -> NodeStatus | None:
-    """Return the host's status if it is connected and has seen its current spec."""
+    """Return the host's status, or None if it is disconnected or has not yet seen its current spec."""
     status = coordinator.sessions.status_of(name)
     return status if status and status.observed_generation == coordinator.publisher.generation(name) else None
 
@@ -288,7 +288,11 @@ class RebootNodes(BatchPhase):
         return None
 
     async def _update(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
-        """Update a drained host, because packages restart their services, including containerd and Docker."""
+        """Drain the host, ask it to update its packages, and wait until it has.
+
+        The drain comes first because packages restart their services, including containerd and Docker. The update
+        is part of the host's spec, so it has finished when the host has converged.
+        """
         if state.request is None:
             request = RebootSpec(coordinator.publisher.generation(name), "update")
             return await self._drain_and_request(coordinator, name, replace(state, request=request))
@@ -311,7 +315,11 @@ class RebootNodes(BatchPhase):
         return host_health.not_converged(coordinator, name) or f"the agent on {name} to connect"
 
     async def _decide(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
-        """Decide whether the host reboots, and if so record the boot that must end."""
+        """Decide whether the host reboots, and if so record the boot that must end.
+
+        A host that needs no reboot goes straight to the step "rebooted", with an empty `boot_id`.
+        `status.reboot_required` lists the reasons for a reboot, and is None while they are not known.
+        """
         status = _current_status(coordinator, name)
         if status is None or (self.arguments.if_required and status.reboot_required is None):
             return self._wait_or_time_out(coordinator, name, f"the agent on {name} to report")
@@ -329,32 +337,59 @@ class RebootNodes(BatchPhase):
         return None
 
     async def _reboot(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
-        """Ask the host to reboot, and wait until it reports another boot ID than `state.boot_id`."""
+        """Ask the host to reboot, and wait until it reports another boot ID than `state.boot_id`.
+
+        Each poll handles the first of these cases that applies:
+
+        1. The host reports a new boot: the step ends.
+        2. The reboot is requested, but etcd can no longer spare the host: withdraw the request, which leads to case 4.
+        3. The host has no current status, normally because it is rebooting: wait.
+        4. The reboot is not requested: drain the host, and request it. This is where the step normally begins. The
+           drain ends with a check of etcd's quorum, so a withdrawn request returns only when that is safe.
+        5. The host has the request, and still reports its old boot: wait, unless it reports a failure.
+        """
         status = _current_status(coordinator, name)
+        is_requested = state.request is not None
+
         if status is not None and status.boot_id and status.boot_id != state.boot_id:
             coordinator.events.record(name, "Rebooted", f"{name} rebooted into kernel {status.facts.kernel}")
             _save_state(coordinator, name, replace(state, step="rebooted", request=None))
             return None
-        if state.request is not None and await _endangers_quorum(coordinator, name):
+
+        if is_requested and not await _prepare_etcd_for_reboot(coordinator, name):
             _save_state(coordinator, name, replace(state, request=None))
             return f"etcd to tolerate a reboot of {name}"
 
-        # A power cycle ends a reboot that hangs. The host then gets the time for another boot.
-        power_cycle_s = self.arguments.timeout_s + POWER_CYCLE_S
         if status is None:
-            extra_s = power_cycle_s if _can_be_power_cycled(coordinator, name) else 0.0
-            return self._wait_or_time_out(coordinator, name, f"{name} to reboot and return", extra_s)
-        if state.request is None:
+            return self._wait_for_return(coordinator, name)
+
+        if not is_requested:
             request = RebootSpec(coordinator.publisher.generation(name), "reboot", state.boot_id)
             return await self._drain_and_request(coordinator, name, replace(state, request=request))
+
+        return self._wait_for_old_boot_to_end(coordinator, name, status)
+
+    def _wait_for_return(self, coordinator: Coordinator, name: str) -> str:
+        """Return what to wait for while a host is away. It gets more time if a power cycle may still bring it back."""
+        extra_s = self._power_cycle_allowance_s if _can_be_power_cycled(coordinator, name) else 0.0
+        return self._wait_or_time_out(coordinator, name, f"{name} to reboot and return", extra_s)
+
+    def _wait_for_old_boot_to_end(self, coordinator: Coordinator, name: str, status: NodeStatus) -> str:
+        """Return what to wait for while `status` is still that of the old boot. Raises _NeedsOperator on a failure."""
         if failures := status.pending_with(reasons.REBOOT_FAILED):
             hint = f"on {name}, see `journalctl -u systemd-logind`"
             raise _NeedsOperator(f"cannot reboot {name}: {failures[0].message}", hint)
 
-        # After a power cycle, the agent connects before its first report replaces the status of the old boot.
-        extra_s = power_cycle_s if _was_powered_on_during_step(coordinator, name) else 0.0
+        # A host that returns from a power cycle gets here for a moment: its agent is connected, but has not yet
+        # reported the new boot. The plain timeout has passed by then, so the host keeps its extra time.
+        extra_s = self._power_cycle_allowance_s if _was_powered_on_during_step(coordinator, name) else 0.0
         wait = host_health.not_converged(coordinator, name) or f"{name} to reboot"
         return self._wait_or_time_out(coordinator, name, wait, extra_s)
+
+    @property
+    def _power_cycle_allowance_s(self) -> float:
+        """The extra time for a host whose reboot hangs: for the power cycle that ends it, and for a second boot."""
+        return self.arguments.timeout_s + POWER_CYCLE_S
 
     async def _finish(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
         """Wait until the host is healthy, return it to service, and record why it still requires a reboot."""
@@ -392,7 +427,10 @@ class RebootNodes(BatchPhase):
         return None
 
     async def _drain_and_request(self, coordinator: Coordinator, name: str, state: RebootState) -> str | None:
-        """Drain the host and then publish `state.request`, but only to a connected agent."""
+        """Drain the host and then publish `state.request`, but only to a connected agent.
+
+        Every poll of the drain restarts the timer of the step, so that the drain does not use up its timeout.
+        """
         coordinator.hosts.require_unpaused(name)
         if not coordinator.sessions.session(name).connections:
             return self._wait_or_time_out(coordinator, name, f"the agent on {name} to connect")
@@ -446,20 +484,21 @@ def _was_powered_on_during_step(coordinator: Coordinator, name: str) -> bool:
     return since_power_on_s < coordinator.timers.elapsed("reboot", name)
 
 
-async def _endangers_quorum(coordinator: Coordinator, name: str) -> bool:
-    """Return whether etcd cannot spare the host's member now.
+async def _prepare_etcd_for_reboot(coordinator: Coordinator, name: str) -> bool:
+    """Move etcd's leadership off the host. Return False only if etcd answers, and cannot spare its member now.
 
-    This is checked again while a request is open, because an inhibitor or a lost connection can delay the reboot for
-    a long time.
+    The drain has done this once. It is repeated while a request is open, because a systemd inhibitor lock or a lost
+    connection can delay the reboot for a long time.
     """
     host = coordinator.records.require_host(name)
     if host.etcd is None:
-        return False
+        return True
     try:
-        return bool(await etcd_members.prepare_stop(coordinator, host))
+        blocker = await etcd_members.prepare_stop(coordinator, host)
     except Unavailable:
         # This is expected if the host has the only member.
-        return False
+        return True
+    return not blocker
 
 
 def _save_state(coordinator: Coordinator, name: str, state: RebootState) -> None:

@@ -83,9 +83,9 @@ def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase
 
     def step(batch: rollout.Batch) -> Iterator[Phase]:
         # All hosts of a batch have the same role.
-        running = components_of(coordinator.records.require_host(batch[0]).role)
+        components_of_role = components_of(coordinator.records.require_host(batch[0]).role)
         for group in GROUPS:
-            components = tuple(name for name in group if name in arguments.components and name in running)
+            components = tuple(name for name in group if name in arguments.components and name in components_of_role)
             if PROXY in components:
                 yield ConvertProxy(hosts=batch, components=components, to=arguments.to)
             elif components:
@@ -276,7 +276,10 @@ class ConvertProxy(Convert):
         return await self._start_or_stop_pod(coordinator, name, wanted=self.to == "static-pod")
 
     async def _start_or_stop_pod(self, coordinator: Coordinator, name: str, *, wanted: bool) -> str | None:
-        """Label the node so that the DaemonSet does or does not run a pod on it. Return what to wait for, or None."""
+        """Label the node so that the DaemonSet does or does not run a pod on it. Return what to wait for, or None.
+
+        For kube-proxy, the run mode "static-pod" means a pod of that DaemonSet.
+        """
         kubernetes = coordinator.kubernetes()
         node = await kubernetes.get("Node", name)
         if node is None:

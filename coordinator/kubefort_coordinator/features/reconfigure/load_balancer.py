@@ -347,7 +347,7 @@ class CheckAddresses(_EndpointPhase):
         if self.arguments.vip:
             served_later.append(self.arguments.vip.address)
         _, port = split_endpoint(new.endpoint)
-        if port == public_port(new):
+        if port == public_port(new):  # the port at which the control-plane hosts will serve the API
             served_later += [host.address for host in control_planes]
             served_later += [served.address for served in served_vips]
         await _require_reachable(coordinator, new.endpoint, exempt_addresses=served_later)

@@ -241,19 +241,21 @@ def _hosts_that_only_get_files(arguments: ConfigureArguments, coordinator: Coord
     cluster = coordinator.records.require_cluster().cluster
 
     def users_of_changed_files(settings: Cluster) -> set[str]:
+        """Return the components that use a file that changes."""
         return restarted_by(settings, with_fields(settings, arguments.fields))
 
-    cluster_wide_users = users_of_changed_files(cluster)
+    cluster_wide_file_users = users_of_changed_files(cluster)
     files_only_hosts = []
     for name in arguments.hosts:
         if name in arguments.skipped or name in arguments.kubelets:
             continue
         host = coordinator.records.require_host(name)
-        users = set(cluster_wide_users)
-        if _has_unfinished_change(host) or host.kubelet != HostKubelet():
+        file_users = set(cluster_wide_file_users)
+        has_own_kubelet_settings = host.kubelet != HostKubelet()
+        if _has_unfinished_change(host) or has_own_kubelet_settings:
             # The host's settings differ from the cluster's, so other components may use the files there.
-            users |= users_of_changed_files(for_host(cluster_of(cluster, host), host.kubelet))
-        needs_restart = bool(users) and not users.isdisjoint(components_on(coordinator, name))
+            file_users |= users_of_changed_files(for_host(cluster_of(cluster, host), host.kubelet))
+        needs_restart = bool(file_users) and not file_users.isdisjoint(components_on(coordinator, name))
         is_being_changed = host.attempt is not None
         if not needs_restart and not is_being_changed:
             files_only_hosts.append(name)

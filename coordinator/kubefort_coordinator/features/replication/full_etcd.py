@@ -106,8 +106,8 @@ async def _free_space(etcd: EtcdClient, records: Records, config: Coordinators, 
         if address in config.addresses and not await _is_down(address):
             left_to_others.append(name)
 
-    message = await steps.no_space_message(etcd)
-    LOG.warning("freeing space in etcd", reason=message)
+    event_message = await steps.no_space_message(etcd)
+    LOG.warning("freeing space in etcd", reason=event_message)
     await etcd.compact(steps.TIMEOUT_S)
     while True:
         outcome = await steps.defragment_next(etcd, records, free_bytes, defragmented, left_to_others)
@@ -115,8 +115,9 @@ async def _free_space(etcd: EtcdClient, records: Records, config: Coordinators, 
             break
         LOG.info("defragmenting etcd", waiting_for=outcome.what)
         await asyncio.sleep(outcome.retry_after)
-    if outcome is None:
+    only_members_of_others_remain = outcome is None
+    if only_members_of_others_remain:
         LOG.warning("etcd stays full until the other coordinators have defragmented their members")
         return None
     await steps.clear_alarm(etcd, records)
-    return message
+    return event_message

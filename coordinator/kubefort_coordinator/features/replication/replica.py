@@ -88,8 +88,13 @@ class Replica:
         return coordinators.load(self._config) or self.initial_config
 
     def step(self) -> bool:
-        """Catch up, and campaign if there is no leader. Return True if the state was handed over to this host."""
-        self.sees_leader = False
+        """Catch up, and campaign if there is no leader. Return True if the state was handed over to this host.
+
+        The state is a log of entries in etcd. `head.last` is its newest entry. `head.successor` is set once a
+        leader has ended the log: it is the address of the one host that continues, with SQLite. Until then, this
+        also writes the replicated key files to disk.
+        """
+        self.sees_leader = False  # also if catching up raises
         head = self.store.catch_up()
         self.sees_leader = bool(self._keys.get(LEADER))
 

@@ -56,7 +56,15 @@ class Replicas(Controller):
             await self._coordinator.changed.wait(self._seen_change_count)
 
     async def step(self) -> Wait | None:
-        """Take the next step of the switch, and return what to wait for. Return None if no switch is wanted."""
+        """Take the next step of the switch, and return what to wait for. Return None if no switch is wanted.
+
+        A store epoch names one log of the coordinator state in etcd; 0 means that the hosts keep no copies. The
+        steps are:
+
+        1. Begin an epoch, which makes the control-plane hosts copy the bundles and start their coordinators.
+        2. Wait until those hosts and etcd are healthy, and then for a pause between requests.
+        3. Delete the logs of earlier epochs, and set `migrate`, which restarts this coordinator on etcd.
+        """
         coordinator = self._coordinator
         record = coordinator.records.cluster()
         if record is None or not replication.wanted(coordinator):

@@ -93,10 +93,10 @@ class MoveCoordinator(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         remaining = [host for host in coordinator.hosts.control_planes("node") if host.name != self.host]
-        leader_remains = any(host.address == coordinator.records.settings().address for host in remaining)
-        if coordinator.store_kind == "etcd" and remaining and not leader_remains:
-            checks = [host_health.health_blocker(coordinator, host.name) for host in remaining]
-            blockers = [blocker for blocker in checks if blocker]
+        leader_is_on_remaining_host = any(host.address == coordinator.records.settings().address for host in remaining)
+        if coordinator.store_kind == "etcd" and remaining and not leader_is_on_remaining_host:
+            health_results = [host_health.health_blocker(coordinator, host.name) for host in remaining]
+            blockers = [blocker for blocker in health_results if blocker]
             has_healthy_successor = len(blockers) < len(remaining)
             if has_healthy_successor:
                 coordinator.memory(ReplicationMemory).resign.set()

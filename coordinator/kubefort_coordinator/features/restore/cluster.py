@@ -87,6 +87,10 @@ class DeleteLostNodes(Phase):
 
 
 def phases(arguments: RestoreClusterArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Return the phases that restore etcd on the new host, start its control plane, and make it a node.
+
+    The snapshot is empty if the cluster has an external etcd.
+    """
     host = arguments.host
     snapshot = arguments.snapshot
     steps: list[Phase] = [Preflight(hosts=(host,)), PrepareHosts(hosts=(host,))]

@@ -69,7 +69,7 @@ def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str,
         f"these operators have access: {operators_with_access(coordinator)}; "
         "if you revoked one after the backup, first run `kfctl operator revoke NAME`"
     )
-    hosts = [host for host in records.hosts() if host.key_hashes]
+    hosts = [host for host in records.hosts() if host.key_hashes]  # a revoked host has no keys
     hosts.sort(key=lambda host: host.role != CONTROL_PLANE)  # control-plane hosts first: a long list is cut off
     if hosts:
         messages.append(
@@ -80,7 +80,8 @@ def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str,
         messages.append(
             f"these hosts are not connected: {format_names(disconnected, LISTED_HOSTS)}; wait unless they are lost"
         )
-    if not records.is_unconfirmed():  # the rest is in effect already
+    # If only the operators are left to confirm, the add-ons and the pool of the backup are in effect already.
+    if not records.is_unconfirmed():
         return tuple(messages)
     if addons := [addon.name for addon in records.require_cluster().cluster.all_addons]:
         messages.append(

@@ -88,7 +88,7 @@ class TryRestore(Phase):
         return f"Test the restore of the etcd data on {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        token = coordinator.records.require_cluster().etcd_token
+        restore_token = coordinator.records.require_cluster().etcd_token
         if _has_restore_started(coordinator):
             return DONE
         if wait := self._wait_for_hosts(coordinator):
@@ -96,12 +96,12 @@ class TryRestore(Phase):
 
         snapshot = require_snapshot(coordinator.records, self.snapshot).data if self.snapshot else None
         with coordinator.publisher.transaction():
-            coordinator.publisher.update_host(self.host, restore_check=RestoreCheck(token, snapshot))
+            coordinator.publisher.update_host(self.host, restore_check=RestoreCheck(restore_token, snapshot))
             coordinator.publisher.advance_stage(self.host, "etcd")
 
         status = coordinator.sessions.session(self.host).status
         if status is not None and status.observed_generation == coordinator.publisher.generation(self.host):
-            if status.restore_check == token:  # the host reports the token once the test has passed
+            if status.restore_check == restore_token:  # the host reports the token once the test has passed
                 return DONE
             if failures := status.pending_with(reasons.RESTORE_CHECK_FAILED):
                 raise KubefortError(
@@ -480,13 +480,15 @@ def check_snapshot(snapshot: SnapshotRecord, coordinator: Coordinator) -> None:
             f"run `kfctl etcd snapshot verify {snapshot.name}`, or choose another from `kfctl etcd snapshot list`",
         )
     record = coordinator.records.require_cluster()
-    if record.cluster.component("kube-apiserver").flag("encryption-provider-config"):  # the operator's own keys
+    operator_manages_keys = bool(record.cluster.component("kube-apiserver").flag("encryption-provider-config"))
+    if operator_manages_keys:
         return
     available_keys: set[str] = set()
     if record.cluster.encryption_at_rest:
         available_keys = coordinator.pki.encryption_key_names(versions(record, "encryption"))
     if missing := [name for name in snapshot.encryption_keys if name not in available_keys]:
-        coordinator.records.require_confirmed()  # the confirmation fetches newer keys from the hosts
+        # After a restore of the coordinator, ask for its confirmation instead: that fetches newer keys from the hosts.
+        coordinator.records.require_confirmed()
         raise Refused(
             f"cannot restore {snapshot.name}: its Secrets need the encryption key {format_names(missing)}, and this "
             f"coordinator has {format_names(sorted(available_keys)) if available_keys else 'none'}",

@@ -52,11 +52,11 @@ class LearnKeys(Phase):
             return Wait(f"the agent on {self.host} to connect")
         newer_specs = _newer_specs(coordinator, coordinator.records.control_plane_hosts())
         rotated_keys = _rotated_keys(coordinator, newer_specs)
-        vip_spec = _spec_with_other_vip_keys(coordinator, newer_specs)
-        if not rotated_keys and vip_spec is None:
+        spec_with_new_vip_keys = _spec_with_other_vip_keys(coordinator, newer_specs)
+        if not rotated_keys and spec_with_new_vip_keys is None:
             return DONE
 
-        secret_names = _secret_names(rotated_keys, vip_spec)
+        secret_names = _secret_names(rotated_keys, spec_with_new_vip_keys)
         files: list[tuple[str, bytes]] = []
         for host_name in newer_specs:
             try:
@@ -71,8 +71,8 @@ class LearnKeys(Phase):
                 if rotated_keys:
                     _learn_cluster_keys(coordinator, rotated_keys, newer_specs, files)
                     learned += rotated_keys
-                if vip_spec is not None:
-                    _learn_vip_keys(coordinator, vip_spec, files)
+                if spec_with_new_vip_keys is not None:
+                    _learn_vip_keys(coordinator, spec_with_new_vip_keys, files)
                     learned.append("VRRP")
         except InvalidInput as error:
             raise Refused(f"cannot learn the keys of {host_names}: {error.message}", _REVOKE_HINT) from error
@@ -175,7 +175,8 @@ def _learn_cluster_keys(
 ) -> None:
     """Store the keys, and put the cluster at the step of the host that is furthest. Raises InvalidInput.
 
-    `newer_specs` and `files` are from the control-plane hosts that are ahead of the backup.
+    `newer_specs` and `files` are from the control-plane hosts that are ahead of the backup. `_rotation_progress`
+    explains the numbers in `progress`. Everything is checked before the first key is stored.
     """
     records = coordinator.records
     # What each host runs: the published spec, unless the host has reported a newer one.
@@ -193,7 +194,8 @@ def _learn_cluster_keys(
     for key, versions in fetched.items():
         is_at_accept = STEPS[_steps_taken(progress[key])] == "accept"
         if is_at_accept and _base_version(progress[key]) + 1 not in versions:
-            progress[key] -= 1  # only the lost coordinator had the new private key, so nothing has used it
+            # Only the lost coordinator had the new private key, so nothing has used it. Go back to before the rotation.
+            progress[key] -= 1
         _require_key_versions(coordinator, key, progress[key], fetched_versions=versions.keys())
     for versions in fetched.values():
         for version, secrets in versions.items():
@@ -233,7 +235,11 @@ def _require_key_versions(coordinator: Coordinator, key: Key, progress: int, fet
 def _record_rotation(
     coordinator: Coordinator, running_specs: Mapping[str, NodeSpec], progress: Mapping[Key, int]
 ) -> None:
-    """Record the version of each key and any unfinished rotation, which will repeat the step that was in progress."""
+    """Record the version of each key and any unfinished rotation, which will repeat the step that was in progress.
+
+    That step is the furthest one that any control-plane host has taken. Only the one before it is known to be
+    complete on all hosts.
+    """
     rotating_keys = tuple(key for key in SECRETS if _steps_taken(progress[key]) > 0)
     steps_taken = max(_steps_taken(progress[key]) for key in SECRETS)
     current_step = STEPS[steps_taken]
@@ -370,10 +376,11 @@ def _host_changes(coordinator: Coordinator, host: HostRecord, running_spec: Node
     changes = HostChanges()
     published_spec = coordinator.publisher.spec(host.name)
     if host.stage == "absent" or (host.stage == "enrolled" and not is_node):
-        return changes
+        return changes  # it is being removed, or has not joined
 
     version = _kubernetes_version(running_spec)
     if version != _kubernetes_version(published_spec):
+        # The host was upgraded after the backup, so what the backup knows of an upgrade in progress is obsolete.
         changes.update({"version": version, "node_upgrade": None, "smoke_test": None, "attempt": None})
 
     recorded_modes = run_modes(coordinator.records.require_cluster().cluster, host)

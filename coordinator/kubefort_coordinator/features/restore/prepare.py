@@ -102,16 +102,18 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
 
         # Put this host in the place of the lost ones.
         old_control_planes = coordinator.records.control_plane_hosts()
-        moved = not any(_is_on_local_network(request, plane.address) for plane in old_control_planes)
-        lost = [host for host in coordinator.records.hosts() if _is_lost(host, request)]
+        is_on_other_network = not any(_is_on_local_network(request, plane.address) for plane in old_control_planes)
+        lost_hosts = [host for host in coordinator.records.hosts() if _is_lost(host, request)]
         _end_unfinished_operations(coordinator)
-        cluster = _new_settings(coordinator.records.require_cluster().cluster, request, old_control_planes, moved=moved)
-        new_host = _replace_hosts(coordinator, cluster, lost, request)
+        cluster = _new_settings(
+            coordinator.records.require_cluster().cluster, request, old_control_planes, moved=is_on_other_network
+        )
+        new_host = _replace_hosts(coordinator, cluster, lost_hosts, request)
         with coordinator.publisher.transaction():
-            if moved:
+            if is_on_other_network:
                 _mark_workers_left_behind(coordinator, request)
 
-        notes += _consequences(coordinator, old_cluster, snapshot, lost, new_host)
+        notes += _consequences(coordinator, old_cluster, snapshot, lost_hosts, new_host)
         lost_addresses = {plane.address for plane in old_control_planes} | {old_coordinator_address}
         plan = RestorePlan(
             request=request,
@@ -133,7 +135,7 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
         arguments = RestoreClusterArguments(
             host=new_host.name,
             snapshot=snapshot.name if snapshot else "",
-            lost=tuple(host.name for host in lost if host.name != new_host.name),
+            lost=tuple(host.name for host in lost_hosts if host.name != new_host.name),
             addons=tuple(addon.name for addon in addons),
         )
         runner = Runner(coordinator, {OPERATION_TYPE.name: OPERATION_TYPE})
@@ -297,9 +299,10 @@ def _end_unfinished_operations(coordinator: Coordinator) -> None:
     """End what was unfinished at the time of the backup. An upgrade stops at the oldest control-plane version."""
     records = coordinator.records
     for operation in records.operations():
-        if operation.deferred:
+        if operation.deferred:  # it was queued behind another
             records.delete_operation(operation.state.id)
         elif operation.state.status != "succeeded":
+            # Without its phases, it cannot be resumed.
             journal.update(records, operation, status="aborted", phases=(), hint="", next="")
 
     record = records.require_cluster()

@@ -64,13 +64,14 @@ def allocate(
     # The addresses that other load balancers have given out.
     foreign: set[str] = set()
 
+    # Each Service is served by Kubefort, was served by it and now loses its addresses, or is not Kubefort's to change.
     for service in sorted(services, key=lambda service: (service.created, service.key)):
-        has_own_status = _has_status_from_kubefort(service, recorded)
-        why_left = None
+        has_status_from_kubefort = _has_status_from_kubefort(service, recorded)
+        why_left_to_other = None
         is_served = False
         if settings is not None and service.balanced:
-            why_left = _why_left_to_other(settings, service, usable, has_own_status=has_own_status)
-            is_served = why_left is None and not _is_excluded_by_class(settings, service)
+            why_left_to_other = _why_left_to_other(settings, service, usable, has_own_status=has_status_from_kubefort)
+            is_served = why_left_to_other is None and not _is_excluded_by_class(settings, service)
 
         if is_served:
             result.addresses[service.key] = ()
@@ -78,13 +79,13 @@ def allocate(
                 applicants.append(_Applicant(service, _requested_addresses(service)))
             except ValueError as error:
                 result.problems.append(problem(service.key, findings.INVALID_ADDRESS_REQUEST, str(error)))
-        elif has_own_status:
+        elif has_status_from_kubefort:
             # Kubefort no longer serves it, so it loses its addresses.
             result.addresses[service.key] = ()
         else:
             foreign.update(service.ingress)
-            if why_left:
-                result.problems.append(problem(service.key, findings.LEFT_TO_OTHER, why_left))
+            if why_left_to_other:
+                result.problems.append(problem(service.key, findings.LEFT_TO_OTHER, why_left_to_other))
 
     _Allocator(pools, usable, recorded, foreign).run(applicants, result)
     return result
@@ -119,7 +120,8 @@ def _why_left_to_other(
 ) -> str | None:
     """Return a message if the Service is left to another load balancer although its author may not expect that.
 
-    Nothing shows whether another load balancer is still installed, so only the operator can end its claim.
+    None means that Kubefort serves it, or that its loadBalancerClass plainly excludes it. Nothing shows whether
+    another load balancer is still installed, so only the operator can end its claim.
     """
     if service.load_balancer_class == settings.load_balancer_class:
         return None
@@ -216,20 +218,20 @@ class _Owners:
 
     def sharing_blocker(self, applicant: _Applicant) -> str | None:
         """Return why a Service cannot share the address, or None if it can."""
-        new = applicant.service
+        service = applicant.service
         first_owner = self.services[0]
         if not self._all_consent(applicant):
             return f"to share it, give both the annotation {SHARING_ANNOTATION} with the same value"
-        if max(len(new.ports), len(first_owner.ports)) > MAX_SHARED_PORTS:
+        if max(len(service.ports), len(first_owner.ports)) > MAX_SHARED_PORTS:
             return f"a Service with more than {MAX_SHARED_PORTS} ports cannot share an address"
-        if common_ports := new.ports & self._ports:
+        if common_ports := service.ports & self._ports:
             protocol, port = min(common_ports)
             return f"both have the port {port}/{protocol}"
 
         # With externalTrafficPolicy Local, the one node that holds the address must have pods of all its Services.
-        has_same_selector = bool(new.selector) and new.selector == first_owner.selector
-        has_same_pods = has_same_selector and new.namespace == first_owner.namespace
-        if new.local != first_owner.local or (new.local and not has_same_pods):
+        has_same_selector = bool(service.selector) and service.selector == first_owner.selector
+        has_same_pods = has_same_selector and service.namespace == first_owner.namespace
+        if service.local != first_owner.local or (service.local and not has_same_pods):
             return (
                 "to share it, both need the same externalTrafficPolicy, and with Local the same namespace and selector"
             )

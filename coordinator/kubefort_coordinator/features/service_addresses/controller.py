@@ -184,7 +184,11 @@ class Addresses(Controller):
             self._wake.set()
 
     def _run_pass(self) -> bool:
-        """Decide, and hand the writes to `_write_forever`. Return whether the passing of time can change the result."""
+        """Decide, and hand the writes to `_write_forever`. Return whether the passing of time can change the result.
+
+        `decide` stores and publishes which nodes hold each address. The statuses and Events of the Services are
+        only queued here.
+        """
         coordinator = self._coordinator
         services = self._services.items
         nodes = self._nodes.items
@@ -218,8 +222,8 @@ class Addresses(Controller):
 
         is_settling = any(holders.is_settling(coordinator, address) for address in progress.changed)
         is_in_grace_period = any(began < lapse.until for lapse in progress.lapses.values())
-        has_new_faults = len(lasting_faults) < len(self._fault_seen_at)
-        return is_settling or is_in_grace_period or has_new_faults
+        has_faults_too_young_for_event = len(lasting_faults) < len(self._fault_seen_at)
+        return is_settling or is_in_grace_period or has_faults_too_young_for_event
 
     def _api_error(self) -> str | None:
         """Return the error of the first watch that has one, or else that of the last write, or None."""

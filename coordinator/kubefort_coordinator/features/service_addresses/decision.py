@@ -70,20 +70,21 @@ def decide(
     entries = _entries_with_owners(allocation, kept_entries, settings)
 
     # Which nodes get each address.
+    # A host is trusted if it is a node, and is neither revoked (it has no keys then) nor being removed.
     trusted = {host.address: host for host in hosts if host.stage == "node" and host.key_hashes and not host.leaving}
     reports = holders.Reports(coordinator)
     _track_lapses(coordinator, trusted.values(), nodes, in_use=by_node(kept_entries.values()))
     uses_bgp = any(entry.bgp for entry in entries)
     peers = _bgp_peers(coordinator, trusted.values() if uses_bgp else ())
-    members = list(_eligible_nodes(coordinator, trusted, nodes, reports, peers))
+    eligible_nodes = list(_eligible_nodes(coordinator, trusted, nodes, reports, peers))
     local_services = {service.key for service in services.values() if service.local}
     local_endpoints = {key: endpoints[key] for key in local_services if key in endpoints}
     # The address of a Local Service keeps its nodes until the endpoints are known.
     placeable = [entry for entry in entries if entry.service not in local_services or entry.service in endpoints]
-    candidates = _choose_candidates(coordinator, placeable, members, peers, local_endpoints)
+    candidates = _choose_candidates(coordinator, placeable, eligible_nodes, peers, local_endpoints)
 
     # How each address gets from its old nodes to the new ones.
-    staying = {member.address for member in members if member.ready and not member.leaving}
+    staying = {member.address for member in eligible_nodes if member.ready and not member.leaving}
     handover = _Handover(coordinator, reports, trusted=trusted, staying=staying)
     new_entries = []
     for entry in entries:
@@ -91,7 +92,8 @@ def decide(
         new_entries.append(handover.advance(entry, new_candidates, is_new=entry.address not in kept_entries))
     new_entries.sort(key=_address_sort_key)
 
-    # After a restore, the hosts keep their own addresses until the term is stored. That needs the nodes of all of them.
+    # A restore begins a new term, and the hosts keep the addresses that they have until a record with that term is
+    # stored. So the old term stays until nodes have been chosen for every address.
     is_complete = len(placeable) == len(entries)
     stored = coordinator.records.services()
     term = record.term if is_complete or stored is None else stored.term
@@ -340,7 +342,11 @@ class _NodeSubnets:
 def _track_lapses(
     coordinator: Coordinator, hosts: Iterable[HostRecord], nodes: Mapping[str, NodeState], in_use: Collection[str]
 ) -> None:
-    """Follow each node with addresses from when it is not Ready until it has been Ready for the grace period."""
+    """Follow each node with addresses from when it is not Ready until it has been Ready for the grace period.
+
+    Such a period is a lapse, and is kept in `ServiceProgress.lapses`. Each change of the node's readiness starts
+    the grace period again. `in_use` has the advertise addresses of the nodes that have Service addresses.
+    """
     settings = coordinator.records.require_cluster().cluster.service_load_balancer
     progress = coordinator.memory(ServiceProgress)
     now = coordinator.monotonic()

@@ -4,6 +4,9 @@
 
 Each pod connects to the next two in a ring, so that a broken node fails more often than its peers. Meanwhile,
 the API servers try the kubelets.
+
+A step that does not work has a fault of one of three kinds: "failed" if there is evidence that something is broken,
+"slow" if time ran out without such evidence, and "refused" if a policy or a limit did not allow the step.
 """
 
 from __future__ import annotations
@@ -233,6 +236,7 @@ class _ConnectivityRun:
         return results
 
     def _result_of(self, name: str, outcomes: Mapping[Step, FailedStep | None]) -> NodeCheckResult:
+        """Sort a node's outcomes into the steps that worked and the faults."""
         worked: list[Step] = []
         faults = []
         untried: list[Step] = []
@@ -262,6 +266,7 @@ class _ConnectivityRun:
         for name in names:
             if name not in stored:
                 continue
+            # Only the Nodes of the candidates were read. For the others, the agent's report decides.
             is_checkable = name in ready if name in candidates else _is_usable(self.coordinator, name)
             if not is_checkable:
                 del stored[name]
@@ -372,12 +377,16 @@ class _ConnectivityRun:
             self.outcomes[name][fault.step] = fault
 
     async def _wait_for_pods(self, api: KubernetesClient, created_pods: Mapping[str, Object]) -> dict[str, str]:
-        """Return node → the address of its pod in the IP family of Services. Record why other pods do not start."""
+        """Return node → the address of its pod in the IP family of Services. Record why other pods do not start.
+
+        The wait for a pod ends when it is ready, when it is gone or has an error, or at the deadline. The
+        deadline is brought forward once only the pods of peers are left.
+        """
         ipv6 = ":" in self.coordinator.records.require_cluster().cluster.service_subnets[0]
         began = time.monotonic()
         deadline = began + self.timeouts.start_s
         # From this time on, look for errors now and then, so that a pod that has one is not awaited until the deadline.
-        explain_at = began + min(ERROR_AFTER_S, self.timeouts.start_s)
+        look_for_errors_at = began + min(ERROR_AFTER_S, self.timeouts.start_s)
         waiting = dict(created_pods)
         addresses: dict[str, str] = {}
         while waiting:
@@ -391,15 +400,15 @@ class _ConnectivityRun:
                     addresses[node] = address
                     self.outcomes[node]["start"] = None
                     del waiting[node]
-                elif now >= min(deadline, explain_at):
+                elif now >= min(deadline, look_for_errors_at):
                     fault = await objects.why_not_started(api, live, created)
                     may_still_start = fault.kind == "slow" and live is not None and now < deadline
                     if not may_still_start:
                         self._record_start_fault(node, fault, pod_exists=bool(live))
                         del waiting[node]
 
-            if now >= explain_at:
-                explain_at = now + EXPLAIN_INTERVAL_S
+            if now >= look_for_errors_at:
+                look_for_errors_at = now + EXPLAIN_INTERVAL_S
             only_peers_remain = waiting.keys().isdisjoint(self.requested)
             if only_peers_remain:
                 deadline = min(deadline, now + max(PEER_GRACE_S, self.timeouts.start_s / 10))
@@ -454,7 +463,7 @@ class _ConnectivityRun:
         for node, outcomes in judge(evidence).items():
             self.outcomes[node] |= outcomes
         if has_failures:
-            await self._excuse(api, routed=routed)
+            await self._reclassify_explained_faults(api, routed=routed)
 
     def _record_missing_peer(self, started: Iterable[str], created_pods: Mapping[str, Object]) -> None:
         """Mark the step "pod" of the only pod that has `started` as slow, if that is because a peer is late."""
@@ -497,8 +506,13 @@ class _ConnectivityRun:
                 targets.append(ConnectivityTarget("host-port", address, host_port, name))
         return targets
 
-    async def _excuse(self, api: KubernetesClient, *, routed: bool) -> None:
-        """Take the blame off the nodes if a policy, a setting or the controller manager explains a failure."""
+    async def _reclassify_explained_faults(self, api: KubernetesClient, *, routed: bool) -> None:
+        """Rewrite the network faults in `outcomes` for which the nodes are not to blame.
+
+        A fault becomes "refused" if a network policy may forbid the step, or if kube-proxy is configured to sync
+        too rarely for a new Service to work in time. If the Service has no endpoints, the fault moves to the step
+        "create", which blames no node.
+        """
         failing: list[tuple[str, FailedStep]] = []
         working_steps: set[Step] = set()
         for node, outcomes in self.outcomes.items():
@@ -583,7 +597,11 @@ def _min_sync_period_s(cluster: Cluster) -> float:
 def _confirmed_failures(
     first: Mapping[str, ConnectivityAnswer], second: Mapping[str, ConnectivityAnswer]
 ) -> dict[str, ConnectivityAnswer]:
-    """Return the second answers with only the failures that both have."""
+    """Return the second answers with only the failures that both have. A node that answered only once is left out.
+
+    `dropped` marks a failure that no slow process can explain, and `busy` a host that was overloaded. In doubt,
+    neither counts against the node: `dropped` must be in both answers, and `busy` in either.
+    """
     confirmed = {}
     for name, answer in second.items():
         if name not in first:

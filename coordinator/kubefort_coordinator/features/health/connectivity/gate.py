@@ -46,7 +46,12 @@ def _recent_results(coordinator: Coordinator, rollout: OperationRecord, names: l
 
 @dataclass(frozen=True)
 class RecordConnectivity(BatchPhase):
-    """Record what works on a sample of `hosts` before they change. It never waits, and a resume keeps the record."""
+    """Record what works on a sample of `hosts` before they change. It never waits, and a resume keeps the record.
+
+    The record is `worked` in the operation: host → the steps of the check that passed. It holds one batch at a
+    time, and CheckConnectivity requires the same steps afterwards. `done` says whether a host has already been
+    changed.
+    """
 
     done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
     name: ClassVar[str] = "record-connectivity"
@@ -173,7 +178,8 @@ async def _release_or_hold(
 ) -> str | None:
     """Uncordon a node if the `needed` steps work, or else note them in its cordon. Return what to wait for, or None.
 
-    `result` is None if the node could not be checked.
+    `result` is None if the node could not be checked. If no pod can be created at all, the node is uncordoned,
+    but the rollout still waits.
     """
     fault = result.broken(needed) if result else None
     has_passed = result is not None and fault is None
@@ -186,7 +192,7 @@ async def _release_or_hold(
         node_cordon = coordinator.records.require_host(name).cordon
         if node_cordon is not None:
             coordinator.publisher.update_host(name, cordon=replace(node_cordon, needs=needed))
-    if fault is None:
+    if fault is None:  # there is no result
         return f"the agent and the node {name} to be healthy, and the API to respond"
     problem = reporting.problem({name: fault})
     return f"pods to work on {name} as they did before: {problem.message} ({problem.detail})"

@@ -52,6 +52,9 @@ async def fault(
 ) -> FailedStep | None:
     """Try a node's kubelet from the API servers on the hosts `servers`. Return None if all that work reach it.
 
+    A server that fails tries once more. The fault is "failed" only if a server that is itself ready has failed
+    twice, and slowness cannot explain that. Otherwise it is "slow".
+
     Each attempt takes up to `seconds`. `final` says that this is long enough to call a timeout a failure.
     """
     first_errors = await _errors_by_server(coordinator, servers, node, seconds)

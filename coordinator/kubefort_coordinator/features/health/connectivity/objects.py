@@ -146,7 +146,11 @@ async def delete(api: KubernetesClient, kept: Collection[str] = (), only: str | 
 
 
 async def why_not_started(api: KubernetesClient, live: Object | None, wanted: Object) -> FailedStep:
-    """Explain a pod that is not ready. The fault is "slow" if nothing has reported an error."""
+    """Explain a pod that is not ready. `wanted` is what was sent, and `live` is in the API, or None if it is gone.
+
+    The fault is "failed" if the kubelet reports an error, "refused" if a full node or a policy is the cause, and
+    "slow" if nothing has reported an error.
+    """
     if live is None:
         return FailedStep("start", "slow", "the pod was deleted or preempted")
     status = live.get("status") or {}

@@ -77,9 +77,13 @@ def _faults_to_report(result: NodeCheckResult, *, unchecked: bool) -> list[Faile
 
 
 def problem(faults: Mapping[str, FailedStep], suffix: str = "") -> Finding:
-    """Return the finding for nodes that have the same fault, with the details of each."""
+    """Return the finding for nodes that have the same fault, with the details of each and then `suffix`.
+
+    `faults` is keyed by node. Only a fault of the kind "failed" gets the finding of its step. A step that was
+    "slow" or "refused" is reported as not checked.
+    """
     example_host, fault = next(iter(faults.items()))
-    step_description, declared = _STEPS[fault.step]
+    step_description, finding_type = _STEPS[fault.step]
     names = format_names(list(faults))
     # If a pod cannot be created, no node is to blame.
     hosts = () if fault.step == "create" else tuple(faults)
@@ -95,13 +99,15 @@ def problem(faults: Mapping[str, FailedStep], suffix: str = "") -> Finding:
         message = f"not checked on {names}: {step_description}"
         return findings.CONNECTIVITY_NOT_CHECKED.report(message, detail, fixes=(fix,), hosts=hosts, subject=fault.step)
 
-    todo = declared.fixes
+    suggested_fixes = finding_type.fixes
     if fault.cause and fault.step not in ("service", "kubelet"):
-        todo = (fixes.by_hand("remove the cause that is named above", host="{host}"),)
+        suggested_fixes = (fixes.by_hand("remove the cause that is named above", host="{host}"),)
     # The pods of a node whose kubelet is unreachable still work, so a drain would not help.
     if len(hosts) == 1 and fault.step != "kubelet":
-        todo += (fixes.by_hand("meanwhile, moves its pods to other nodes", "kfctl", "node", "drain", "{host}"),)
-    message = declared.summary.format(nodes=names)
-    return declared.report(
-        message, detail, fixes=fixes.filled(todo, host=example_host), hosts=hosts, subject=fault.step
+        suggested_fixes += (
+            fixes.by_hand("meanwhile, moves its pods to other nodes", "kfctl", "node", "drain", "{host}"),
+        )
+    message = finding_type.summary.format(nodes=names)
+    return finding_type.report(
+        message, detail, fixes=fixes.filled(suggested_fixes, host=example_host), hosts=hosts, subject=fault.step
     )

@@ -116,7 +116,11 @@ def _judge_by_source(evidence: ConnectivityEvidence, step: Step) -> Iterator[tup
 
 
 def _judge_host_ports(evidence: ConnectivityEvidence) -> Iterator[tuple[str, FailedStep | None]]:
-    """Yield the outcome of each node that has tried its own host port. Other nodes may have tried it too."""
+    """Yield the outcome of each node that has tried its own host port. Other nodes may have tried it too.
+
+    None means that the port works. A port that does not is the node's fault only if the node cannot reach it
+    either, and the pod network is known to provide host ports. Otherwise the step counts as "refused".
+    """
     tried = evidence.tried("host-port")
     for (node, target), local_failure in tried.items():
         if target != node:

@@ -30,7 +30,12 @@ class Machine(Protocol):
 
 
 def judge(request: BmcRequest, uuid: str, state: PowerState) -> PowerReading:
-    """Return the reading, which has a failure if the machine must not be switched as requested."""
+    """Return the reading, which has a failure if the machine must not be switched as requested.
+
+    `uuid` and `state` are what the BMC reports. The identity is "matches" if that UUID is the host's, "differs"
+    if it is another machine's, and "unknown" if either side has no usable UUID. `request.others` has the UUIDs of
+    the other hosts.
+    """
     expected_uuid = request.bmc.system_uuid or request.uuid
     reported_forms = uuid_forms(uuid)
     expected_forms = uuid_forms(expected_uuid)
