@@ -194,7 +194,7 @@ def _learn_cluster_keys(
     for key, versions in fetched.items():
         is_at_accept = STEPS[_steps_taken(progress[key])] == "accept"
         if is_at_accept and _base_version(progress[key]) + 1 not in versions:
-            # Only the lost coordinator had the new private key, so nothing has used it. Go back to before the rotation.
+            # Only the lost coordinator had the new private key, so nothing has used it. Cancel the rotation.
             progress[key] -= 1
         _require_key_versions(coordinator, key, progress[key], fetched_versions=versions.keys())
     for versions in fetched.values():
