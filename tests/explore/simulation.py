@@ -49,6 +49,7 @@ from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub
 from kubefort_coordinator.core.clients.kubernetes import http
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
+from kubefort_coordinator.core.desired.credentials import ClientPems
 from kubefort_coordinator.core.pki import tokens
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import budget, sampled_log
@@ -94,7 +95,9 @@ _SHORTCUTS: dict[str, Any] = {
     # These take most of the time, and decide nothing here.
     "kubefort.config.kubectl_yaml.dump": lambda value: _dump(pickle.dumps(value)),
     "kubefort.model.bounds.bounded": lambda value, *_: value,
-    "kubefort_coordinator.core.desired.credentials.VersionedCredentials.client_tls": lambda *_: (b"", b"", b""),
+    "kubefort_coordinator.core.desired.credentials.VersionedCredentials.client_tls": lambda *_: ClientPems(
+        b"", b"", b""
+    ),
     "kubefort_coordinator.core.util.memory.trim": bool,
     "kubefort_coordinator.features.address_changes.controller.HostAddresses.delay_s": 240.0,
     "kubefort_coordinator.features.address_changes.controller.HostAddresses.interval_s": 240.0,

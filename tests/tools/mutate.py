@@ -29,7 +29,7 @@ HANGS_AFTER = 15.0
 
 EQUIVALENT = {
     r"vip/machine.py:\d+: [GL]tE? ->": "timestamps and router addresses are never equal",
-    r"memory.trim": "it only releases memory",
+    r"_trimmer.request": "it only releases memory",
     r"return None -> pass": "a function returns None by default",
 }
 """Pattern of an equivalent mutant → why no test can detect it."""
@@ -38,8 +38,8 @@ EQUIVALENT = {
 class Core(NamedTuple):
     """Source files to mutate, and the tests that must detect the mutants.
 
-    `tests` holds glob patterns below tests/unit, separated by spaces. If `functions` is set, only functions whose name
-    contains it are mutated.
+    `files` and `tests` hold glob patterns, separated by spaces. Those of `tests` are below tests/unit. If `functions`
+    is set, only functions whose name contains it are mutated.
     """
 
     name: str
@@ -47,6 +47,8 @@ class Core(NamedTuple):
     tests: str
     functions: str = ""
 
+
+_ENGINE = "coordinator/kubefort_coordinator/core/engine"
 
 CORES = (
     Core("VRRP codec", "agent/kubefort_agent/vip/codec.py", "vip/test_codec.py"),
@@ -62,7 +64,7 @@ CORES = (
     Core("skew", "proto/kubefort/kubeadm/upgrades.py", "shared/kubeadm/test_upgrades.py"),
     Core(
         "phase runner",
-        "coordinator/kubefort_coordinator/core/engine/runner.py",
+        f"{_ENGINE}/runner.py {_ENGINE}/executor.py {_ENGINE}/conflicts.py",
         "coordinator/core/engine/test_runner*.py",
     ),
     Core("resources' diffs", "agent/kubefort_agent/core/resources/*.py", "agent/core/resources/test_*.py", "diff"),
@@ -137,7 +139,8 @@ def faults(parent: ast.AST) -> Iterator[str]:
 
 def mutants(core: Core) -> Iterator[tuple[str, str, CodeType]]:
     """Yield (description, absolute file path, compiled code) for each mutant."""
-    for file in sorted(Path().glob(core.files)):
+    files = [file for pattern in core.files.split() for file in sorted(Path().glob(pattern))]
+    for file in files:
         tree = ast.parse(file.read_text())
         functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
         for part in [node for node in functions if core.functions in node.name] if core.functions else [tree]:

@@ -1,7 +1,7 @@
 """Kubernetes versions, and the differences in kubeadm's behaviour between minor versions.
 
 Each row of ROWS applies from its version until a later row overrides it. A minor version newer than NEWEST is accepted
-(`Rules.beyond_table`) and uses the newest rules. The sources are kubeadm's output for 1.29 to 1.36
+(`VersionRules.beyond_table`) and uses the newest rules. The sources are kubeadm's output for 1.29 to 1.36
 (tests/parity), and the cited Kubernetes pull requests for the other versions. For 1.38, only the changelog up to
 v1.38.0-alpha.2 was read: it needs no row here, but has entries in the modules runtimes and removed_flags.
 """

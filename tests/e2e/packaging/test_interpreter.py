@@ -127,7 +127,7 @@ def test_the_bmc_client_switches_an_emulator(root: Path, tmp_path: Path, protoco
         code = f"""
 import asyncio
 from kubefort.model.settings.power import Bmc
-from kubefort_coordinator.features.power.bmc.call import Request, call
+from kubefort_coordinator.features.power.bmc.call import BmcRequest, call
 reading = asyncio.run(call({request!r}))
 print(reading.host_state, reading.message)
 """

@@ -27,7 +27,7 @@ async def test_doctor_shows_new_findings_of_an_agent_and_of_the_coordinator(
     running: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     inspect_fan = fixes.inspect("sensors", "{parameter}", host="{host}")
-    fan_stopped = findings.declare("FanStopped", "warning", "a fan has stopped", inspect_fan, from_agent=True)
+    fan_stopped = findings.declare("TestFanStopped", "warning", "a fan has stopped", inspect_fan, from_agent=True)
     rack_hot = findings.declare("RackHot", "warning", "the rack is too hot", fixes.by_hand("cool {host}"))
 
     async def check_racks(coordinator: Coordinator, hosts: Collection[str]) -> list[Finding]:
@@ -43,5 +43,5 @@ async def test_doctor_shows_new_findings_of_an_agent_and_of_the_coordinator(
         finding.reason: (finding.severity, finding.message, finding.detail, finding.command)
         for finding in await doctor.examine(config, quiet=True)
     }
-    assert shown["FanStopped"] == ("warning", "a fan has stopped on w-1", "0 rpm", "on w-1: sensors fan2")
+    assert shown["TestFanStopped"] == ("warning", "a fan has stopped on w-1", "0 rpm", "on w-1: sensors fan2")
     assert shown["RackHot"] == ("warning", "the rack is too hot", "41 degrees", "cool cp-1")
