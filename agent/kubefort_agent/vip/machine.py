@@ -56,6 +56,9 @@ _ADDRESS_CONFLICT_RETRY_S = 1.0
 # Backups take over 3 intervals after the last advertisement, which is 2 intervals after the master's deadline.
 _LATE_INTERVALS = 2
 _VERY_LATE_INTERVALS = 6
+# A master down timer that fires more than this late is extended once, by _EXTENSION_INTERVALS.
+_NOTICEABLE_DELAY_INTERVALS = 1 / 8
+_EXTENSION_INTERVALS = 1 / 2
 
 # Backups with these priorities wait in order. Lower priorities were chosen for another reason, and their skew times
 # keep them apart.
@@ -333,7 +336,16 @@ class StateMachine:
     # The Backup state.
 
     def _on_master_down_timer(self, now: float, late_s: float) -> list[Action]:
-        """Take over, unless the timer fired so late that this host, and not the master, may have stalled."""
+        """Take over, unless the timer fired so late that this host, and not the master, may have stalled.
+
+        A backup has only this timer. It fires in one of these cases, and `late_s` seconds after its deadline:
+
+        - This host was suspended for longer than the timer runs. Listen for another full interval.
+        - A takeover is pending, and the rules that forward connections are not ready in time. Take over without them.
+        - The master has not advertised for the master down interval, or is being preempted. Take over, but wait once
+          more if the timer was noticeably late. A slow master that goes silent while it is being relieved counts as
+          this case, so its pending takeover is dropped first.
+        """
         if late_s > self.master_down_interval(now):
             # This host was suspended, so its knowledge of the master is out of date. Listen again.
             self.late_timers += 1
@@ -350,12 +362,12 @@ class StateMachine:
             # The Prepare action has timed out. Take over without waiting for it.
             return self._become_master(now, self._pending_takeover.reason)
 
-        was_delayed = late_s > self.master_interval / 8
+        was_delayed = late_s > self.master_interval * _NOTICEABLE_DELAY_INTERVALS
         if was_delayed and self._may_extend_timer and not self._master_is_alive(now):
             # A network or hypervisor stall that delayed this timer may also have delayed the master's packets.
             self._may_extend_timer = False
             self.late_timers += 1
-            self.deadline = now + self.master_interval / 2
+            self.deadline = now + self.master_interval * _EXTENSION_INTERVALS
             return []
 
         silence_ms = self.master_down_interval(now) * 1000

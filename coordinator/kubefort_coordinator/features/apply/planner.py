@@ -174,34 +174,43 @@ def _compare_settings(resolved: _ResolvedFile, cluster: Cluster, coordinator: Co
 def _plan_addons(
     changes: Changes, resolved: _ResolvedFile, arguments: ApplyArguments, cluster: Cluster, coordinator: Coordinator
 ) -> None:
-    """Add to `changes` the operation that changes the add-ons, and puts back Kubefort's own missing objects."""
+    """Add to `changes` the operation that changes the add-ons, and puts back Kubefort's own missing objects.
+
+    That operation is compared with `cluster`, the running settings, in what it changes itself: the add-ons, and
+    the kubelet's settings on which they depend. A missing object of Kubefort's own comes back only if the cluster
+    still needs it once the whole file is applied.
+    """
     from kubefort.config import addon_files, loader
 
-    new_settings = loader.overlay(cluster, resolved.file, resolved.written)
-    new_settings = msgspec.structs.replace(new_settings, endpoint=cluster.endpoint)
-    # `new_settings` has the whole file applied. `wanted` takes only the settings on which the add-ons depend.
-    wanted = msgspec.structs.replace(
-        cluster, kubelet=new_settings.kubelet, kubelet_serving_certificates=new_settings.kubelet_serving_certificates
+    after_all_operations = loader.overlay(cluster, resolved.file, resolved.written)
+    # The file's endpoint can be empty, which means the default. Another operation works that out, and changes it.
+    after_all_operations = msgspec.structs.replace(after_all_operations, endpoint=cluster.endpoint)
+    after_addons_operation = msgspec.structs.replace(
+        cluster,
+        kubelet=after_all_operations.kubelet,
+        kubelet_serving_certificates=after_all_operations.kubelet_serving_certificates,
     )
-    if arguments.basic_addons:
-        wanted = msgspec.structs.replace(wanted, addons=new_settings.with_basic_addons)
+    if arguments.basic_addons:  # a resumed `kfctl init --basic-addons` adds them to those in the file
+        after_addons_operation = msgspec.structs.replace(
+            after_addons_operation, addons=after_all_operations.with_basic_addons
+        )
     elif "addons" in resolved.written:
-        wanted = msgspec.structs.replace(wanted, addons=resolved.file.addons)
-    wanted = addon_files.with_stored(wanted, arguments.stored)
+        after_addons_operation = msgspec.structs.replace(after_addons_operation, addons=resolved.file.addons)
+    after_addons_operation = addon_files.with_stored(after_addons_operation, arguments.stored)
 
     objects_to_restore = []
     if missing_objects := coordinator.memory(CoreObjects).missing:
-        wanted_objects = own_objects.wanted(coordinator, new_settings)
+        wanted_objects = own_objects.wanted(coordinator, after_all_operations)
         objects_to_restore = [ref for ref in missing_objects if ref in wanted_objects]
 
-    differences, addon_arguments = addons.changes(coordinator, wanted, objects_to_restore)
+    differences, addon_arguments = addons.changes(coordinator, after_addons_operation, objects_to_restore)
     if not differences:
         return
     addon_arguments = msgspec.structs.replace(
         addon_arguments, remove_pod_network=arguments.remove_pod_network, skip_delete_hooks=arguments.skip_delete_hooks
     )
     changes.differences += differences
-    to_install = [addon for addon in wanted.all_addons if addon.name in addon_arguments.install]
+    to_install = [addon for addon in after_addons_operation.all_addons if addon.name in addon_arguments.install]
     changes.operations.insert(
         _index_for_addons(changes.operations, to_install, coordinator), ("addons", addon_arguments)
     )
