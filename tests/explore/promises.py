@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 SNAPSHOT_S = 6 * 3600.0 + 2.5 * 3600.0
 """The default interval, one retry, and the lateness of simulated timers."""
+NEW_LEADER_S = 600.0
+"""The time for a new leader to get a snapshot. One that was cut off has none of the files that were saved meanwhile."""
 
 
 class Violation(AssertionError):
@@ -72,6 +74,9 @@ class Promises:
         newest = max((each.created for each in snapshots.usable(coordinator)), default=0.0)
         if self.may_lose_data and coordinator.records.require_cluster().data_problem:
             self._older_data_at = now  # an unfinished restore; snapshots of its data would displace better ones
+        elected_at = max((since for _, since in self._leaders.values()), default=0.0)
+        if now - elected_at < NEW_LEADER_S:
+            return
         if self._quorum_since is not None and now - max(newest, self._quorum_since, self._older_data_at) > SNAPSHOT_S:
             self._broken("snapshots", f"the newest snapshot is {(now - newest) / 3600:.0f} h old, with a quorum")
 

@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 from kubefort.diagnosis import hosts
 from kubefort_coordinator.core.phases import drain
+from kubefort_coordinator.features.backups import schedule, snapshots
 from kubefort_coordinator.features.replication.etcd_store import EtcdStore
 
 from tests.explore import machine, sequence, steps
 from tests.explore.found import FOUND, UPGRADE, Case
-from tests.explore.promises import Violation
+from tests.explore.promises import NEW_LEADER_S, Violation
 from tests.explore.simulation import cluster
 
 
@@ -108,3 +109,20 @@ def test_a_revoked_host_leads_only_if_no_other_can() -> None:
         for line in ("die cp3", "settle"):
             steps.take(simulation, line)
         assert simulation.has_leader
+
+
+def test_a_new_leader_that_was_cut_off_for_days_soon_has_a_snapshot() -> None:
+    with cluster(3) as simulation:
+        for line in ("crash-leader", "isolate cp2", "days 2", "isolate cp3", "kfctl status", "settle"):
+            steps.take(simulation, line)
+        assert simulation.leader.name == "cp2"
+        simulation.loop.run_for(NEW_LEADER_S)
+        newest = snapshots.usable(simulation.coordinator)[-1]
+        assert simulation.loop.now - newest.created < 2 * NEW_LEADER_S
+
+
+def test_missing_snapshots_are_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedule, "snapshot_due", lambda coordinator: False)
+    with pytest.raises(Violation) as caught:
+        sequence.run(3, ["crash-leader", "days 1"])
+    assert caught.value.kind == "snapshots"
