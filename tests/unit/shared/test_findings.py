@@ -103,7 +103,9 @@ def test_a_host_cannot_claim_a_finding_of_the_coordinator() -> None:
 @pytest.mark.parametrize("count", [1, 40])
 def test_a_new_warning_of_an_agent_needs_only_its_declaration(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kubefort.findings.CATALOGUE", dict(CATALOGUE))
-    fan_stopped = declare("TestFanStopped", "warning", "a fan has stopped", fixes.by_hand("open {host}"), from_agent=True)
+    fan_stopped = declare(
+        "TestFanStopped", "warning", "a fan has stopped", fixes.by_hand("open {host}"), from_agent=True
+    )
     (finding,) = doctor(*[(fan_stopped.check("0 rpm"),)] * count)
     assert (finding.subject, len(finding.hosts), finding.command) == ("TestFanStopped", count, "open w0")
     assert finding.message.endswith("0 rpm")
